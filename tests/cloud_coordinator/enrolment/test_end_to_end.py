@@ -135,6 +135,8 @@ async def test_a_device_enrols_takes_part_and_is_shut_out(tmp_path: Path, capsys
         await fleet.training(enrolled.id)
         await asyncio.to_thread(service.command, "revoke", device, "--config", service.watcher)
         assert "The coordinator has the new list" in capsys.readouterr().out
+        # The list has yet to pass the gateway; a device that finished before would send its update.
+        await said(fleet.folder.role(enrolled.id) / "state" / "status.json", "own certificate was revoked")
         fleet.release(enrolled.id)
         await said(fleet.folder.logs / f"{enrolled.id}.log", f"the certificate of {device} is revoked")
         fleet.release(issued.id)

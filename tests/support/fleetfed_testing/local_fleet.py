@@ -235,6 +235,9 @@ class LocalFleet:
         """Keep devices from finishing their training; without names, all."""
         for folder in [self.folder.role(name) for name in names] or [self.folder.path]:
             (folder / HOLD).touch()
+        # `training` must not take the mark of an earlier round for the next training.
+        for name in names or self.devices:
+            (self.folder.role(name) / BEGUN).unlink(missing_ok=True)
 
     def release(self, *names: str) -> None:
         """Let them finish."""
