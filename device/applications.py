@@ -12,6 +12,7 @@ from fleetfed.device.store import DeviceStore
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.messages import Release
 from fleetfed.shared.wire.selection import is_for
+from fleetfed.shared.wire.survey import Survey
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,3 +65,13 @@ def choose(
             return Choice(model, ModelCard.decode(held.card.read_bytes()), held.model, release)
     path = store.model_path(model)
     return Choice(model, store.card(model) if path.exists() else None, path, release)
+
+
+def files_to_compare(survey: Survey, store: DeviceStore, folder: ReleaseFolder) -> tuple[Path, ...]:
+    """Return the files of the two versions that a survey compares; empty unless both are on this device."""
+    current = folder.current()
+    released = () if current is None else (current, current.previous())
+    files = {model.sha256.hex(): store.model_path(model) for model in store.models}
+    files |= {each.about.get("sha256", ""): each.model for each in released if each is not None}
+    found = tuple(files[name] for each in survey.compare if (name := each.sha256.hex()) in files)
+    return found if len(found) == 2 else ()

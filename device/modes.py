@@ -264,6 +264,8 @@ class NoPrivacy:
             holdout_loss=trained.holdout_loss if trained.before_loss is None else trained.before_loss,
             clipped=quantized.clipped,
             log2_rms=quantized.log2_rms,
+            comparison=trained.comparison,
+            profile=trained.profile,
         )
         return QuantizedUpdate(
             values=quantized.values,

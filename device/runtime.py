@@ -17,7 +17,7 @@ from functools import partial
 from typing import Final, assert_never
 
 from fleetfed.device import events, update
-from fleetfed.device.applications import choose
+from fleetfed.device.applications import choose, files_to_compare
 from fleetfed.device.config import DeviceConfig, ReadyConfig, StopAs
 from fleetfed.device.mqtt import (
     ConnectFailed,
@@ -433,14 +433,8 @@ class DeviceRuntime:
 
     def _execute(self, instruction: events.Instruction) -> events.AnswerStored | None:
         match instruction:
-            case events.Train(signed):
-                self._status.on_training_started(signed.plan.round, self._clock())
-                self._telemetry.on_training_started(self._clock())
-                if self._conditions is not None:
-                    self._conditions.on_training_started(signed.plan.round)
-                labels, seed = self._settings.labels, self._settings.run.seed
-                job = update.TrainingJob.of(instruction, self._store, device=self._id, labels=labels, seed=seed)
-                self._worker.start(job)
+            case events.Train():
+                self._start_training(instruction)
             case events.FinishTraining():
                 self._worker.finish_training()
             case events.CancelTraining():
@@ -484,6 +478,19 @@ class DeviceRuntime:
             case _:
                 assert_never(instruction)
         return None
+
+    def _start_training(self, order: events.Train) -> None:
+        plan = order.plan.plan
+        self._status.on_training_started(plan.round, self._clock(), evaluation=plan.evaluation)
+        self._telemetry.on_training_started(self._clock())
+        # Examples stay new until they are trained on.
+        if self._conditions is not None and not plan.evaluation:
+            self._conditions.on_training_started(plan.round)
+        labels, seed = self._settings.labels, self._settings.run.seed
+        job = update.TrainingJob.of(order, self._store, device=self._id, labels=labels, seed=seed)
+        if plan.survey is not None:
+            job = dataclasses.replace(job, compared=files_to_compare(plan.survey, self._store, self._releases.folder))
+        self._worker.start(job)
 
     def _sign_update(self, order: events.SignUpdate) -> Answer:
         made = order.update

@@ -81,9 +81,11 @@ class StatusFile:
         for answer in answers:
             self.record_answer(answer)
 
-    def on_training_started(self, round_: int, now: int) -> None:
-        """Record that training started."""
+    def on_training_started(self, round_: int, now: int, *, evaluation: bool = False) -> None:
+        """Record that training started, or the evaluation in a round without training."""
         self._row(round_).update(train_started=now, train_ended=0, outcome="training")
+        if evaluation:
+            self._row(round_)["evaluation"] = True
 
     def on_update_made(self, round_: int, now: int, update: PreparedUpdate, *, size: int) -> None:
         """Record an update of ``size`` bytes and how its training went."""
@@ -129,7 +131,8 @@ class StatusFile:
     def record_result(self, answer: Answer) -> str:
         """Record whether a version counts an accepted update; return that in words."""
         if answer.version:
-            text = f"counted in version {answer.version}"
+            what = "the evaluation of version" if self._row(answer.round).get("evaluation") else "version"
+            text = f"counted in {what} {answer.version}"
         elif answer.fate is Fate.VOID:
             text = f"not counted: {answer.reason}"
         else:

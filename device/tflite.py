@@ -16,7 +16,8 @@ import logging
 import math
 import struct
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Annotated, Any, Final
@@ -26,6 +27,7 @@ from numpy.typing import NDArray
 
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.trainer import (
+    Evaluated,
     Floats,
     HeldBackError,
     InterruptedCheckError,
@@ -92,13 +94,28 @@ class TfliteTrainer:
 
     def train(self, task: TrainingTask) -> Trained:
         """Train the model, as `Trainer.train` specifies."""
+        with self._data_for(task) as (training, holdout):
+            return self._train(task, training, holdout)
+
+    def evaluate(self, task: TrainingTask) -> Evaluated:
+        """Measure the model, as `EvaluatingTrainer.evaluate` specifies."""
+        with self._data_for(task) as (_, holdout):
+            return self._evaluate(task, holdout, None)
+
+    def examples(self, card: ModelCard) -> tuple[Dataset, Dataset] | None:
+        """Return the examples, as `ExampleSource.examples` specifies."""
+        return self._data.at_hand(card)
+
+    @contextmanager
+    def _data_for(self, task: TrainingTask) -> Iterator[tuple[Dataset, Dataset]]:
+        """Provide the training and the held-out examples; decline the plan if they are too few or the model fails."""
         try:
             training, holdout = self._data.read(task.card)
             if len(training) < task.eligibility.minimum_examples:
                 raise TrainingDeclinedError(
                     DeclineReason.TOO_FEW_EXAMPLES, f"{len(training)} of {task.eligibility.minimum_examples}"
                 )
-            return self._train(task, training, holdout)
+            yield training, holdout
         except DataError:
             raise
         except ConfigError as error:
@@ -200,10 +217,10 @@ class TfliteTrainer:
             _correct_statistics(weights, task, steps.count)
         return weights
 
-    def _evaluate(self, task: TrainingTask, data: Dataset, weights: Floats | None) -> _Measured:
+    def _evaluate(self, task: TrainingTask, data: Dataset, weights: Floats | None) -> Evaluated:
         """Measure the model on data, with the file's weights or with others."""
         if not len(data):
-            return _Measured()
+            return Evaluated()
         model = self._model(task)
         if weights is not None:
             model.set_weights(weights)
@@ -215,7 +232,7 @@ class TfliteTrainer:
             part = model.evaluate(x, y)
             loss += part.loss_sum / len(data)
             score += part.score_sum / len(data)
-        return _Measured(_bounded(loss), _bounded(score), len(data))
+        return Evaluated(_bounded(loss), _bounded(score), len(data))
 
 
 def _draw(examples: int, task: TrainingTask) -> NDArray[np.intp]:
@@ -250,15 +267,6 @@ class _Steps:
         self.count += 1
         self.seen += examples
         self.loss_sum += loss * examples
-
-
-@dataclass(frozen=True, slots=True)
-class _Measured:
-    """Mean loss and score over a number of examples."""
-
-    loss: float = 0.0
-    score: float = 0.0
-    examples: int = 0
 
 
 def _bounded(mean: float) -> float:
@@ -390,8 +398,8 @@ class TrainingData:
         assert self._parts is not None
         return self._parts
 
-    def for_measuring(self, card: ModelCard) -> Dataset | None:
-        """Return examples for measuring a version: held-out ones if there are any. This never reads a sensor.
+    def at_hand(self, card: ModelCard) -> tuple[Dataset, Dataset] | None:
+        """Return the training and the held-out examples without reading a sensor: of one, those of the last round.
 
         Args:
             card: card of the model that the examples must fit.
@@ -400,13 +408,15 @@ class TrainingData:
             None if there are no examples, or they do not fit.
         """
         if self._settings.function:
-            fits = self._parts is not None and self._origin[-1:] == (card,)
-            parts = self._parts if fits else None
-        else:
-            try:
-                parts = self.read(card)
-            except ConfigError:
-                return None
+            return self._parts if self._origin[-1:] == (card,) else None
+        try:
+            return self.read(card)
+        except ConfigError:
+            return None
+
+    def for_measuring(self, card: ModelCard) -> Dataset | None:
+        """Return the examples `at_hand` for measuring a version: held-out ones if there are any."""
+        parts = self.at_hand(card)
         if parts is None:
             return None
         training, holdout = parts

@@ -16,6 +16,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.device.config import DeviceConfig
+from fleetfed.shared.aggregate.survey import Comparison
+from fleetfed.shared.dataset import Dataset
 from fleetfed.shared.errors import ConfigError, FleetFedError, HeldBack
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.tensors import flat_weights, read_tensors
@@ -115,6 +117,7 @@ class Trained:
             and loss on them; zeros for none.
         before_score, before_loss: the same for the model before training, which the update reports to the fleet. If the
             loss is None, the update reports the trained model instead.
+        comparison, profile: answers to the plan's survey; the device adds them.
     """
 
     delta: Floats
@@ -128,6 +131,8 @@ class Trained:
     holdout_loss: float = 0.0
     before_score: float = 0.0
     before_loss: float | None = None
+    comparison: Comparison | None = None
+    profile: tuple[float, ...] = ()
 
     @classmethod
     def from_tensors(
@@ -146,7 +151,7 @@ class Trained:
             ConfigError: a tensor is missing or has another shape.
         """
         delta = flat_weights(tensors, task.card) - flat_weights(task.tensors(), task.card)
-        facts = {"seen": examples, "steps": 1} | measured
+        facts: dict[str, Any] = {"seen": examples, "steps": 1} | measured
         return cls(delta=delta, examples=examples, training_loss=training_loss, **facts)
 
 
@@ -188,6 +193,35 @@ class MeasuringTrainer(Protocol):
             HeldBackError: the version must not be used.
             InterruptedCheckError: ``interrupted`` returned true.
         """
+
+
+@dataclass(frozen=True, slots=True)
+class Evaluated:
+    """A model's mean loss and mean metric on a number of examples."""
+
+    loss: float = 0.0
+    score: float = 0.0
+    examples: int = 0
+
+
+@runtime_checkable
+class EvaluatingTrainer(Protocol):
+    """The part of a trainer with which the device takes part in evaluation rounds; optional."""
+
+    def evaluate(self, task: TrainingTask) -> Evaluated:
+        """Measure the task's model on this device's held-out examples, without training.
+
+        Raises:
+            TrainingDeclinedError, DataError, TrainingCancelledError: as `Trainer.train`.
+        """
+
+
+@runtime_checkable
+class ExampleSource(Protocol):
+    """The part of a trainer with which the device profiles its data and tunes personal layers; optional."""
+
+    def examples(self, card: ModelCard) -> tuple[Dataset, Dataset] | None:
+        """Return the training and the held-out examples, the oldest first; None if there are none for this model."""
 
 
 def make_trainer(settings: DeviceConfig) -> Trainer:

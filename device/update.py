@@ -22,7 +22,15 @@ from fleetfed.device.events import SignUpdate, Train, TrainingDeclined, Training
 from fleetfed.device.modes import Residual, SignedPlan
 from fleetfed.device.state import Answer, AnswerKind
 from fleetfed.device.store import DeviceStore
-from fleetfed.device.trainer import Trained, Trainer, TrainingCancelledError, TrainingDeclinedError, TrainingTask
+from fleetfed.device.survey import compare_versions, profile_data
+from fleetfed.device.trainer import (
+    EvaluatingTrainer,
+    Trained,
+    Trainer,
+    TrainingCancelledError,
+    TrainingDeclinedError,
+    TrainingTask,
+)
 from fleetfed.shared import dataset, memory
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.aggregate.projection import check_projection
@@ -41,6 +49,8 @@ _log = logging.getLogger(__name__)
 _NO_DELTA: Final = np.empty(0, dtype=np.float32)
 MOST_SCALE: Final = 5.0
 """Most times that the delta of an unfinished training is scaled up: more would mostly be noise."""
+_FOR_COMPARING: Final = 0.25
+"""Part of the training time after which a device gives up comparing two versions."""
 LOOK_AGAIN = 10.0
 """Seconds until data that could not be used are checked again."""
 
@@ -58,6 +68,7 @@ class TrainingJob:
         labels: the device's labels, on which its training settings may depend.
         until: when to stop training and return what is done, on the monotonic clock.
         finish: set to do that at once.
+        compared: files of the two versions that the plan's survey compares; empty unless the device has both.
     """
 
     plan: SignedPlan
@@ -68,6 +79,7 @@ class TrainingJob:
     labels: Mapping[str, str] = field(default_factory=dict)
     until: float = math.inf
     finish: threading.Event = field(default_factory=threading.Event)
+    compared: tuple[Path, ...] = ()
 
     @classmethod
     def of(cls, order: Train, store: DeviceStore, *, device: str, labels: Mapping[str, str], seed: int) -> Self:
@@ -341,7 +353,7 @@ def _check_data(check: Callable[[], object]) -> DataState:
 
 
 def make_update(trainer: Trainer, job: TrainingJob, cancelled: Callable[[], bool]) -> PreparedUpdate:
-    """Train for a plan, and quantize the result.
+    """Train for a plan, or evaluate its model; answer its survey; and quantize the result.
 
     Raises:
         TrainingCancelledError, TrainingDeclinedError: as `Trainer.train`.
@@ -352,24 +364,53 @@ def make_update(trainer: Trainer, job: TrainingJob, cancelled: Callable[[], bool
     plan = job.plan.plan
     check_plan(plan, job.card)
     training_rng, rounding_rng = (np.random.default_rng(seed) for seed in np.random.SeedSequence(job.seed).spawn(2))
-    trained = trainer.train(
-        TrainingTask(
-            training=plan.training_of(job.labels),
-            eligibility=plan.eligibility,
-            card=job.card,
-            model=job.model,
-            rng=training_rng,
-            cancelled=cancelled,
-            since=plan.since,
-            projection=plan.projection,
-            time_is_up=lambda needed: job.finish.is_set() or time.monotonic() + needed >= job.until,
-        )
+    task = TrainingTask(
+        training=plan.training_of(job.labels),
+        eligibility=plan.eligibility,
+        card=job.card,
+        model=job.model,
+        rng=training_rng,
+        cancelled=cancelled,
+        since=plan.since,
+        projection=plan.projection,
+        time_is_up=lambda needed: job.finish.is_set() or time.monotonic() + needed >= job.until,
     )
+    comparison = None
+    if job.compared:
+        # This comes before the training, which takes all the time that is left.
+        reserved = 0.0 if plan.evaluation else (1 - _FOR_COMPARING) * plan.training.seconds
+        comparison = compare_versions(trainer, job.card, job.compared, lambda: cancelled() or task.time_is_up(reserved))
+    trained = _evaluate(trainer, task) if plan.evaluation else trainer.train(task)
+    # A device without held-out examples has compared the versions on examples that they were trained on.
+    if comparison is not None and trained.holdout_examples:
+        trained = replace(trained, comparison=comparison)
+    if plan.survey is not None and plan.survey.features:
+        trained = replace(trained, profile=profile_data(trainer, job.card, plan.survey))
     scale_up(trained, job.card)
     update = prepare(trained, job.plan, job.card, rng=rounding_rng, residual=job.residual())
     del trained
     memory.trim(job.card.parameters)
     return update
+
+
+def _evaluate(trainer: Trainer, task: TrainingTask) -> Trained:
+    """Measure the plan's model; return that as a training without steps, with a zero for each tensor as its delta."""
+    if not isinstance(trainer, EvaluatingTrainer):
+        detail = f"{type(trainer).__name__} has no method evaluate; see docs/trainers.md"
+        raise TrainingDeclinedError(DeclineReason.TRAINING_FAILED, detail)
+    measured = trainer.evaluate(task)
+    if not math.isfinite(measured.loss + measured.score):
+        raise TrainingDeclinedError(DeclineReason.DIVERGED, "a holdout loss that is not finite")
+    return Trained(
+        delta=np.zeros(len(task.card.tensors), dtype=np.float32),
+        examples=0,
+        seen=0,
+        steps=0,
+        training_loss=0.0,
+        holdout_examples=measured.examples,
+        holdout_score=measured.score,
+        holdout_loss=measured.loss,
+    )
 
 
 def scale_up(trained: Trained, card: ModelCard) -> None:

@@ -39,6 +39,7 @@ from fleetfed.shared.wire import (
     privacy,
     projection,
     results,
+    survey,
     telemetry,
     topics,
     trust,
@@ -127,7 +128,7 @@ def message_tables() -> str:
     parts = []
     for cls in (
         each
-        for module in (messages, devices, results, masking, privacy, projection, defence, trust, telemetry)
+        for module in (messages, devices, results, masking, privacy, projection, survey, defence, trust, telemetry)
         for each in _own_dataclasses(module)
     ):
         hints = typing.get_type_hints(cls, include_extras=True)

@@ -74,6 +74,25 @@ class QuarantineConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class DriftSettings:
+    """The limits from which the devices' data count as different from those of the release in force.
+
+    Attributes:
+        labels: largest part of all labels that may have changed class.
+        inputs: largest change of an input channel's mean and standard deviation, in standard deviations.
+        rounds: rounds in a row beyond a limit that raise the alarm.
+        interval: seconds between the evaluation rounds that watch the data once a run is finished; 0 for none.
+        retrain: whether the alarm starts a finished run again, with the same settings.
+    """
+
+    labels: Fraction = 0.1
+    inputs: Annotated[float, Range(0.0, 1e9)] = 0.4
+    rounds: Annotated[int, Range(1, 1000)] = 3
+    interval: Seconds = 6 * 3600.0
+    retrain: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RoundSettings:
     """The settings of rounds; `fleetfed round start` can change any of them for the rounds that it starts.
 
@@ -117,6 +136,8 @@ class RoundSettings:
         privacy: differential privacy (``[rounds.privacy]``); none without it.
         defence: in plain mode, how gateways treat outliers (``[rounds.defence]``); none without it.
         quarantine: when a device that is an outlier again and again is quarantined (``[rounds.quarantine]``).
+        drift: watch the devices' data for drift (``[rounds.drift]``): each update then has a label histogram and
+            statistics of the inputs, which a gateway can read in plain mode; none without it.
         stop_at_collapse: pause the rounds and publish the last good version again when the model loses most of what it
             had learned; false lets them go on, with a warning in the log.
     """
@@ -153,6 +174,7 @@ class RoundSettings:
     privacy: PrivacySettings | None = None
     defence: Defence | None = None
     quarantine: QuarantineConfig = field(default_factory=QuarantineConfig)
+    drift: DriftSettings | None = None
     stop_at_collapse: bool = True
 
     def __post_init__(self) -> None:
@@ -177,6 +199,8 @@ class RoundSettings:
                 "update_bytes cannot be combined with training.keep_state or weight decay: devices train in another "
                 "subspace in every round; set training.optimizer to sgd, adam or nadam, or update_bytes = 0"
             )
+        if self.drift is not None and self.privacy is not None:
+            raise ConfigError("drift needs statistics of the data that the privacy budget does not cover: remove drift")
         check_masked(self)
         check_private(self)
 

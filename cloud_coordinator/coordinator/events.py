@@ -6,7 +6,7 @@ order, so that everything sent is durable first.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
@@ -32,6 +32,24 @@ class DesiredState(StrEnum):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class EvaluationRequested:
+    """An operator, or the watch for drift, asks for one evaluation round; it is the next round that opens.
+
+    Attributes:
+        fraction, labels: which devices take part.
+    """
+
+    fraction: float = 1.0
+    labels: dict[str, str] = field(default_factory=dict)
+
+    def apply(self, settings: RoundSettings) -> RoundSettings:
+        """Return the settings of the evaluation round: those of training rounds, less what concerns deltas."""
+        return replace(
+            settings, fraction=self.fraction, labels=self.labels, error_feedback=False, update_bytes=0, defence=None
+        )
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Run:
     """The operator's request: whether rounds run, and with which settings. Durable.
 
@@ -42,6 +60,7 @@ class Run:
         problem: why the last attempt to open a round, or to make a version of one, failed; empty if it did not.
         revoked: certificates that were revoked since ``settings.start_when`` was set.
         collapsed: whether rounds are paused because the model collapsed.
+        evaluation: the evaluation round that is open or comes next; None for none.
     """
 
     wish: DesiredState = DesiredState.NOTHING
@@ -50,6 +69,7 @@ class Run:
     problem: str = ""
     revoked: int = 0
     collapsed: bool = False
+    evaluation: EvaluationRequested | None = None
 
 
 # --- Parts ------------------------------------------------------------------------------------------------------------
@@ -276,6 +296,16 @@ class StepStored:
 
 
 @dataclass(frozen=True, slots=True)
+class EvaluationStored:
+    """The result of the evaluation round is stored."""
+
+
+@dataclass(frozen=True, slots=True)
+class DataDrifted:
+    """The open round found drift, and the settings ask for a finished run to start again."""
+
+
+@dataclass(frozen=True, slots=True)
 class StepFailed:
     """No version can be made of the round."""
 
@@ -307,11 +337,13 @@ class OpenRound:
     Attributes:
         number: of the round.
         awaited: gateways that the round waits for.
+        evaluation: whether devices only measure the model.
     """
 
     number: int
     settings: RoundSettings
     awaited: frozenset[str]
+    evaluation: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -418,6 +450,9 @@ Event = (
     | RevealVerified
     | StepStored
     | StepFailed
+    | EvaluationRequested
+    | EvaluationStored
+    | DataDrifted
     | ModelCollapsed
     | TimerFired
 )

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from itertools import takewhile
 from typing import TYPE_CHECKING, Final
 
 from fleetfed.cloud_coordinator.coordinator.control.aborts import answered_devices
+from fleetfed.cloud_coordinator.coordinator.drift import DriftLog
 from fleetfed.cloud_coordinator.coordinator.events import RevealResult
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord, VersionRecord
 from fleetfed.shared.errors import RejectReason
@@ -86,7 +88,7 @@ class CoordinatorCounters:
             self.update_bytes += record.update_bytes
             self.rounds.observe(max(0, record.closed - record.opened) / 1000)
             self.steps.observe(record.report["step_seconds"])
-        else:
+        elif record.outcome == Outcome.ABORTED.value:
             self.aborts[of_abort(record.reason, step=record.report["step_failed"])] += 1
 
     def modes(self) -> Counter[Failure]:
@@ -113,12 +115,19 @@ def collect(runtime: Runtime) -> Samples:
     _counters(samples, coordinator.counters)
     _model(samples, coordinator.versions.recent[:2])
     _privacy(samples, coordinator)
+    _drift(samples, coordinator.surveys.drift)
     samples.set("fleetfed_release_version", coordinator.released_version)
     samples.set("fleetfed_release_taken_back", coordinator.releases.was_taken_back)
     samples.set("fleetfed_helper_available", coordinator.helpers.ready)
     samples.set("fleetfed_quarantined_devices", len(coordinator.rounds.quarantine.aside))
     common_metrics.add_files(samples, runtime.config.state, runtime.config.identity)
     return samples
+
+
+def _drift(samples: Samples, log: DriftLog) -> None:
+    samples.set("fleetfed_data_drifted", log.alarm)
+    samples.set("fleetfed_data_drift", 0 if log.last is None else log.last.labels, "labels")
+    samples.set("fleetfed_data_drift", 0 if log.last is None else log.last.inputs, "inputs")
 
 
 def _privacy(samples: Samples, coordinator: Coordinator) -> None:
@@ -157,8 +166,8 @@ def _rounds(samples: Samples, coordinator: Coordinator) -> None:
         samples.set("fleetfed_rounds_to_target", machine.last_round - machine.run.first_round + 1)
     samples.set("fleetfed_problem", bool(coordinator.problem()))
     samples.set("fleetfed_model_collapsed", machine.run.collapsed)
-    made = next((index for index, record in enumerate(reversed(history)) if record.version), len(history))
-    samples.set("fleetfed_consecutive_aborts", made)
+    aborted = takewhile(lambda record: record.outcome == Outcome.ABORTED, reversed(history))
+    samples.set("fleetfed_consecutive_aborts", len(list(aborted)))
 
 
 def _counters(samples: Samples, counters: CoordinatorCounters) -> None:

@@ -6,12 +6,15 @@ is not worse than the best release before it, by the validation set or else by t
     a version ── not worse ──► staged for some devices ── after a while, few hold it back ──► in force for all
                                       └─ many hold it back ──► worse: the release before is in force again
 
-Devices compare each release with the one before on their own examples, and hold it back if it is much worse there.
+Devices have a say in two ways. In the round after a release they score it and the one before on the same held-out
+examples, and the sum of these scores takes a worse release back at once (`judge_scores`). And each device holds a
+release back that is much worse on its own examples, which is counted after a while (`judge`).
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
@@ -19,6 +22,7 @@ from typing import Annotated, Final
 
 from fleetfed.cloud_coordinator.coordinator.config import ReleasePolicy
 from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
+from fleetfed.shared.aggregate.survey import Comparison
 from fleetfed.shared.errors import HeldBack
 from fleetfed.shared.metric import Metric, Score, worse_by
 from fleetfed.shared.schema import Length
@@ -36,6 +40,8 @@ _TOO_MANY: Final = 0.2
 """Part of a release's devices that hold it back from which it counts as worse."""
 _JURY: Final = 3
 """Fewest devices that hold a release back before it counts as worse."""
+_SURE: Final = 1.645
+"""Standard errors of a sign test at 5 %; it takes three devices at least."""
 
 
 class ReleaseStage(StrEnum):
@@ -50,7 +56,7 @@ class ReleaseStage(StrEnum):
     SKIPPED = "skipped"
     """A later version was released before all devices had it."""
     WORSE = "worse"
-    """Devices held it back."""
+    """Devices held it back, or scored it worse than the release before."""
     WITHDRAWN = "withdrawn"
     """An operator took it back."""
 
@@ -65,6 +71,9 @@ class ReleaseRecord:
         score: of its version, when it was released; 0 if that was not measured.
         metric: of the score, by its name among a version's metrics; empty if it was not measured.
         judged: whether the reports of the devices were counted.
+        compared: whether a round has asked devices to compare it with the release before, or none has to.
+        comparison: the result of that; None for none.
+        outdated: whether its score is no measure for later versions, because the model or the data have changed.
         reason: why it was released or taken back.
     """
 
@@ -73,6 +82,9 @@ class ReleaseRecord:
     score: float = 0.0
     metric: Annotated[str, Length(0, 40)] = ""
     judged: bool = False
+    compared: bool = False
+    comparison: Comparison | None = None
+    outdated: bool = False
     reason: Annotated[str, Length(0, 300)] = ""
 
 
@@ -107,8 +119,14 @@ class ReleaseLog:
         return self.named if before is None else (*self.named, before.release)
 
     @property
+    def to_compare(self) -> tuple[Release, ...]:
+        """The newest release and the one that it replaces, until devices have compared them; else nothing."""
+        record = self.last(ReleaseStage.STAGED) or self.last(ReleaseStage.IN_FORCE)
+        return () if record is None or record.compared or len(self.needed) < 2 else self.needed[:2]
+
+    @property
     def was_taken_back(self) -> bool:
-        """Whether devices held the newest release back."""
+        """Whether the newest release was taken back because it is worse on devices."""
         return bool(self.records) and self.records[-1].stage is ReleaseStage.WORSE
 
     def is_due(self, version: int, every: int) -> bool:
@@ -120,14 +138,24 @@ class ReleaseLog:
         if score is None:
             return False
         good = (ReleaseStage.IN_FORCE, ReleaseStage.REPLACED)
-        known = [each.score for each in self.records if each.stage in good and each.metric == _name(score)]
+        valid = (each for each in self.records if each.stage in good and not each.outdated)
+        known = [each.score for each in valid if each.metric == _name(score)]
         if not known:
             return False
         best = min(known) if score.metric is Metric.ERROR else max(known)
         return worse_by(best, score.value, score.metric) > tolerance
 
+    def forget_scores(self, *, held_out_only: bool = False) -> ReleaseLog:
+        """Stop measuring later versions by the scores so far, or by those on the devices' held-out examples."""
+        kept = set(Metric) if held_out_only else set()
+        records = (each if each.metric in kept else replace(each, outdated=True) for each in self.records)
+        return replace(self, records=tuple(records))
+
     def add(self, release: Release, score: Score | None, *, now: int, reason: str = "") -> ReleaseLog:
-        """Release a version, for the devices that the release names."""
+        """Release a version, for the devices that the release names.
+
+        A ``reason`` marks an operator's choice, which a slightly lower score on devices does not overrule.
+        """
         staged = release.fraction < 1 or bool(release.labels) or bool(release.sites)
         now = self._next(now)
         log = self._end(ReleaseStage.STAGED, ReleaseStage.SKIPPED)
@@ -138,6 +166,7 @@ class ReleaseLog:
             stage=ReleaseStage.STAGED if staged else ReleaseStage.IN_FORCE,
             score=0.0 if score is None else score.value,
             metric="" if score is None else _name(score),
+            compared=bool(reason),
             reason=reason,
         )
         if len(log.records) >= _MOST_ROWS:
@@ -147,7 +176,7 @@ class ReleaseLog:
 
     def add_published(self, release: Release, record: VersionRecord) -> ReleaseLog:
         """Release a version that an operator published or went back to: it is meant for applications."""
-        return self.add(release, Score.of(record.metrics), now=record.created, reason="published")
+        return self.forget_scores().add(release, Score.of(record.metrics), now=record.created, reason="published")
 
     def promote(self, now: int) -> ReleaseLog:
         """Put the staged release in force."""
@@ -181,7 +210,9 @@ class ReleaseLog:
         old = self.last(stage)
         if old is None:
             return replace(self, decided=now)
-        record = replace(old, stage=ReleaseStage.IN_FORCE, release=replace(old.release, decided=now), judged=True)
+        record = replace(
+            old, stage=ReleaseStage.IN_FORCE, release=replace(old.release, decided=now), judged=True, compared=True
+        )
         return replace(self, records=tuple(record if each is old else each for each in self.records), decided=now)
 
     def _end(self, stage: ReleaseStage, after: ReleaseStage, reason: str = "") -> ReleaseLog:
@@ -259,6 +290,30 @@ def judge(log: ReleaseLog, lists: Iterable[DeviceList], now: int) -> ReleaseLog:
     return replace(log, records=tuple(judged if each is record else each for each in log.records))
 
 
+def judge_scores(
+    log: ReleaseLog, comparison: Comparison | None, metric: Metric, *, tolerance: float, now: int
+) -> ReleaseLog:
+    """Record how the releases `ReleaseLog.to_compare` scored on devices, and take the newer one back if it is worse.
+
+    It must be worse by more than ``tolerance`` over all examples, and on more devices than chance explains. Each device
+    has one vote in the latter, so that no single one decides.
+    """
+    record = log.last(ReleaseStage.STAGED) or log.last(ReleaseStage.IN_FORCE)
+    assert record is not None
+    scored = replace(record, compared=True, comparison=comparison)
+    log = replace(log, records=tuple(scored if each is record else each for each in log.records))
+    if comparison is None or worse_by(comparison.older, comparison.newer, metric) <= tolerance:
+        return log
+    if comparison.worse - comparison.better <= _SURE * math.sqrt(comparison.worse + comparison.better):
+        return log
+    reason = (
+        f"worse on {comparison.worse} of {comparison.devices} devices: "
+        f"{metric} {comparison.newer:.4g} after {comparison.older:.4g}"
+    )
+    _log.error("release of version %d is %s; the release before is used again", record.release.version, reason)
+    return log.take_back(ReleaseStage.WORSE, reason, now) or log
+
+
 def due(log: ReleaseLog, policy: ReleasePolicy) -> int | None:
     """Return when to call `judge`, in unix milliseconds; None for no such time."""
     record = log.last(ReleaseStage.STAGED) or log.last(ReleaseStage.IN_FORCE)
@@ -283,5 +338,8 @@ def candidate(
     validated = (score := Score.of(made.metrics)) is not None and not score.held_out
     chosen = made if validated else base
     if not policy.every or not log.is_due(chosen.version, 1 if last else policy.every):
+        return None
+    # Rounds may be faster than stages: if each release ended the stage before it, none would ever be in force.
+    if log.last(ReleaseStage.STAGED) is not None and not last:
         return None
     return None if log.is_worse(Score.of(chosen.metrics), policy.tolerance) else chosen

@@ -3,7 +3,8 @@
 1. `open`: sign a plan for the newest version.
 2. `commit`: gateways propose updates; sign which of them count.
 3. `add_partial_sum`: gateways reveal the sum of these updates.
-4. `step`: make the next version of the sum, evaluate it, store it; or `abort`.
+4. `step`: make the next version of the sum, evaluate it, store it; or `abort`. An evaluation round stores what
+   the devices measured instead.
 
 `state` decides when each of them is due, and `publish` sends what they store. Each method but `step` is a part of the
 transaction that handles the event before it.
@@ -31,6 +32,7 @@ from fleetfed.cloud_coordinator.coordinator.quarantine import QUARANTINE, Quaran
 from fleetfed.cloud_coordinator.coordinator.state import Exchange, Round
 from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import (
+    EVALUATES,
     PRIVACY,
     ExchangeRecord,
     History,
@@ -69,6 +71,7 @@ from fleetfed.shared.wire.messages import (
     Weighting,
 )
 from fleetfed.shared.wire.results import Results, RoundResult, latest, pack_ids, short_id
+from fleetfed.shared.wire.survey import Survey
 
 if TYPE_CHECKING:
     from fleetfed.cloud_coordinator.coordinator.service import Coordinator
@@ -120,7 +123,7 @@ class Rounds:
 
     # --- 1. The plan --------------------------------------------------------------------------------------------------
 
-    def check(self, settings: RoundSettings, now: int) -> None:
+    def check(self, settings: RoundSettings, now: int, *, evaluation: bool = False) -> None:
         """Check that these settings make a plan that the fleet's policy allows.
 
         Raises:
@@ -129,7 +132,7 @@ class Rounds:
             PrivacyBudgetError: one more round would exceed the budget.
         """
         number = self._coordinator.machine.last_round + 1
-        self._plan(settings, number=number, now=now, secret=self._new_secret(settings))
+        self._plan(settings, number=number, now=now, secret=self._new_secret(settings), evaluation=evaluation)
 
     def open(self, instruction: events.OpenRound, now: int) -> events.RoundOpened | events.OpenRefused:
         """Sign and store a round's plan, and its secret if it needs one."""
@@ -143,7 +146,14 @@ class Rounds:
             key = newest.message
         try:
             secret = self._new_secret(settings)
-            plan = self._plan(settings, number=instruction.number, now=now, secret=secret, helper=key)
+            plan = self._plan(
+                settings,
+                number=instruction.number,
+                now=now,
+                secret=secret,
+                helper=key,
+                evaluation=instruction.evaluation,
+            )
         except RemoteProtocolError as error:
             coordinator.rejected.add(error.reason)
             _log.error("no round is opened: %s", error)
@@ -166,7 +176,9 @@ class Rounds:
             awaited=instruction.awaited,
             opened=now,
             expires=plan.expires,
-            report={"mode": plan.mode.value} | ({PRIVACY: spent} if spent else {}),
+            report={"mode": plan.mode.value}
+            | ({PRIVACY: spent} if spent else {})
+            | ({EVALUATES: plan.model_version} if plan.evaluation else {}),
         )
         self._store.open_round(record)
         self._store.put_document(PLAN, record.plan)
@@ -182,7 +194,14 @@ class Rounds:
         return SealSecret.from_bytes(self._randomness(KEY_SIZE), settings.suite)
 
     def _plan(
-        self, settings: RoundSettings, *, number: int, now: int, secret: SealSecret, helper: bytes = _ANY_HELPER
+        self,
+        settings: RoundSettings,
+        *,
+        number: int,
+        now: int,
+        secret: SealSecret,
+        evaluation: bool,
+        helper: bytes = _ANY_HELPER,
     ) -> Plan:
         """Return a plan, to which each mode of rounds adds its part."""
         coordinator, verifier = self._coordinator, self._coordinator.verifier
@@ -201,7 +220,9 @@ class Rounds:
                 policy=verifier.policy.version,
                 quarantined=tuple(sorted(self.quarantine.aside)),
                 history=history,
-                seconds=self._training_time(settings, history),
+                seconds=_evaluation_time(settings) if evaluation else self._training_time(settings, history),
+                survey=coordinator.surveys.choose(settings, evaluation=evaluation),
+                evaluation=evaluation,
             )
             plan = add_mode(plan, settings, secret=secret, helper=helper, budget=self.privacy, clips=base.clips)
         except ValueError as error:
@@ -221,7 +242,7 @@ class Rounds:
         for record in self._store.rounds(limit=_LOOK_BACK):
             members = (each for exchange in self._store.exchanges(record.number) for each in exchange.members)
             times = [each.signed_at - record.opened for each in members if each.signed_at]
-            if times and record.base >= history.since:
+            if times and record.base >= history.since and not record.is_evaluation:
                 usual = statistics.median(times) / 1000
                 wanted = max(round(settings.patience * usual, 1), _SHORTEST_TRAINING)
                 return min(wanted, settings.deadline / TRAINING_MARGIN)
@@ -258,6 +279,7 @@ class Rounds:
             cohort_cap=plan.quorum.cohort_cap,
             awaited=record.awaited,
             rules=self.current.site_rules,
+            evaluation=plan.evaluation,
         )
 
     def _keeps_secret(self, record: RoundRecord) -> bool:
@@ -370,6 +392,9 @@ class Rounds:
         assert self._sum is not None
         began = coordinator.clock()
         total, parts = self._sum.report()
+        if self.current.plan.evaluation:
+            self._store_evaluation(self.current.plan, total)
+            return
         sums, robust = self.sums(), None
         if settings.robust is not Robust.NONE:
             robust = RobustRule(rule=settings.robust, trim=settings.trim, iterations=settings.iterations, parts=parts)
@@ -389,6 +414,7 @@ class Rounds:
                 coordinator.handle(self._stop(judgement))
                 return
             sums.keep_state(made.noise)
+            coordinator.change_releases(coordinator.surveys.judge_release(self.current.plan, made.meta))
             coordinator.handle(self._store_version(number, made, release, began=began))
         sums.forget_state()
         if made.record.version % _COLLECT_EVERY == 0:
@@ -446,6 +472,7 @@ class Rounds:
         # How well an update compresses tells something of its device's data.
         hides_sizes = PRIVACY in before.report and not self.current.equal_sizes
         measured = metrics | holdout_metrics(meta, coordinator.versions.card(version).metric)
+        measured |= coordinator.surveys.record(self.current.plan, meta, version=version.version)
         closed = replace(
             before,
             outcome=Outcome.COMMITTED.value,
@@ -461,6 +488,28 @@ class Rounds:
         values = ", ".join(f"{name} {value:.4g}" for name, value in metrics.items())
         _log.info("round %d: version %d of %d devices: %s", number, version.version, meta.count, values)
         return events.StepStored(version=version.version, score=Score.of(closed.report))
+
+    def _store_evaluation(self, plan: Plan, total: PartialSum) -> None:
+        """Store what the devices measured in an evaluation round, and the end of the round."""
+        coordinator = self._coordinator
+        # Each partial sum was checked, and the bounds of the words add up as the words do.
+        meta = total.meta()
+        exchanges, before = self._store.exchanges(plan.round), self.record(plan.round)
+        with coordinator.transaction():
+            coordinator.change_releases(coordinator.surveys.judge_release(plan, meta))
+            measured = holdout_metrics(meta, plan.metric) | {"holdout_examples": meta.holdout_examples}
+            measured |= coordinator.surveys.record(plan, meta, version=0)
+            closed = replace(
+                before,
+                outcome=Outcome.EVALUATED.value,
+                closed=coordinator.clock(),
+                participants=meta.count,
+                update_bytes=sum(member.size for exchange in exchanges for member in exchange.contributors),
+                report=before.report | _report(exchanges, None, measured),
+            )
+            self._end(closed, exchanges)
+            _log.info("round %d: %d devices evaluated version %d", plan.round, meta.count, plan.model_version)
+            coordinator.handle(events.EvaluationStored())
 
     def _stop(self, judgement: Judgement) -> events.ModelCollapsed:
         _log.error("rounds are paused: %s. %s", judgement.collapse, judgement.advice)
@@ -478,6 +527,8 @@ class Rounds:
         found = before.report | _report(exchanges, None, {})
         record = replace(before, outcome=Outcome.ABORTED.value, reason=reason[:_REASON], closed=now, report=found)
         self._end(record, exchanges)
+        if record.is_evaluation:
+            return []
         if problem := aborts.lasting_failure(map(report.history_row, coordinator.history), failures=machine.failures):
             return [events.PauseRequested(problem)]
         if machine.run.collapsed:
@@ -500,7 +551,7 @@ class Rounds:
             # The run has a problem at this point only if the round's sum could not be applied.
             found |= {
                 "remedy": aborts.remedy(row, self._settings.labels),
-                "step_failed": bool(coordinator.machine.run.problem),
+                "step_failed": bool(coordinator.machine.run.problem) and not record.is_evaluation,
             }
             _log.warning("round %d: aborted: %s", number, aborts.explain(row))
         record = replace(record, report=found)
@@ -608,6 +659,11 @@ class Rounds:
         return self._coordinator.sign(kind, body, now=now, round=number)
 
 
+def _evaluation_time(settings: RoundSettings) -> float:
+    """Return the seconds that a quorum waits for slow devices in an evaluation round, so that their data count too."""
+    return settings.training.seconds or min(_SHORTEST_TRAINING, settings.deadline / TRAINING_MARGIN)
+
+
 def make_plan(
     settings: RoundSettings,
     *,
@@ -621,6 +677,8 @@ def make_plan(
     seconds: float = 0.0,
     policy: int = 0,
     quarantined: tuple[str, ...] = (),
+    survey: Survey | None = None,
+    evaluation: bool = False,
 ) -> Plan:
     """Return the plan of round ``number``; the modes of rounds that are not plain add their part to it.
 
@@ -636,6 +694,7 @@ def make_plan(
         seconds: that devices have for training; 0 takes the time of the settings.
         policy: version of the pinned policy in force.
         quarantined: ids of the quarantined devices.
+        survey, evaluation: as in `Plan`.
 
     Raises:
         ConfigError: an update cannot be as small as the settings ask for, the model cannot be trained like this, or it
@@ -657,7 +716,9 @@ def make_plan(
     quantization = _quantization(settings, base, card, live=live)
     projection = None
     if settings.update_bytes:
-        projection = choose_projection(card, budget=settings.update_bytes, lane_bits=quantization.lane_bits, seed=nonce)
+        projection = choose_projection(
+            card, budget=settings.update_bytes, lane_bits=quantization.lane_bits, seed=nonce, survey=survey
+        )
     return Plan(
         round=number,
         model_version=base.version,
@@ -686,6 +747,8 @@ def make_plan(
         policy=policy,
         projection=projection,
         defence=settings.defence,
+        survey=survey,
+        evaluation=evaluation,
     )
 
 
@@ -732,7 +795,8 @@ def result_of(record: RoundRecord, exchanges: Iterable[ExchangeRecord]) -> Round
     It names the proposals of gateways whose sum is not in the version, and the updates in sums that were dropped. It
     does not repeat the updates that a commit excludes: the gateway has the commit.
     """
-    if not record.version:
+    version = record.base if record.outcome == Outcome.EVALUATED else record.version
+    if not version:
         return RoundResult(round=record.number, plan=short_id(record.plan_hash), reason=record.reason[:100])
     left_out: defaultdict[str, list[bytes]] = defaultdict(list)
     for each in exchanges:
@@ -744,7 +808,7 @@ def result_of(record: RoundRecord, exchanges: Iterable[ExchangeRecord]) -> Round
     return RoundResult(
         round=record.number,
         plan=short_id(record.plan_hash),
-        version=record.version,
+        version=version,
         left_out={reason: pack_ids(ids) for reason, ids in left_out.items()},
     )
 

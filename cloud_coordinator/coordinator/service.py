@@ -34,6 +34,7 @@ from fleetfed.cloud_coordinator.coordinator.secure.helper import Helpers
 from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine, State
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord, VersionRecord
+from fleetfed.cloud_coordinator.coordinator.surveys import Surveys
 from fleetfed.cloud_coordinator.coordinator.training.quality import CollapseGuard, make_evaluator
 from fleetfed.cloud_coordinator.coordinator.training.versions import REACH, Versions, manifest_of, read_model
 from fleetfed.cloud_coordinator.coordinator.trust import TrustPublisher
@@ -139,6 +140,7 @@ class Coordinator:
         self.rounds = Rounds(self, signer=signer.certificate.key_id, randomness=randomness)
         stored = store.decoded_document(RELEASES, ReleaseLog, what="releases")
         self.releases = stored or ReleaseLog()
+        self.surveys = Surveys(self)
         self.guard = CollapseGuard(config, store=store, versions=self.versions)
         self._publish_first_model()
         self.machine = self._restore()
@@ -157,7 +159,7 @@ class Coordinator:
         self.trust.start()
         self.handle(events.Started())
         self._take_over()
-        if self.config.autostart and self.store.document(RUN) is None:
+        if self.config.autostart and self.machine.run.wish is DesiredState.NOTHING and self.machine.round is None:
             self.handle(events.StartRequested(self.config.rounds))
 
     def _take_over(self) -> None:
@@ -187,6 +189,7 @@ class Coordinator:
             self.helpers.next_deadline(),
             self.trust.due,
             self._judgement_due(),
+            self.surveys.next_evaluation(),
         )
         return min((at for at in deadlines if at is not None), default=None)
 
@@ -205,6 +208,10 @@ class Coordinator:
         due = self._judgement_due()
         if due is not None and now >= due:
             self.change_releases(releases.judge(self.releases, self.fleet.lists.values(), now))
+        due = self.surveys.next_evaluation()
+        if due is not None and now >= due:
+            settings = self.machine.run.settings
+            self.handle(events.EvaluationRequested(fraction=settings.fraction, labels=settings.labels))
         if deadline is not None and (now >= deadline or put_back):
             self.handle(TimerFired())
 
@@ -424,6 +431,8 @@ class Coordinator:
 
     def change_releases(self, changed: ReleaseLog) -> None:
         """Store and publish other releases of the versions that there are."""
+        if changed == self.releases:
+            return
         with self.transaction():
             named = self.releases.named
             self._store_releases(changed)
@@ -467,10 +476,16 @@ class Coordinator:
         if stored is not None:
             self.verifier.revoke(own_message(stored, Revocations)[0])
         run = self.store.decoded_document(RUN, Run, what="run") or Run(settings=self.config.rounds)
+        if run.wish is DesiredState.NOTHING and not run.evaluation:
+            # Only an evaluation round has stored these settings; no operator has chosen them.
+            run = Run(settings=self.config.rounds)
         rounds, newest = self.store.rounds(limit=report.HISTORY), self.newest()
         last = rounds[0] if rounds else None
         self.store.drop_seals(but=0 if last is None or last.outcome else last.number)
-        round_ = None if last is None or last.outcome else self.rounds.restore(last, run.settings)
+        round_ = None
+        if last is not None and not last.outcome:
+            asked = run.evaluation if last.is_evaluation else None
+            round_ = self.rounds.restore(last, asked.apply(run.settings) if asked else run.settings)
         made = next((each for each in rounds if each.number >= run.first_round and each.version), None)
         return CoordinatorMachine(
             run=run,

@@ -13,6 +13,8 @@ paused                  an operator, or a collapse of the model, stopped the rou
 finished                the rounds, or the target, that were asked for are reached
 ======================  ==============================================================================================
 
+An evaluation round passes the same states from waiting to stepping, and then leaves the run as it found it.
+
 The operator's request (`Run`) is durable, and so is everything in `Round`; the state follows from both. A restart
 therefore needs only the database: create `CoordinatorMachine` from it, then handle `Started`.
 """
@@ -30,7 +32,10 @@ from fleetfed.cloud_coordinator.coordinator.events import (
     AbortRequested,
     CertificatesRevoked,
     CommitStored,
+    DataDrifted,
     DesiredState,
+    EvaluationRequested,
+    EvaluationStored,
     Event,
     FleetChanged,
     Instruction,
@@ -147,6 +152,7 @@ class Round:
         cohort_cap: most contributors.
         awaited: gateways to wait for.
         rules: of each site, in split mode.
+        evaluation: whether devices only measure the model.
     """
 
     def __init__(
@@ -160,6 +166,7 @@ class Round:
         cohort_cap: int,
         awaited: Iterable[str],
         rules: SiteRules | None = None,
+        evaluation: bool = False,
     ) -> None:
         self.number = number
         self.plan = plan
@@ -169,6 +176,7 @@ class Round:
         self.cohort_cap = cohort_cap
         self.awaited = set(awaited)
         self.rules = rules
+        self.evaluation = evaluation
         self.exchanges: dict[str, Exchange] = {}
         self.holder: dict[str, str] = {}
         self.seeds: set[bytes] = set()
@@ -364,6 +372,9 @@ class State(StrEnum):
     FINISHED = "finished"
 
 
+_BETWEEN_ROUNDS: Final = (State.IDLE, State.WAITING, State.PAUSED, State.FINISHED)
+
+
 class CoordinatorMachine(Machine[State, Event, Instruction]):
     """The coordinator's state machine: takes events and the time, returns instructions, does no I/O.
 
@@ -374,16 +385,19 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         made: versions that this run's rounds have made.
         score: of the last of them; None if it was not measured.
         round_: the open round.
+
+    Attributes:
+        evaluation_requested: when the last evaluation round was asked for, in unix milliseconds; 0 for never.
     """
 
     NAME = "coordinator"
     MOVES: ClassVar = {
         State.NO_MODEL: {State.IDLE, State.WAITING, State.PAUSED},
         State.IDLE: {State.WAITING},
-        State.WAITING: {State.OPENING, State.PAUSED},
-        State.OPENING: {State.COLLECTING, State.WAITING, State.PAUSED},
-        State.COLLECTING: {State.STEPPING, State.WAITING, State.PAUSED},
-        State.STEPPING: {State.WAITING, State.PAUSED, State.FINISHED},
+        State.WAITING: {State.OPENING, State.IDLE, State.PAUSED, State.FINISHED},
+        State.OPENING: {State.COLLECTING, *_BETWEEN_ROUNDS},
+        State.COLLECTING: {State.STEPPING, *_BETWEEN_ROUNDS},
+        State.STEPPING: {*_BETWEEN_ROUNDS},
         State.PAUSED: {State.WAITING, State.FINISHED},
         State.FINISHED: {State.WAITING, State.PAUSED},
     }
@@ -402,6 +416,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self.round = round_
         self.last_round = last_round
         self.made = made
+        self.evaluation_requested = 0
         self.fleet = FleetChanged(gateways=frozenset(), devices=0)
         self._attendance = Attendance()
         self._requirement = DeviceRequirement()
@@ -418,7 +433,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         if self.state is State.COLLECTING and self.round is not None:
             return self.round.expires
         if self.state is State.WAITING:
-            return self._not_before if self._fleet_is_ready() else self._requirement.next_deadline()
+            return self._opens_at if self._fleet_is_ready() else self._requirement.next_deadline()
         return None
 
     @property
@@ -429,7 +444,17 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     @property
     def next_round(self) -> int:
         """Unix milliseconds at which the next round opens; 0 unless only the interval keeps it from opening."""
-        return self._not_before if self.state is State.WAITING and self._fleet_is_ready() else 0
+        return self._opens_at if self.state is State.WAITING and self._fleet_is_ready() else 0
+
+    @property
+    def _opens_at(self) -> int:
+        """The earliest time of the next round; an evaluation round does not wait for the interval."""
+        return min(self._not_before, self._waiting_since + _SETTLE) if self.run.evaluation else self._not_before
+
+    @property
+    def _is_finished(self) -> bool:
+        """Whether the run has made its rounds or reached its target, and was not paused since."""
+        return self.run.wish is DesiredState.ROUNDS and (self.reached or 0 < self.run.settings.rounds <= self.made)
 
     @property
     def reached(self) -> bool:
@@ -440,6 +465,8 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def needed(self) -> int:
         """Number of devices that must be ready or asleep before a round opens; at least the minimum for a version."""
         settings = self.run.settings
+        if self.run.evaluation:
+            return settings.quorum_minimum
         return max(self._requirement.needed(settings.start_when, revoked=self.run.revoked), settings.quorum_minimum)
 
     @property
@@ -458,7 +485,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         """Assert every invariant."""
         assert (self.round is not None) == (self.state in (State.COLLECTING, State.STEPPING)), self.state
         assert self._has_model or self.state is State.NO_MODEL
-        assert self.state is not State.WAITING or self.run.wish is DesiredState.ROUNDS
+        assert self.state is not State.WAITING or self.run.wish is DesiredState.ROUNDS or self.run.evaluation
         assert self.state is not State.STEPPING or (self.round is not None and self.round.enough)
         if self.round is not None:
             assert self.round.number == self.last_round
@@ -494,6 +521,11 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
                 return [StoreRun(), *self._stay_or_idle(now)]
             case ResumeRequested():
                 return self._resume_run(now)
+            case EvaluationRequested():
+                self.run, self.evaluation_requested = replace(self.run, evaluation=event), now
+                return [StoreRun(), *self._stay_or_idle(now)]
+            case AbortRequested(reason) if self.run.evaluation and (self.round is None or self.round.evaluation):
+                return self._end_evaluation(now) if self.round is None else self._abort(reason, now)
             case AbortRequested(reason):
                 assert self.state is State.COLLECTING
                 self.run = replace(self.run, wish=DesiredState.PAUSE)
@@ -517,6 +549,10 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
                 self._score = score
                 self._failures = 0
                 return [PublishModel(), PublishEnd(), *self._schedule_next(now)]
+            case EvaluationStored():
+                return [PublishEnd(), *self._end_evaluation(now)]
+            case DataDrifted():
+                return self._run_again()
             case StepFailed(reason):
                 # The same sums would fail again, and so might the next round's, so an operator has to look at it.
                 self.run = replace(self.run, wish=DesiredState.PAUSE, problem=reason)
@@ -530,13 +566,13 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         """Return the state between rounds that follows from the operator's request."""
         if not self._has_model:
             return State.NO_MODEL
+        if self.run.evaluation:
+            return State.WAITING
         if self.run.wish is DesiredState.NOTHING:
             return State.IDLE
         if self.run.wish is DesiredState.PAUSE:
             return State.PAUSED
-        if self.reached or 0 < self.run.settings.rounds <= self.made:
-            return State.FINISHED
-        return State.WAITING
+        return State.FINISHED if self._is_finished else State.WAITING
 
     def _update_requirement(self, now: int) -> None:
         # Rounds wait for resting devices: `start_when` can say how many must have new examples, for instance.
@@ -554,11 +590,13 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self.state = self._idle_state()
         self._adjust_for_clock_change(now)
         self._update_requirement(now)
-        if self.state is not State.WAITING or now < self._not_before or not self._fleet_is_ready():
+        if self.state is not State.WAITING or now < self._opens_at or not self._fleet_is_ready():
             return [PublishStatus()]
         self.state = State.OPENING
         self.last_round += 1
-        return [OpenRound(number=self.last_round, settings=self.run.settings, awaited=self._invited())]
+        asked = self.run.evaluation
+        settings = asked.apply(self.run.settings) if asked else self.run.settings
+        return [OpenRound(number=self.last_round, settings=settings, awaited=self._invited(), evaluation=bool(asked))]
 
     def _stay_or_idle(self, now: int) -> list[Instruction]:
         """Continue an open round; without one, do what the operator's request now asks for."""
@@ -621,7 +659,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self._has_model = True
         # An operator who rolls back wants to look at that version first, and a finished run must not start again only
         # because the model that reached its target is no longer the newest one.
-        pauses = self.run.wish is DesiredState.ROUNDS and (event.rollback or self.state is State.FINISHED)
+        pauses = self.run.wish is DesiredState.ROUNDS and (event.rollback or self._is_finished)
         if pauses:
             self.run = replace(self.run, wish=DesiredState.PAUSE)
         # The score belongs to the model that was replaced.
@@ -656,6 +694,18 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self._retry_soon(now)
         return [StoreRun(), *self._idle(now)]
 
+    def _run_again(self) -> list[Instruction]:
+        """Let a finished run start again after the open round; a paused one waits for its operator."""
+        if not self._is_finished:
+            return []
+        self.run = replace(self.run, first_round=self.last_round + 1)
+        self.made, self._score = 0, None
+        return [StoreRun()]
+
+    def _end_evaluation(self, now: int) -> list[Instruction]:
+        self.run = replace(self.run, evaluation=None)
+        return [StoreRun(), *self._idle(now)]
+
     def _resume_run(self, now: int) -> list[Instruction]:
         self.run = replace(self.run, wish=DesiredState.ROUNDS, problem="", collapsed=False)
         if self._failures and self.round is None:
@@ -667,13 +717,18 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def _collect(self, round_: Round) -> list[Instruction]:
         self.round = round_
         self.state = State.COLLECTING
-        solved = bool(self.run.problem)
-        self.run = replace(self.run, problem="")
+        # An evaluation round solves nothing of what paused the run.
+        solved = bool(self.run.problem) and self.run.wish is not DesiredState.PAUSE
+        if solved:
+            self.run = replace(self.run, problem="")
         return [*([StoreRun()] if solved else []), PublishPlan(), PublishStatus()]
 
     def _retry_opening(self, event: OpenRefused, now: int) -> list[Instruction]:
         # No plan was published under this number, so the next round takes it.
         self.last_round -= 1
+        if self.run.evaluation:
+            self.run = replace(self.run, problem=self.run.problem or event.reason)
+            return self._end_evaluation(now)
         self._failures += 1
         # A lasting problem makes every further attempt fail as well, so an operator has to look at it.
         wish = self.run.wish if event.passing else DesiredState.PAUSE
@@ -744,6 +799,8 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def _abort(self, reason: str, now: int) -> list[Instruction]:
         assert self.round is not None
         number = self.round.number
+        if self.round.evaluation:
+            return [StoreAbort(number, reason), PublishEnd(), *self._end_evaluation(now)]
         self._failures += 1
         return [StoreAbort(number, reason), PublishEnd(), *self._schedule_next(now)]
 

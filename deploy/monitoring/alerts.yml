@@ -70,9 +70,16 @@ groups:
         expr: fleetfed_release_taken_back == 1
         labels: {severity: ticket, failure: divergence}
         annotations:
-          summary: Devices held a release back
+          summary: A release is worse on devices
           description: Applications use the version before it again; `fleetfed release list` says why.
           runbook_url: docs/runbooks/release-taken-back.md
+      - alert: FleetfedDrift
+        expr: fleetfed_data_drifted == 1
+        labels: {severity: ticket, failure: divergence}
+        annotations:
+          summary: The devices' data have drifted
+          description: They differ from those that the release was trained on; `fleetfed round status` says how.
+          runbook_url: docs/runbooks/drift.md
       - alert: FleetfedDivergence
         expr: |
           fleetfed_model_loss{data="validation"} > 1.5 * min_over_time(fleetfed_model_loss{data="validation"}[6h])

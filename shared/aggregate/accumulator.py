@@ -25,6 +25,7 @@ from fleetfed.shared.aggregate.lanes import LaneLayout, Values, Words, levels
 from fleetfed.shared.aggregate.meta import MetaLayout, MetaSum, PrivateMeta
 from fleetfed.shared.errors import LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.metric import Metric
+from fleetfed.shared.wire.survey import Survey
 
 _NARROW_MAX: Final = (1 << 15) - 1
 _WORTHWHILE: Final = 16
@@ -98,9 +99,10 @@ class Ring:
         noise: RingNoise | None = None,
         most: int = 1,
         metric: Metric = Metric.ACCURACY,
+        survey: Survey | None = None,
     ) -> Ring:
         """Return the ring of a plan; ``sizes`` come from the model card, ``most`` is its cohort's limit."""
-        meta = MetaLayout(sizes, weight_cap, None if noise is None else noise.meta(most), metric)
+        meta = MetaLayout(sizes, weight_cap, None if noise is None else noise.meta(most), metric, survey)
         return cls(LaneLayout(sum(sizes), lane_bits, meta.words), meta, bits, noise)
 
     @property

@@ -13,6 +13,7 @@ holdout_score         sum of their metrics for the version that the round starts
 holdout_loss          sum of their losses, in units of 2**-16
 clipped  (T words)    per tensor, clipped coordinates
 log2_rms (T words)    per tensor, log2 of the weighted delta's rms plus 24, in units of 2**-8, within 0..32
+survey                the answers to the plan's survey, if it has one (`fleetfed.shared.aggregate.survey`)
 ====================  =========================================================================================
 
 One contribution's word is below 2**46, so that the sum over the largest cohort (100,000, below 2**17) stays below
@@ -36,8 +37,10 @@ from typing import Final
 import numpy as np
 
 from fleetfed.shared.aggregate.lanes import Words
+from fleetfed.shared.aggregate.survey import Comparison, ProfileSum, decode_survey, encode_survey, survey_words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.metric import Metric
+from fleetfed.shared.wire.survey import Survey
 
 _FIXED: Final = 1 << 16
 _LOG_UNIT: Final = 1 << 8
@@ -62,6 +65,7 @@ class Contribution:
         holdout_loss: mean over them; 0 where there are none.
         clipped: per tensor, from `quantize.Quantized`.
         log2_rms: per tensor, from `quantize.Quantized`.
+        comparison, profile: answers to the plan's survey, as `encode_survey` takes them.
     """
 
     weight: int
@@ -72,6 +76,8 @@ class Contribution:
     holdout_loss: float = 0.0
     clipped: tuple[int, ...]
     log2_rms: tuple[float, ...]
+    comparison: Comparison | None = None
+    profile: tuple[float, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,6 +97,7 @@ class MetaSum:
         log2_rms: per tensor, mean over the contributions.
         beyond: under differential privacy with a clip that adapts: the noised fraction of the contributions that were
             longer than it, perhaps below 0 or above 1; None elsewhere.
+        comparison, profile: answers to the plan's survey; None if no device gave one.
     """
 
     count: int
@@ -103,6 +110,8 @@ class MetaSum:
     clipped: tuple[float, ...]
     log2_rms: tuple[float, ...]
     beyond: float | None = None
+    comparison: Comparison | None = None
+    profile: ProfileSum | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -127,12 +136,14 @@ class MetaLayout:
         weight_cap: largest weight that the plan allows.
         private: the reduced words of a round under differential privacy; None for all of them.
         metric: of the model.
+        survey: of the plan; None for none.
     """
 
     sizes: tuple[int, ...]
     weight_cap: int = 1
     private: PrivateMeta | None = None
     metric: Metric = Metric.ACCURACY
+    survey: Survey | None = None
 
     def __post_init__(self) -> None:
         if not self.sizes or min(self.sizes) < 1 or not 1 <= self.weight_cap <= _WORD_CAP:
@@ -141,7 +152,7 @@ class MetaLayout:
     @property
     def words(self) -> int:
         """M, meta words."""
-        return _PRIVATE if self.private is not None else meta_words(len(self.sizes))
+        return _PRIVATE if self.private is not None else meta_words(len(self.sizes), self.survey)
 
     def encode_private(self, *, beyond: bool) -> Words:
         """Return one contribution's meta words under differential privacy: uint64 of shape (words,)."""
@@ -185,6 +196,7 @@ class MetaLayout:
             _fixed(c.holdout_loss * c.holdout_examples),
             *c.clipped,
             *(_log_word(value) for value in c.log2_rms),
+            *(() if self.survey is None else encode_survey(self.survey, c.comparison, c.profile)),
         ]
         return np.array(words, dtype=np.uint64)
 
@@ -207,7 +219,7 @@ class MetaLayout:
         values = [int(word) for word in words]
         n, weight, examples, training, held, score, loss = values[:_SCALARS]
         t = len(self.sizes)
-        clipped, logs = values[_SCALARS : _SCALARS + t], values[_SCALARS + t :]
+        clipped, logs = values[_SCALARS : _SCALARS + t], values[_SCALARS + t : meta_words(t)]
         _check_count(n, count)
         _check("weight", weight, n, n * self.weight_cap)
         for name, value in (("examples", examples), ("training_loss", training), ("holdout_loss", loss)):
@@ -217,6 +229,9 @@ class MetaLayout:
         for i, (size, value, log) in enumerate(zip(self.sizes, clipped, logs, strict=True)):
             _check(f"clipped[{i}]", value, 0, n * size)
             _check(f"log2_rms[{i}]", log, 0, n * _LOG_SPAN * _LOG_UNIT)
+        comparison = profile = None
+        if self.survey is not None:
+            comparison, profile = decode_survey(self.survey, values[meta_words(t) :], count=n, metric=self.metric)
         return MetaSum(
             count=n,
             weight=weight,
@@ -227,6 +242,8 @@ class MetaLayout:
             holdout_loss=loss / _FIXED / held if held else None,
             clipped=tuple(value / (n * size) for value, size in zip(clipped, self.sizes, strict=True)),
             log2_rms=tuple(log / _LOG_UNIT / n + _LOG_LOW for log in logs),
+            comparison=comparison,
+            profile=profile,
         )
 
     def level_holdout(self, total: Words, each: Sequence[Words]) -> Words:
@@ -276,9 +293,9 @@ class MetaLayout:
         )
 
 
-def meta_words(tensors: int) -> int:
-    """Return M for a model of so many tensors."""
-    return _SCALARS + 2 * tensors
+def meta_words(tensors: int, survey: Survey | None = None) -> int:
+    """Return M for a model of so many tensors, in a plan with this survey."""
+    return _SCALARS + 2 * tensors + (0 if survey is None else survey_words(survey))
 
 
 def _fixed(value: float) -> int:

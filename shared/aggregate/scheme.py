@@ -59,7 +59,9 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
         if (plan.mode is Mode.SPLIT) != (plan.split is not None):
             raise ValueError(f"a plan in {plan.mode} mode {'without' if plan.split is None else 'with'} masks")
         noise = _checked_noise(plan)
-        travelling = sizes
+        if plan.evaluation and (plan.projection is not None or quantization.error_feedback):
+            raise ValueError("an evaluation goes neither with a projection nor with error feedback")
+        travelling = (1,) * len(sizes) if plan.evaluation else sizes
         if plan.projection is not None:
             if plan.privacy is not None or quantization.error_feedback:
                 raise ValueError("a projection goes neither with differential privacy nor with error feedback")
@@ -73,6 +75,7 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
             noise=noise,
             most=plan.quorum.cohort_cap,
             metric=plan.metric,
+            survey=plan.survey,
         )
         if plan.quorum.cohort_cap > ring.capacity:
             raise ValueError(f"a cohort of {plan.quorum.cohort_cap} on a ring for {ring.capacity}")
@@ -90,6 +93,8 @@ def _checked_noise(plan: Plan) -> RingNoise | None:
     """
     if plan.privacy is None:
         return None
+    if plan.survey is not None or plan.evaluation:
+        raise ValueError("measurements have no noise, so a private round cannot ask for them")
     # Imported late: a device in rounds without differential privacy carries nothing of this.
     from fleetfed.shared.privacy.mechanism import check_privacy, ring_noise
 

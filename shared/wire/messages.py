@@ -33,6 +33,7 @@ from fleetfed.shared.wire.fields import (
 from fleetfed.shared.wire.masking import Bucket, NonceHash, Split
 from fleetfed.shared.wire.privacy import Privacy
 from fleetfed.shared.wire.projection import Projection
+from fleetfed.shared.wire.survey import Survey
 
 # --- Objects that are fetched by content -----------------------------------------------------------------------------
 
@@ -309,6 +310,8 @@ class Plan:
         projection: how updates travel as a few numbers for each large tensor; None for every value.
         defence: how leaf gateways meet outliers, in plain mode; None for not at all.
         policy: version of the pinned policy that it was made under; 0 where the fleet has none.
+        survey: what else devices measure, to be summed with their updates; None for nothing.
+        evaluation: whether devices only measure the model. Their updates then have one zero for each tensor.
     """
 
     round: Positive
@@ -334,6 +337,8 @@ class Plan:
     projection: Projection | None = None
     defence: Defence | None = None
     policy: Count = 0
+    survey: Survey | None = None
+    evaluation: bool = False
 
     def training_of(self, labels: Mapping[str, str]) -> Training:
         """Return the training settings for a device with these labels."""
@@ -351,6 +356,8 @@ class Outcome(StrEnum):
 
     COMMITTED = "committed"
     """A new version was made of it."""
+    EVALUATED = "evaluated"
+    """Devices measured the model without training; no version."""
     ABORTED = "aborted"
     """An operator, or too few contributors, ended it; no version."""
 
@@ -609,6 +616,7 @@ class Command(StrEnum):
     """Command of an operator to the coordinator."""
 
     ROUND_START = "round.start"
+    ROUND_EVALUATE = "round.evaluate"
     ROUND_PAUSE = "round.pause"
     ROUND_RESUME = "round.resume"
     ROUND_ABORT = "round.abort"

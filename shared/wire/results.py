@@ -58,7 +58,8 @@ class RoundResult:
     Attributes:
         round: its number.
         plan: the first 8 bytes of its plan's hash.
-        version: that holds them, but for those left out; 0 if no version holds any.
+        version: that holds them, but for those left out; 0 if no version holds any. In an evaluation round,
+            the version that they measured.
         reason: why none counts; empty where there is a version.
         left_out: by reason, the messages that do not count: the first 8 bytes of each id, sorted, end to end.
     """

@@ -33,6 +33,7 @@ from fleetfed_testing.monitored_fleet import (
 )
 from fleetfed_testing.prometheus import ALERTS, needs_prometheus
 from fleetfed_testing.proxies import Proxy
+from fleetfed_testing.trainers import DRIFTED
 
 from fleetfed.cloud_coordinator.demo.layout import BROKER, COORDINATOR, HELPER, HOST, toml
 from fleetfed.cloud_coordinator.keys.keyring import DEFAULT_DAYS, Keyring, NewMember
@@ -171,6 +172,19 @@ async def test_rounds_and_models_that_go_wrong(tmp_path: Path) -> None:
             # The first model knows nothing, and the devices see that.
             await fleet.ask(Command.MODEL_PUBLISH, file=str(fleet.model))
             await prometheus.until(firing={"FleetfedReleaseTakenBack": [{}]})
+
+
+async def test_data_that_drift(tmp_path: Path) -> None:
+    rounds = {**_ROUNDS, "drift": {"rounds": 1}}
+    async with prepared(tmp_path / "fleet", metrics=True, devices=2, trainer="misbehaving", rounds=rounds) as fleet:
+        await fleet.start()
+        async with monitored(fleet) as prometheus:
+            await fleet.ask(Command.RELEASE_HOLD)
+            await fleet.begin(1)
+            await fleet.finished(1)
+            (fleet.folder.path / DRIFTED).touch()
+            await fleet.begin(1)
+            await prometheus.until(firing={"FleetfedDrift": [{}]})
 
 
 async def test_papers_that_end_and_a_helper_that_is_gone(tmp_path: Path) -> None:

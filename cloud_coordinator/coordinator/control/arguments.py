@@ -43,6 +43,13 @@ class Arguments:
             raise CommandError("invalid", f"{self._command}: {name}: {value} is not between {low} and {2**31 - 1}")
         return value
 
+    def fraction(self, name: str) -> float:
+        """Return a number above 0 and up to 1; 1 by default."""
+        value = self._left.pop(name, 1.0)
+        if type(value) not in (int, float) or not 0 < value <= 1:
+            raise CommandError("invalid", f"{self._command}: {name}: expected a number above 0 and up to 1")
+        return float(value)
+
     def binary(self, name: str) -> bytes:
         """Return an argument of bytes."""
         value: bytes = self._take(name, bytes, None)

@@ -29,6 +29,7 @@ from fleetfed.cloud_coordinator.coordinator.events import (
     AbortRequested,
     CertificatesRevoked,
     DesiredState,
+    EvaluationRequested,
     Event,
     ModelStored,
     PauseRequested,
@@ -172,6 +173,10 @@ class CommandHandler:
         match request.command:
             case Command.ROUND_START:
                 return await self._start(arguments)
+            case Command.ROUND_EVALUATE:
+                asked = EvaluationRequested(fraction=arguments.fraction("fraction"), labels=arguments.labels("labels"))
+                arguments.end()
+                return await self._evaluate(asked)
             case Command.ROUND_PAUSE:
                 arguments.end()
                 return self._pause()
@@ -225,7 +230,7 @@ class CommandHandler:
         given = arguments.rest()
         config.refuse_constants(RoundSettings, given, where="round start")
         for name, value in given.items():
-            if isinstance(value, dict) and name in ("training", "privacy", "defence", "quarantine"):
+            if isinstance(value, dict) and name in ("training", "privacy", "defence", "quarantine", "drift"):
                 table[name] = table.get(name, {}) | value
             else:
                 table[name] = value
@@ -235,11 +240,25 @@ class CommandHandler:
         self._check_no_round("round start")
         return lambda: self._handled(StartRequested(settings))
 
-    async def _check(self, settings: RoundSettings) -> None:
+    async def _evaluate(self, asked: EvaluationRequested) -> Callable[[], dict[str, Any]]:
+        machine = self._coordinator.machine
+        if machine.state is State.NO_MODEL:
+            raise CommandError("no_such_version", "there is no model to evaluate; see `fleetfed model publish`")
+        if machine.run.settings.privacy is not None:
+            raise CommandError(
+                "privacy_budget",
+                "the rounds are private, and their budget does not cover scores of devices; use a validation set",
+            )
+        await self._check(asked.apply(machine.run.settings), evaluation=True)
+        if machine.run.evaluation:
+            raise CommandError("round_open", "an evaluation is under way; wait for it, or run `fleetfed round abort`")
+        return lambda: {"evaluation_round": machine.last_round + 1} | self._handled(asked)
+
+    async def _check(self, settings: RoundSettings, *, evaluation: bool = False) -> None:
         await self._coordinator.rounds.privacy.prepare(settings)
         try:
             if self._coordinator.newest() is not None:
-                self._coordinator.rounds.check(settings, self._coordinator.clock())
+                self._coordinator.rounds.check(settings, self._coordinator.clock(), evaluation=evaluation)
         except RemoteProtocolError as error:
             # Every device would decline such a plan, so the operator gets the error instead.
             raise CommandError(error.reason.value, aborts.why_no_plan(error)) from error
@@ -269,7 +288,7 @@ class CommandHandler:
         state = self._coordinator.machine.state
         if state is State.STEPPING:
             raise CommandError("too_late", "the round is closed and its version is being made; roll back instead")
-        if state is not State.COLLECTING:
+        if state is not State.COLLECTING and not self._coordinator.machine.run.evaluation:
             raise CommandError("no_round", f"no round is open; the coordinator is {state}")
         return lambda: self._handled(AbortRequested(reason))
 
@@ -421,8 +440,9 @@ class CommandHandler:
             "absent": awaited.absent(status),
             "rejected": self._coordinator.rejected.snapshot(),
             "trust": self._coordinator.trust.store.status(self._coordinator.clock()),
-            "warnings": self._warnings(),
+            "warnings": [*self._warnings(), *filter(None, [self._coordinator.surveys.drift.warning])],
             "next_round": status.next_round,
+            "evaluating": bool(machine.run.evaluation),
             "settings": _plain(machine.run.settings),
             "privacy": self._coordinator.rounds.promise(),
             "history": [report.history_row(record) for record in self._coordinator.history],

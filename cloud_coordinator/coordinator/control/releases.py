@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import Any
 
 from fleetfed.cloud_coordinator.coordinator.control.errors import CommandError
@@ -34,6 +34,7 @@ def _row(coordinator: Coordinator, record: ReleaseRecord) -> dict[str, Any]:
         "decided": release.decided,
         "score": record.score if record.metric else None,
         "metric": record.metric,
+        "comparison": None if record.comparison is None else asdict(record.comparison),
         "reason": record.reason,
         "fraction": release.fraction,
         "labels": release.labels,

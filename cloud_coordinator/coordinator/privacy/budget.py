@@ -106,7 +106,8 @@ class PrivacyBudget:
         )
         # The noise would be larger than the statistics of layers, which would also use up the norm of a delta.
         training = replace(plan.training, live_statistics=False)
-        plan = replace(plan, privacy=privacy, quantization=quantization, training=training)
+        # The budget does not cover the answers to a survey either.
+        plan = replace(plan, privacy=privacy, quantization=quantization, training=training, survey=None)
         self._check(plan, privacy, settings.epsilon)
         return plan
 

@@ -22,6 +22,8 @@ from fleetfed.shared.wire.messages import BlobRef
 
 PRIVACY: Final = "privacy"
 """Key of the privacy statement (`accounting.statement`) in a round's report."""
+EVALUATES: Final = "evaluates"
+"""Key of the version that an evaluation round measures, in its report."""
 
 
 class Origin(StrEnum):
@@ -125,6 +127,11 @@ class RoundRecord:
     update_bytes: int = 0
     patch_bytes: int = 0
     report: dict[str, Any] = field(default_factory=dict)
+
+    @property
+    def is_evaluation(self) -> bool:
+        """Whether devices only measure the model in this round."""
+        return EVALUATES in self.report
 
     @property
     def privacy_cost(self) -> dict[str, float]:

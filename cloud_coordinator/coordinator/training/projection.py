@@ -14,6 +14,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.secure.box import TAG_SIZE
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.projection import Factor, Projection
+from fleetfed.shared.wire.survey import Survey
 
 _STATISTICS_BITS: Final = 12
 """Fewest bits of an update with moving statistics in it."""
@@ -37,7 +38,9 @@ class _Part:
         return max(1, min(self.rows * share // of, self.rows - 1, self.columns))
 
 
-def choose_projection(card: ModelCard, *, budget: int, lane_bits: int, seed: bytes) -> Projection | None:
+def choose_projection(
+    card: ModelCard, *, budget: int, lane_bits: int, seed: bytes, survey: Survey | None = None
+) -> Projection | None:
     """Return which tensors are sent in part, and how large a part; None if the whole update fits the budget.
 
     Every layer gets the same share of the budget: layers that fit into it are sent whole, the others in part. So small
@@ -48,13 +51,14 @@ def choose_projection(card: ModelCard, *, budget: int, lane_bits: int, seed: byt
         budget: most bytes of a masked body.
         lane_bits: of the plan.
         seed: 16 bytes, new in every round.
+        survey: of the plan; its answers take a part of the budget.
 
     Raises:
         ConfigError: the tensors that must be sent whole do not fit.
     """
     sizes = tuple(slot.size for slot in card.tensors)
     lanes = WORD_BITS // lane_bits
-    room = ((budget - TAG_SIZE) // 8 - meta_words(len(sizes))) * lanes
+    room = ((budget - TAG_SIZE) // 8 - meta_words(len(sizes), survey)) * lanes
     if sum(sizes) <= room:
         return None
     parts = {tensor: part for tensor, size in enumerate(sizes) if (part := _part(card.tensors[tensor].shape, size))}
@@ -72,7 +76,7 @@ def choose_projection(card: ModelCard, *, budget: int, lane_bits: int, seed: byt
 
     least = sum(sent_sizes(ranks(0)))
     if least > room:
-        needed = 8 * (math.ceil(least / lanes) + meta_words(len(sizes))) + TAG_SIZE
+        needed = 8 * (math.ceil(least / lanes) + meta_words(len(sizes), survey)) + TAG_SIZE
         raise ConfigError(
             f"update_bytes = {budget} is too little for {card.name}: at least {needed} bytes are needed; "
             "raise it, lower the bits in [clips] or cohort_cap, or set 0 for whole updates"

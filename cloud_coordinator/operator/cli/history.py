@@ -16,7 +16,13 @@ def round_rows(rounds: Sequence[Mapping[str, Any]]) -> tuple[Sequence[str], Iter
     """Return columns and cells of the last rounds."""
     metric = output.metric(reversed(rounds))
     columns = ("round>", "outcome", "mode", "version>", f"{metric}>", "devices>", "lost>", "up>", "patch>", "seconds>")
+    if any("drift" in row for row in rounds):
+        return (*columns, "label drift>", "input drift>"), ((*_cells(row, metric), *_drift(row)) for row in rounds)
     return columns, (_cells(row, metric) for row in rounds)
+
+
+def _drift(row: Mapping[str, Any]) -> Iterable[str]:
+    return (f"{row['drift'][name]:.2f}" if "drift" in row else "-" for name in ("labels", "inputs"))
 
 
 def _cells(row: Mapping[str, Any], metric: Metric) -> Sequence[object]:

@@ -84,13 +84,14 @@ def _show(result: Mapping[str, Any], as_json: bool) -> None:
         output.print_json(result)
         return
     output.table(
-        ("version>", "state", "since", "score>", "for", "held back by", "reason"),
+        ("version>", "state", "since", "score>", "on devices", "for", "held back by", "reason"),
         (
             (
                 row["version"],
                 row["state"].replace("_", " "),
                 output.when(row["decided"]),
                 "-" if row["score"] is None else f"{row['score']:.4g}",
+                _comparison(row["comparison"]),
                 _devices(row),
                 aborts.tally(row.get("held_back", {})) or "-",
                 row["reason"],
@@ -104,6 +105,11 @@ def _show(result: Mapping[str, Any], as_json: bool) -> None:
         console.print_lines("applications use every version at once ([release] every = 0)")
     elif result["held"]:
         console.print_lines("rounds release nothing; `fleetfed release hold --off` changes that")
+
+
+def _comparison(scores: Mapping[str, Any] | None) -> str:
+    """Describe how a release and the one before it scored on the devices' held-out examples."""
+    return "-" if scores is None else f"{scores['newer']:.4g} after {scores['older']:.4g}"
 
 
 def _devices(row: Mapping[str, Any]) -> str:

@@ -18,6 +18,7 @@ from fleetfed.cloud_coordinator.coordinator.control.awaited import absent, await
 from fleetfed.cloud_coordinator.coordinator.control.errors import NoAnswerError
 from fleetfed.cloud_coordinator.operator.cli import output
 from fleetfed.cloud_coordinator.operator.cli.control import ask, ask_newest, control_options
+from fleetfed.cloud_coordinator.operator.cli.evaluate import evaluate
 from fleetfed.cloud_coordinator.operator.cli.history import SPARE, round_rows
 from fleetfed.cloud_coordinator.operator.client import ControlClient, OperatorConfig
 from fleetfed.shared import console
@@ -150,6 +151,7 @@ def _simple(name: str, command: Command, text: str) -> None:
         _show(ask(config, command, timeout=timeout), as_json)
 
 
+round_.add_command(evaluate)
 _simple("pause", Command.ROUND_PAUSE, "Open no further round; one that is open goes on to its end.")
 _simple("resume", Command.ROUND_RESUME, "Go on where pause or abort stopped.")
 _simple("status", Command.ROUND_STATUS, "Show what the coordinator is doing, and the last rounds.")

@@ -6,12 +6,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from fleetfed_testing.cloud import ScriptedGateway, World
+import pytest
+from fleetfed_testing.cloud import ScriptedGateway, World, write_model
 from hypothesis import given
 from hypothesis import strategies as st
 
 from fleetfed.cloud_coordinator.coordinator.config import ReleasePolicy, RoundSettings
-from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, ReleaseStage, Verdict, judge
+from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, ReleaseStage, Verdict, judge, judge_scores
+from fleetfed.shared.aggregate.survey import Comparison
 from fleetfed.shared.metric import Metric, Score
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import BlobRef, Command, Life, Release
@@ -194,6 +196,43 @@ async def test_a_stage_is_not_judged_before_its_devices_have_reported(tmp_path: 
     await world.pass_time(31_000)
     assert named(world) == [2]
     await world.close()
+
+
+async def test_a_stage_lasts_its_time_however_fast_rounds_are(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1, fraction=0.5, seconds=60.0)
+    judged_by(world, ScriptedEvaluator(0.9, 0.91, 0.92))
+    await world.ask(Command.ROUND_START, rounds=0)
+    for _ in range(3):
+        await world.pass_time(25_000)
+        await world.run_round(north)
+    await world.pass_time(15_000)
+    assert named(world) == [2]
+    await world.close()
+
+
+async def test_a_new_model_is_not_measured_by_the_scores_of_the_old_one(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1)
+    judged_by(world, ScriptedEvaluator(0.95, 0.2, 0.6))
+    await rounds(world, north, 1)
+    await world.ask(Command.MODEL_PUBLISH, file=str(write_model(tmp_path / "new", seed=2)))
+    await rounds(world, north, 1)
+    assert named(world) == [4], "applications would keep the untrained version 3"
+    await world.close()
+
+
+@pytest.mark.parametrize(
+    ("newer", "better", "worse", "used"),
+    [(0.8, 5, 15, 1), (0.8, 0, 3, 1), (0.895, 5, 15, 2), (0.8, 9, 11, 2), (0.1, 0, 1, 2)],
+    ids=["worse", "three devices", "within the tolerance", "as often better", "one device"],
+)
+def test_summed_scores_take_back_a_release_that_is_surely_worse(
+    newer: float, better: int, worse: int, used: int
+) -> None:
+    log = ReleaseLog().add(release(1), None, now=1).add(release(2), None, now=2)
+    scores = Comparison(devices=20, examples=400, newer=newer, older=0.9, better=better, worse=worse)
+    judged = judge_scores(log, scores, Metric.ACCURACY, tolerance=0.01, now=3)
+    assert [each.version for each in judged.named] == [used]
+    assert not judged.to_compare
 
 
 async def test_without_releases_applications_use_every_version(tmp_path: Path) -> None:

@@ -145,10 +145,12 @@ class Fleet:
         return self.signers[name]
 
 
-def contribution_of(device: str, ring: Ring, *, seed: int = 0, correct: int | None = None) -> tuple[Values, Words]:
+def contribution_of(
+    device: str, ring: Ring, *, seed: int = 0, correct: int | None = None, **answers: Any
+) -> tuple[Values, Words]:
     """What a device has to say, drawn from its name and ``seed``: values and meta words.
 
-    ``correct``: of its ten held-out examples; drawn as well where it is None.
+    ``correct``: of its ten held-out examples; drawn as well where it is None. ``answers`` are those to a survey.
     """
     rng = np.random.default_rng([seed, *device.encode()])
     limit = ring.limit(1)
@@ -164,6 +166,7 @@ def contribution_of(device: str, ring: Ring, *, seed: int = 0, correct: int | No
             holdout_loss=0.5,
             clipped=(0,) * len(ring.meta.sizes),
             log2_rms=(-6.0,) * len(ring.meta.sizes),
+            **answers,
         )
     )
     return values, meta
@@ -174,7 +177,7 @@ def extension_of(plan: Plan, plan_hash: Digest, ring: Ring, /, **changes: Any) -
     fields: dict[str, Any] = {
         "bits": plan.quantization.bits,
         "lane_bits": plan.quantization.lane_bits,
-        "dimension": plan.dimension,
+        "dimension": ring.layout.dimension,
         "meta_words": ring.layout.meta_words,
         "plan": plan_hash,
         "model_sha256": plan.model_sha256,
@@ -199,7 +202,9 @@ def update_of(
 
     ``changes`` are of the extension.
     """
-    values, meta = contribution_of(device, ring, seed=seed, correct=changes.pop("correct", None))
+    values, meta = contribution_of(
+        device, ring, seed=seed, correct=changes.pop("correct", None), **changes.pop("answers", {})
+    )
     message = fleet.signer(Role.DEVICE, device, site).sign_raw(
         MessageKind.UPDATE,
         encode_body(values, meta, limit=ring.limit(1)),
@@ -224,6 +229,7 @@ class ScriptedGateway:
         correct: how many of ten held-out examples the model gets right on each device; None draws it.
         longest: devices whose updates it says are the longest.
         training_time: milliseconds that each device needs.
+        answers: of each device to a survey, by the names of `Contribution`.
     """
 
     def __init__(self, fleet: Fleet, name: str, devices: Sequence[str]) -> None:
@@ -235,6 +241,7 @@ class ScriptedGateway:
         self.correct: int | None = None
         self.longest: dict[str, float] = {}
         self.training_time = 0
+        self.answers: dict[str, Any] = {}
 
     def presence(self, life: Life = Life.READY, *, session: int = 1, now: int = START, clock_offset: int = 0) -> bytes:
         """Its presence."""
@@ -275,6 +282,7 @@ class ScriptedGateway:
                 seed=seed,
                 after=self.training_time,
                 correct=self.correct,
+                answers=self.answers,
             )
             for device in self.devices
         ]

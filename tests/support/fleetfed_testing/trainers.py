@@ -17,6 +17,7 @@ import numpy as np
 
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.trainer import Scores, Trained, TrainingCancelledError, TrainingTask
+from fleetfed.shared.dataset import Dataset
 from fleetfed.shared.model.card import ModelCard
 
 Delta = np.ndarray[Any, np.dtype[np.float32]]
@@ -103,12 +104,19 @@ class Misbehaving(_Pausable):
             holdout_loss=1.0,
         )
 
+    def examples(self, card: ModelCard) -> tuple[Dataset, Dataset]:
+        """Have examples of one class, and of another once the fleet's folder has a file `DRIFTED`."""
+        label = int((self._folder.parent / DRIFTED).exists())
+        data = Dataset(np.zeros((4, *card.input_shape), dtype=np.float32), np.full(4, label, dtype=np.int32))
+        return data, data
+
     def measure(self, card: ModelCard, model: Path, interrupted: Callable[[], bool]) -> Scores:
         """Find every version good but the fleet's first one."""
         first = self._folder.parent / "digits.tflite"
         return np.full(40, float(not first.exists() or model.read_bytes() != first.read_bytes()))
 
 
+DRIFTED = "drifted"
 BEHAVIOUR = "behaviour"
 _BEHAVIOURS: dict[str, Callable[[Delta], Delta]] = {
     "explodes": lambda delta: np.full_like(delta, np.nan),

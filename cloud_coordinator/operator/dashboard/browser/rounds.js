@@ -143,7 +143,7 @@ function scoreCurve({ metric, values, x, y }) {
 
 function abortedRounds({ rows, x }) {
   return rows.flatMap((row, index) =>
-    row.version
+    row.outcome !== "aborted"
       ? []
       : [shape("text", { class: "aborted", x: x(index), y: CHART.scores - 4, "text-anchor": "middle" }, "×")]
   );

@@ -1,0 +1,123 @@
+"""Choose what a plan asks devices to measure, and act on the sum: take back a worse release, and report drift."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import asdict, replace
+from typing import TYPE_CHECKING, Any, Final
+
+from fleetfed.cloud_coordinator.coordinator import events, releases
+from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
+from fleetfed.cloud_coordinator.coordinator.drift import DRIFT, DataProfile, DriftLog, profile_survey
+from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, ReleaseStage
+from fleetfed.cloud_coordinator.coordinator.state import State
+from fleetfed.shared.aggregate.meta import MetaSum
+from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.messages import Plan
+from fleetfed.shared.wire.survey import Survey, VersionRef
+
+if TYPE_CHECKING:
+    from fleetfed.cloud_coordinator.coordinator.service import Coordinator
+
+_log = logging.getLogger(__name__)
+
+COMPARISON: Final = "comparison"
+"""Name of the comparison of two versions in a round's report."""
+
+
+class Surveys:
+    """The surveys of one coordinator."""
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self._coordinator = coordinator
+        self._drift = coordinator.store.decoded_document(DRIFT, DriftLog, what="data profile") or DriftLog()
+
+    @property
+    def drift(self) -> DriftLog:
+        """What is known of the data of the current model; nothing while rounds do not watch for drift."""
+        newest = self._coordinator.newest()
+        card = b"" if newest is None else newest.card
+        watched = self._coordinator.machine.run.settings.drift is not None
+        return self._drift if watched and self._drift.card == card else DriftLog(card=card)
+
+    def choose(self, settings: RoundSettings, *, evaluation: bool) -> Survey | None:
+        """Return the survey of the next plan; None for none.
+
+        A new release is compared with the one before it. If there is no such release, an evaluation round compares the
+        newest version with the release in force.
+        """
+        coordinator = self._coordinator
+        base, log = coordinator.versions.recent[0], coordinator.releases
+        survey = Survey() if settings.drift is None else profile_survey(coordinator.versions.card(base))
+        pair = [(each.version, each.sha256, each.card) for each in log.to_compare]
+        if evaluation and not pair and (used := log.last(ReleaseStage.IN_FORCE)) is not None:
+            release = used.release
+            pair = [(base.version, base.sha256, base.card_ref), (release.version, release.sha256, release.card)]
+        # Devices run both files with the card of the plan's model.
+        files = {sha256 for _, sha256, card in pair if card.digest == base.card_ref.digest}
+        if coordinator.config.release.every and len(files) == 2:
+            survey = replace(survey, compare=tuple(VersionRef(version=n, sha256=sha256) for n, sha256, _ in pair))
+        return None if survey == Survey() else survey
+
+    def judge_release(self, plan: Plan, meta: MetaSum) -> ReleaseLog:
+        """Return the releases after a round that may have compared the newest one; nothing is stored."""
+        coordinator = self._coordinator
+        log, compared = coordinator.releases, _compared_versions(plan)
+        # An operator may have changed the releases during the round.
+        if not compared or compared != [each.version for each in log.to_compare] or not self._is_of_fleet(plan):
+            return log
+        tolerance = coordinator.config.release.tolerance
+        return releases.judge_scores(log, meta.comparison, plan.metric, tolerance=tolerance, now=coordinator.clock())
+
+    def record(self, plan: Plan, meta: MetaSum, *, version: int) -> dict[str, Any]:
+        """Store what a round measured, in the surrounding transaction; return it for the round's report.
+
+        Args:
+            plan, meta: of the round.
+            version: that it made; 0 for none.
+        """
+        coordinator, settings = self._coordinator, self._coordinator.machine.run.settings.drift
+        found: dict[str, Any] = {}
+        if meta.comparison is not None:
+            found[COMPARISON] = {"versions": _compared_versions(plan)} | asdict(meta.comparison)
+        if meta.profile is None or settings is None:
+            return found
+        before, newest = self.drift, coordinator.versions.recent[0]
+        after = before.observe(
+            DataProfile.of(meta.profile, version=version, population=coordinator.machine.fleet.known),
+            coordinator.versions.card(newest),
+            settings,
+            in_force=coordinator.released_version or newest.version,
+            kept=[each.version for each in coordinator.releases.needed],
+        )
+        if self._is_of_fleet(plan):
+            self._store_drift(after, retrain=settings.retrain)
+        assert after.last is not None
+        return found | {DRIFT: asdict(after.last) | {"changes": list(after.last.changes), "alarm": self.drift.alarm}}
+
+    def _is_of_fleet(self, plan: Plan) -> bool:
+        """Return whether a round speaks for the devices that train; an evaluation of others decides nothing."""
+        return plan.eligibility.labels == self._coordinator.machine.run.settings.labels
+
+    def _store_drift(self, after: DriftLog, *, retrain: bool) -> None:
+        coordinator, before, self._drift = self._coordinator, self.drift, after
+        coordinator.store.put_document(DRIFT, codec.encode(after))
+        if after.alarm and not before.alarm:
+            _log.warning("round %d: %s", coordinator.machine.last_round, after.warning)
+            # Scores on the old data say nothing about versions for the new data.
+            coordinator.change_releases(coordinator.releases.forget_scores(held_out_only=True))
+            coordinator.guard.restart(coordinator.versions.recent[0])
+            if retrain:
+                coordinator.handle(events.DataDrifted())
+
+    def next_evaluation(self) -> int | None:
+        """Return when a finished run looks at the fleet's data again, in unix milliseconds; None for never."""
+        machine, history = self._coordinator.machine, self._coordinator.history
+        settings = machine.run.settings.drift
+        if machine.state is not State.FINISHED or settings is None or not settings.interval or not history:
+            return None
+        return max(history[-1].closed, machine.evaluation_requested) + round(1000 * settings.interval)
+
+
+def _compared_versions(plan: Plan) -> list[int]:
+    return [] if plan.survey is None else [each.version for each in plan.survey.compare]

@@ -1,0 +1,55 @@
+"""Covers evaluation rounds and drift in a fleet of processes: real data and a real model, in masked sums."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from fleetfed_testing.local_fleet import LocalFleet, prepared
+from fleetfed_testing.monitored_fleet import digits
+
+from fleetfed.cloud_coordinator.demo import layout
+from fleetfed.cloud_coordinator.operator.cli.app import run
+from fleetfed.shared import dataset
+from fleetfed.shared.datasource import DataConfig
+from fleetfed.shared.model.interpreter import Model
+
+
+async def command(fleet: LocalFleet, capsys: pytest.CaptureFixture[str], *words: str) -> list[str]:
+    config, identity = fleet.folder.path / "watcher.toml", fleet.folder.keys / "identities" / layout.WATCHER
+    config.write_text(layout.toml({"identity": str(identity), "broker": {"host": layout.HOST, "port": fleet.port}}))
+    capsys.readouterr()
+    assert await asyncio.to_thread(run, [*words, "--config", str(config)]) == 0
+    return capsys.readouterr().out.splitlines()
+
+
+async def test_devices_evaluate_and_report_drift(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    rounds = {"mode": "split", "minimum_cohort": 2, "seed_holders": 2, "quorum_fraction": 1.0, "drift": {"rounds": 1}}
+    async with prepared(tmp_path, devices=2, helper=True, rounds=rounds) as fleet:
+        digits(fleet)
+        source = DataConfig(path=tmp_path / "data.npz")
+        whole = dataset.load(DataConfig(path=fleet.settings.validation), fleet.card)
+        x, y = whole.batch(np.arange(len(whole)))
+        np.savez(tmp_path / "data.npz", x=x, y=y)
+        data = {name: {"path": str(source.path)} for name in fleet.devices}
+        fleet.settings = replace(fleet.settings, device={"run": {"seed": 1}}, data=data)
+        await fleet.start()
+        await fleet.begin(1, training={"epochs": 3})
+        file = fleet.folder.role("d-01") / "state" / "models" / f"{await fleet.held_by_all(2)}.tflite"
+        _, held = dataset.split(dataset.load(source, fleet.card), holdout=source.holdout, seed=source.seed)
+        with Model(file, fleet.card) as model:
+            accuracy = model.evaluate(*held.batch(np.arange(len(held)))).score_sum / len(held)
+
+        scored, compared, drift = await command(fleet, capsys, "round", "evaluate")
+        assert scored.startswith(f"version 2 on 2 devices: accuracy {accuracy:.4f}")
+        assert compared.startswith(f"version 2 scores {accuracy:.4g} where release 1 scores")
+        assert drift == "drift since release 2: labels 0.00, inputs 0.00"
+
+        np.savez(tmp_path / "new.npz", x=1 - x[y == 3], y=y[y == 3])
+        (tmp_path / "new.npz").replace(tmp_path / "data.npz")
+        drift = (await command(fleet, capsys, "round", "evaluate"))[-1]
+        assert "class 3 went from" in drift
+        assert "input x[0] went from" in drift
