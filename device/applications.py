@@ -61,8 +61,8 @@ def choose(
         return None
     model = HeldModel(version=release.version, sha256=release.sha256, card=release.card.digest)
     for held in () if current is None else (current, current.previous()):
-        if held is not None and held.about.get("sha256") == release.sha256.hex():
-            return Choice(model, ModelCard.decode(held.card.read_bytes()), held.model, release)
+        if held is not None and held.fleet_sha256 == release.sha256.hex():
+            return Choice(model, ModelCard.decode(held.card.read_bytes()), held.fleet_model, release)
     path = store.model_path(model)
     return Choice(model, store.card(model) if path.exists() else None, path, release)
 
@@ -72,6 +72,6 @@ def files_to_compare(survey: Survey, store: DeviceStore, folder: ReleaseFolder) 
     current = folder.current()
     released = () if current is None else (current, current.previous())
     files = {model.sha256.hex(): store.model_path(model) for model in store.models}
-    files |= {each.about.get("sha256", ""): each.model for each in released if each is not None}
+    files |= {each.fleet_sha256: each.fleet_model for each in released if each is not None}
     found = tuple(files[name] for each in survey.compare if (name := each.sha256.hex()) in files)
     return found if len(found) == 2 else ()

@@ -11,6 +11,7 @@ import numpy as np
 from fleetfed.device import update
 from fleetfed.device.config import DeviceConfig, ReadyConfig
 from fleetfed.device.modes import SignedPlan
+from fleetfed.device.personal import personal_tensors
 from fleetfed.device.readiness import Conditions
 from fleetfed.device.release import ReleaseFolder
 from fleetfed.device.status import privacy, privacy_line
@@ -116,6 +117,8 @@ def check_model(settings: DeviceConfig, path: Path) -> Iterator[str]:
         yield f"data       {trainer.prepare(card)}"
     else:
         yield from _test_training(trainer, card, model_file if path == card_file else path, f"of {path}")
+    if settings.personal is not None:
+        yield f"personal   {', '.join(personal_tensors(card, settings.personal))}"
 
 
 def _test_training(trainer: Trainer, card: ModelCard, file: Path, which: str) -> Iterator[str]:

@@ -286,12 +286,13 @@ def _status_lines(status: dict[str, Any]) -> list[str]:
 
 
 def _release(release: dict[str, Any]) -> list[str]:
-    """Return the line on the released version, and why it is not the newest."""
+    """Return the lines on the released version: why it is not the newest, and whether it has personal layers."""
     if not release:
         return []
     version = release["version"]
     detail = f"; {release['detail']}" if release["detail"] else ""
-    return [f"released   {f'version {version}' if version else 'no version yet'}{detail}"]
+    personal = [f"personal   {release['personal']}"] if release.get("personal") else []
+    return [f"released   {f'version {version}' if version else 'no version yet'}{detail}", *personal]
 
 
 def _trust(trust: dict[str, Any], now: int) -> str:

@@ -98,6 +98,21 @@ class ReleaseConfig:
         return _split_command("on_model", self.on_model)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PersonalConfig:
+    """The ``[personal]`` table: layers that are tuned on this device after each release, for its applications alone.
+
+    Attributes:
+        tensors: patterns of their names, such as ``["scores/*"]``; the last layer by default.
+        batches: how many to train.
+        learning_rate: of SGD with momentum.
+    """
+
+    tensors: Annotated[tuple[Annotated[str, Length(1, 200)], ...], Length(0, 100)] = ()
+    batches: Annotated[int, Range(1, 100_000)] = 20
+    learning_rate: Annotated[float, Range(1e-9, 1e3)] = 0.01
+
+
 class PowerSource(StrEnum):
     """The power supply that a device needs."""
 
@@ -170,6 +185,7 @@ class DeviceConfig:
         data: what to train on.
         run: how the program runs.
         release: the model for applications on this device.
+        personal: layers of that model to tune on this device (``[personal]``); none without it.
         ready: when the device may take part in rounds.
         labels: properties of this device; a plan may select devices by them.
         trainer: ``module:factory`` of another trainer (`fleetfed.device.trainer.Trainer`) in place of TFLite.
@@ -181,6 +197,7 @@ class DeviceConfig:
     data: DataConfig = field(default_factory=DataConfig)
     run: RunConfig = field(default_factory=RunConfig)
     release: ReleaseConfig = field(default_factory=ReleaseConfig)
+    personal: PersonalConfig | None = None
     ready: ReadyConfig = field(default_factory=ReadyConfig)
     labels: Annotated[dict[str, Annotated[str, Length(0, 100)]], Length(0, 32)] = field(default_factory=dict)
     trainer: Annotated[str, Length(0, 200)] = ""

@@ -10,6 +10,7 @@ The folder for applications is replaced in one step::
     state/release/
       current -> versions/7             one rename replaces this link: that is the release
       model.tflite -> current/...       so do model.json and model.card; previous.* is the version released before
+      model.fleet.tflite -> ...         the fleet's exact file, if model.tflite has personal layers
       versions/7/                       the files themselves, which never change
 
 An application that opens ``model.tflite`` gets a complete file and keeps it when newer versions are released. To read
@@ -20,6 +21,7 @@ next one.
 from __future__ import annotations
 
 import grp
+import hashlib
 import json
 import logging
 import os
@@ -38,9 +40,17 @@ from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.device.config import ReleaseConfig
+from fleetfed.device.config import PersonalConfig, ReleaseConfig
+from fleetfed.device.personal import Tuned, tune
 from fleetfed.device.state import HeldModel
-from fleetfed.device.trainer import HeldBackError, InterruptedCheckError, MeasuringTrainer, Scores, Trainer
+from fleetfed.device.trainer import (
+    ExampleSource,
+    HeldBackError,
+    InterruptedCheckError,
+    MeasuringTrainer,
+    Scores,
+    Trainer,
+)
 from fleetfed.shared import memory
 from fleetfed.shared.errors import ConfigError, HeldBack
 from fleetfed.shared.files import Disk
@@ -54,6 +64,8 @@ _log = logging.getLogger(__name__)
 _SURE: Final = 3.0
 """Standard errors by which a version must be worse. About one good version in a thousand is held back by chance."""
 _NEW: Final = "new"
+_TUNED: Final = "tuned"
+"""File in a version's folder with two lines: the settings of its personal layers, and what came of them."""
 _MOST_OUTPUT: Final = 2000
 """Characters of a command's output that are logged: the last ones, which show how it ended."""
 _LOOK: Final = 0.1
@@ -68,11 +80,13 @@ class ReleaseState:
         version: number of the released version; 0 for none.
         held_back: why a newer version is not released, as a stable label (`HeldBack`); empty if there is none.
         detail: the reason for the person at the device. It never leaves the device.
+        personal: what came of tuning personal layers, for the same person; empty without such layers.
     """
 
     version: int = 0
     held_back: str = ""
     detail: str = ""
+    personal: str = ""
 
 
 class Releases:
@@ -83,6 +97,7 @@ class Releases:
         folder: the folder for applications.
         trainer: measures versions if it is a `MeasuringTrainer`.
         on_state: called in the worker's thread with the result of a check.
+        personal: the ``[personal]`` table; None for none.
 
     Attributes:
         folder: the folder for applications.
@@ -97,7 +112,10 @@ class Releases:
         folder: Path,
         trainer: Trainer,
         on_state: Callable[[ReleaseState], object],
+        *,
+        personal: PersonalConfig | None = None,
     ) -> None:
+        self._personal = personal
         self._tolerance = settings.tolerance
         self.folder = ReleaseFolder(folder, group=settings.group)
         self._trainer = trainer
@@ -113,7 +131,7 @@ class Releases:
     def release(
         self, model: HeldModel, card: ModelCard, path: Path, interrupted: Callable[[], bool], *, decided: int = 0
     ) -> bool:
-        """Check a version and release it; return False if the check was interrupted.
+        """Check a version, release it, and tune its personal layers; return False if that was interrupted.
 
         Args:
             model, card, path: the version, its card and its file.
@@ -122,7 +140,7 @@ class Releases:
         """
         before = self.folder.current()
         version = before.version if before else 0
-        if before is None or (version, before.about.get("sha256")) != (model.version, model.sha256.hex()):
+        if before is None or (version, before.fleet_sha256) != (model.version, model.sha256.hex()):
             try:
                 # An older version was chosen because the one in use is not good, whatever it looks like here.
                 compared = None if model.version < version else before
@@ -141,9 +159,47 @@ class Releases:
                 return True
             version = model.version
             _log.info("model version %d is released to applications: %s", version, before.model)
-        self._on_state(ReleaseState(version))
+        done, personal = True, ""
+        try:
+            before, personal = self._personalize(before, card, interrupted)
+        except InterruptedCheckError:
+            done = False
+        # The runtimes raise ValueError and RuntimeError for a graph that they can load but not run.
+        except (ConfigError, OSError, ValueError, RuntimeError) as error:
+            personal = f"not tuned: {error}"
+            _log.warning("personal layers: %s", personal)
+        self._on_state(ReleaseState(version, personal=personal))
         self._run_command(before)
-        return True
+        return done
+
+    def _personalize(self, current: Released, card: ModelCard, interrupted: Callable[[], bool]) -> tuple[Released, str]:
+        """Tune a release once for these settings; return what applications use then, and the result in words."""
+        settings = self._personal
+        with suppress(FileNotFoundError):
+            tried, _, result = (current.folder / _TUNED).read_text().partition("\n")
+            if tried == repr(settings):
+                return current, result
+        if "fleet" in current.about:
+            current = self.folder.put(current.fleet_model, card.encode(), _describe_untuned(current.about))
+        if settings is None:
+            return current, ""
+        examples = self._trainer.examples(card) if isinstance(self._trainer, ExampleSource) else None
+        if examples is None:
+            return current, "not tuned: the trainer has no examples for this model yet"
+        tuned = tune(current.model, card, examples, settings, interrupted)
+        memory.trim(card.parameters)
+        if tuned.file is not None:
+            about = _describe_tuned(current.about, tuned, card)
+            current = self.folder.put(current.model, card.encode(), about, personal=tuned.file)
+        result = (
+            f"{'in use' if tuned.file else 'not better'}: {card.metric} {tuned.after.score:.4g} on "
+            f"{tuned.after.examples} held-out examples, where the fleet's model has {tuned.before.score:.4g}"
+        )
+        _log.info("personal layers of version %d: %s", current.version, result)
+        # Without this file they are tuned again after the next start.
+        with suppress(OSError):
+            (current.folder / _TUNED).write_text(f"{settings!r}\n{result}")
+        return current, result
 
     def _hold_back(self, model: HeldModel, version: int, reason: HeldBack, detail: str) -> None:
         text = f"version {model.version} is held back: {detail}"
@@ -171,7 +227,7 @@ class Releases:
             return scores
         # The data may have changed since the old version was measured, so both are compared on the same examples.
         try:
-            old = self._measure(old_card, before.model, interrupted)
+            old = self._measure(old_card, before.fleet_model, interrupted)
         except HeldBackError:
             return scores
         if len(old) == len(scores) and is_far_worse(old, scores, card.metric, tolerance=self._tolerance):
@@ -246,6 +302,18 @@ def describe(model: HeldModel, card: ModelCard, scores: Scores) -> dict[str, Any
     }
 
 
+def _describe_tuned(about: Mapping[str, Any], tuned: Tuned, card: ModelCard) -> dict[str, Any]:
+    """Return ``model.json`` for a file with personal layers; what it said of the fleet's file moves below ``fleet``."""
+    assert tuned.file is not None
+    metric = {"name": str(card.metric), "value": round(tuned.after.score, 6), "examples": tuned.after.examples}
+    own = {"metric": metric, "sha256": hashlib.sha256(tuned.file).hexdigest()}
+    return {**about, **own, "fleet": {name: about[name] for name in own}}
+
+
+def _describe_untuned(about: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: about["fleet"].get(name, value) for name, value in about.items() if name != "fleet"}
+
+
 # --- The check --------------------------------------------------------------------------------------------------------
 
 
@@ -308,6 +376,16 @@ class Released:
         return self.folder / f"{self.name}{self.about['suffix']}"
 
     @property
+    def fleet_model(self) -> Path:
+        """The fleet's exact file; the same as `model` unless that has personal layers."""
+        return self.model.with_stem(f"{self.name}.fleet") if "fleet" in self.about else self.model
+
+    @property
+    def fleet_sha256(self) -> str:
+        """The SHA-256 of that file, in hex."""
+        return str(self.about.get("fleet", self.about).get("sha256", ""))
+
+    @property
     def card(self) -> Path:
         """The model card."""
         return self.folder / f"{self.name}.card"
@@ -349,13 +427,14 @@ class ReleaseFolder:
         """Return the released version; None if there is none or it is damaged."""
         return _released((self._folder / "current").resolve(), "model")
 
-    def put(self, model: Path, card: bytes, about: Mapping[str, Any]) -> Released:
-        """Release a version.
+    def put(self, model: Path, card: bytes, about: Mapping[str, Any], *, personal: bytes = b"") -> Released:
+        """Release a version, or the one in use with other personal layers.
 
         Args:
             model: its file, which is durable and never changes; it is linked, or copied to another file system.
             card: encoded.
             about: for ``model.json``; with ``version``, and the ``suffix`` that the file gets.
+            personal: content of a file for applications to use in place of ``model``; empty for none.
 
         Raises:
             OSError: the disk is full, or the file is missing; the release before stays.
@@ -364,14 +443,17 @@ class ReleaseFolder:
         staging = self._versions / _NEW
         shutil.rmtree(staging, ignore_errors=True)
         staging.mkdir()
-        _link(model, staging / f"model{about['suffix']}")
-        disk = Disk()
+        after, disk = Released(staging, about), Disk()
+        _link(model, after.fleet_model)
+        if personal:
+            disk.write(after.model, personal)
         disk.write(staging / "model.card", card)
         lines = (f"{json.dumps(name)}: {json.dumps(value)}" for name, value in about.items())
         disk.write(staging / "model.json", ("{\n " + ",\n ".join(lines) + "\n}\n").encode())
+        same = before is not None and (before.version, before.fleet_sha256) == (after.version, after.fleet_sha256)
         if before is not None:
-            for path in before.folder.glob("model.*"):
-                _link(path, staging / f"previous{path.suffix}")
+            for path in before.folder.glob("previous.*" if same else "model.*"):
+                _link(path, staging / f"previous.{path.name.partition('.')[2]}")
         if self._group is not None:
             self._grant(staging, *staging.iterdir())
         disk.sync(staging)

@@ -162,7 +162,9 @@ class DeviceRuntime:
         )
         source = None if settings.trainer else settings.data
         self._worker = TrainingWorker(trainer, self._queue.put, source=source)
-        self._releases = Releases(settings.release, store.directory / "release", trainer, self._queue.put)
+        self._releases = Releases(
+            settings.release, store.directory / "release", trainer, self._queue.put, personal=settings.personal
+        )
         self._readiness = Readiness()
         self._watcher = self._conditions = None
         if settings.ready != ReadyConfig():

@@ -269,7 +269,7 @@ def test_a_device_releases_and_its_gateway_hears_of_what_it_holds_back(site: Sit
     site.thread()
     site.publish_model()
     status = site.wait_status(lambda s: s["release"]["version"] == 1)
-    assert status["release"] == {"version": 1, "held_back": "", "detail": ""}
+    assert status["release"] == {"version": 1, "held_back": "", "detail": "", "personal": ""}
     assert (site.directory / "state" / "release" / "model.tflite").read_bytes() == MODEL.data
     # So far that the product of the weights is not finite.
     manifest, blobs, _ = next_version(site, 1e15)
