@@ -53,7 +53,8 @@ class RunConfig:
         stop_as: the presence to report when the device is stopped.
         log_level: least severity that is logged to stderr.
         log_format: ``text``, or ``json`` with one object per line.
-        telemetry: whether to send the gateway figures of this device, on change and every hour (docs/monitoring.md).
+        telemetry: whether to send the gateway figures of this device, on change and every hour (docs/monitoring.md),
+            and with each update the bytes and the time that it has used (`fleetfed report`).
         threads: number of threads of the TFLite runtime.
         seed: makes training and rounding repeatable, for tests; 0 for random numbers of the operating system.
         max_model_mib: largest model file that this device accepts, in MiB.

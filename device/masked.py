@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from dataclasses import replace
 
 from fleetfed.device.events import CosignArrived, SignUpdate
 from fleetfed.device.modes import NoSecrecy, QuantizedUpdate
@@ -21,7 +22,7 @@ from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import Digest, Header, MessageKind
 from fleetfed.shared.wire.masking import KEY_SIZES, SealKey, Split
 from fleetfed.shared.wire.messages import Mode, Plan
-from fleetfed.shared.wire.update import EXTENSION_SIZE, SPLIT, UpdateExtension, box_size
+from fleetfed.shared.wire.update import SPLIT, UpdateExtension, box_size
 
 
 class MaskedSecrecy(NoSecrecy):
@@ -92,13 +93,13 @@ class MaskedSecrecy(NoSecrecy):
                 hedge=hedge(),
                 suite=self.suite,
             )
-            return body, fixed + b"".join(boxes)
+            return body, replace(extension, boxes=boxes).encode()
 
         return signer.sign_bound(
             MessageKind.UPDATE,
             fill,
             body_size=split.body_size(words.size),
-            extension_size=EXTENSION_SIZE + box_size(self.suite) * (1 + len(seed_keys)),
+            extension_size=len(extension.encode()) + box_size(self.suite) * (1 + len(seed_keys)),
             now=now,
             round=self._plan.round,
             lifetime=lifetime,

@@ -11,7 +11,6 @@ import dataclasses
 import logging
 import os
 import queue
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final, assert_never
@@ -38,7 +37,7 @@ from fleetfed.device.store import DeviceStore
 from fleetfed.device.sync import ChunkArrived, ManifestArrived, ModelSync
 from fleetfed.device.trainer import Trainer
 from fleetfed.device.update import DataState, TrainingWorker
-from fleetfed.shared.clock import steady_ms, unix_ms
+from fleetfed.shared.clock import processor_ms, steady_ms, unix_ms
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.fatal import disk_remedy
 from fleetfed.shared.fleet_clock import FleetClock
@@ -115,6 +114,7 @@ class DeviceRuntime:
     ) -> None:
         self._settings = settings
         self._store = store
+        self._steady = steady
         verifier = identity.verifier()
         self._trust = TrustStore(store.directory / "trust.bin", identity, verifier)
         self._clock = FleetClock(identity.certificate, own=clock, steady=steady, last=self._trust.issued)
@@ -278,12 +278,12 @@ class DeviceRuntime:
             case ConnectFailed():
                 self._status.mark_changed()
             case events.TrainingDone():
-                self._telemetry.on_training_ended(self._clock())
+                self._on_training_ended()
                 # Trust metadata may have changed during the training.
                 verdict = self._receiver.check_plan(item.plan, self._clock())
                 self._handle(dataclasses.replace(item, verdict=verdict))
             case events.TrainingDeclined(signed, reason, detail):
-                self._telemetry.on_training_ended(self._clock())
+                self._on_training_ended()
                 about = {"reason": str(reason), "round": signed.plan.round}
                 _log.warning("no update: %s: %s", reason, detail, extra=about)
                 self._handle(item)
@@ -440,6 +440,7 @@ class DeviceRuntime:
             case events.FinishTraining():
                 self._worker.finish_training()
             case events.CancelTraining():
+                self._on_training_ended()
                 self._worker.end_training()
             case events.Debit(spending):
                 self._store.debit(self._certificate.fleet, spending)
@@ -463,6 +464,8 @@ class DeviceRuntime:
                 self._sender.abandon(message_id)
             case events.SettleAnswer(answer):
                 self._store.save_fate(answer)
+                if answer is self._machine.answer and (answer.kind, answer.fate) == (AnswerKind.UPDATE, Fate.ACCEPTED):
+                    self._status.usage.on_accepted(answer.size)
                 if answer.fate is Fate.ACCEPTED and self._conditions is not None:
                     self._conditions.on_answer_accepted(answer.round)
             case events.RecordRound(round_, outcome, detail):
@@ -485,6 +488,7 @@ class DeviceRuntime:
         plan = order.plan.plan
         self._status.on_training_started(plan.round, self._clock(), evaluation=plan.evaluation)
         self._telemetry.on_training_started(self._clock())
+        self._status.usage.on_training_started(self._steady())
         # Examples stay new until they are trained on.
         if self._conditions is not None and not plan.evaluation:
             self._conditions.on_training_started(plan.round)
@@ -494,9 +498,16 @@ class DeviceRuntime:
             job = dataclasses.replace(job, compared=files_to_compare(plan.survey, self._store, self._releases.folder))
         self._worker.start(job)
 
+    def _on_training_ended(self) -> None:
+        self._telemetry.on_training_ended(self._clock())
+        self._status.usage.on_training_ended(self._steady())
+
     def _sign_update(self, order: events.SignUpdate) -> Answer:
         made = order.update
-        message = update.sign(order, signer=self._signer, now=self._clock(), hedge=self._store.hedge)
+        usage = self._status.usage.report(self._status.total_traffic(self._session.meter.snapshot()))
+        # The time for a training tells how many examples a device has, which differential privacy must hide.
+        told = usage if self._settings.run.telemetry and not self._machine.spending.most else None
+        message = update.sign(order, signer=self._signer, now=self._clock(), hedge=self._store.hedge, usage=told)
         answer = update.pending_answer(message, AnswerKind.UPDATE, order.plan)
         self._store.store_answer(answer, message.head.encode(), message.body, lost=made.lost, layout=made.layout)
         self._status.on_update_made(answer.round, self._clock(), made, size=answer.size)
@@ -635,7 +646,7 @@ class DeviceRuntime:
             model_version=models[0].version if models else 0,
             released_version=self._status.release.version,
             spending=self._machine.spending,
-            cpu=round(time.process_time() * 1000),
+            cpu=processor_ms(),
             memory=resident_bytes(),
             peak=round(peak_mb() * 1e6),
         )

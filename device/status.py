@@ -18,6 +18,7 @@ from fleetfed.device.modes import PrivacySpending
 from fleetfed.device.release import ReleaseState
 from fleetfed.device.state import Answer, AnswerKind, Fate
 from fleetfed.device.update import PreparedUpdate
+from fleetfed.device.usage import UsageMeter
 from fleetfed.shared.counters import Counters
 from fleetfed.shared.memory import peak_mb
 from fleetfed.shared.mqtt.meter import ByteCount
@@ -64,6 +65,7 @@ class StatusFile:
 
     Attributes:
         release: the version that applications on this device use.
+        usage: what the device has used; the file keeps it over restarts.
         dirty: whether something changed since the file was written.
     """
 
@@ -77,6 +79,7 @@ class StatusFile:
         self._touched_at = 0
         self.dirty = True
         self.release = ReleaseState()
+        self.usage = UsageMeter()
         self._load()
         for answer in answers:
             self.record_answer(answer)
@@ -181,6 +184,7 @@ class StatusFile:
             **facts,
             "release": dataclasses.asdict(self.release),
             "wire": {"sent": total.sent, "received": total.received},
+            "usage": self.usage.state(),
             "rss_mb_max": round(peak_mb(), 1),
             "rejected": self._rejected.snapshot(),
             "rounds": list(self._rounds.values()),
@@ -218,6 +222,7 @@ class StatusFile:
             for reason, count in status["rejected"].items():
                 self._rejected.add(str(reason), int(count))
             self._before = ByteCount(int(status["wire"]["sent"]), int(status["wire"]["received"]))
+            self.usage = UsageMeter(status["usage"])
         except (OSError, ValueError, KeyError, TypeError, AttributeError):
             return
 

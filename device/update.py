@@ -42,7 +42,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust.signer import SignedMessage, Signer
 from fleetfed.shared.wire.envelope import MessageKind, digest
 from fleetfed.shared.wire.messages import Decline, DeclineReason, Plan
-from fleetfed.shared.wire.update import UpdateExtension
+from fleetfed.shared.wire.update import UpdateExtension, Usage
 
 _log = logging.getLogger(__name__)
 
@@ -483,7 +483,9 @@ def prepare(
     )
 
 
-def sign(order: SignUpdate, *, signer: Signer, now: int, hedge: Callable[[], bytes]) -> SignedMessage:
+def sign(
+    order: SignUpdate, *, signer: Signer, now: int, hedge: Callable[[], bytes], usage: Usage | None = None
+) -> SignedMessage:
     """Sign an update. It expires with the round.
 
     Args:
@@ -492,6 +494,7 @@ def sign(order: SignUpdate, *, signer: Signer, now: int, hedge: Callable[[], byt
         signer: in the device's name.
         now: unix milliseconds.
         hedge: returns the device's own secret, `DeviceStore.hedge`; called in masked rounds only.
+        usage: to report with the update; None for none.
 
     Raises:
         RemoteProtocolError: `BAD_BOX`: one of the keys is not valid.
@@ -506,6 +509,7 @@ def sign(order: SignUpdate, *, signer: Signer, now: int, hedge: Callable[[], byt
         meta_words=update.meta_words,
         plan=order.plan.hash,
         model_sha256=plan.model_sha256,
+        usage=usage,
     )
     lifetime = max(plan.expires - now, 1)
     return secrecy.sign(order, extension, signer, now=now, lifetime=lifetime, hedge=hedge)

@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, replace
+from itertools import islice
 from typing import Any, Final, Protocol, TypeVar, assert_never
 
 from fleetfed.gateway import events as ev
@@ -23,6 +24,7 @@ from fleetfed.gateway.journal import Journal, JournalContents, Rows
 from fleetfed.gateway.modes import Summation
 from fleetfed.gateway.round import RoundMachine, RoundState
 from fleetfed.gateway.state import GatewayMachine
+from fleetfed.shared.clock import ProcessorMeter
 from fleetfed.shared.counters import Counters
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.mqtt.errors import PublishRefusedError, SessionLostError
@@ -31,6 +33,7 @@ from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.chunks import split
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.envelope import Digest, MessageId, MessageKind, decode_message, digest, parse_head
+from fleetfed.shared.wire.limits import MAX_LISTED, MAX_USAGE
 from fleetfed.shared.wire.masking import Cosign
 from fleetfed.shared.wire.messages import Proposal, Receipt, Reveal
 from fleetfed.shared.wire.results import Results
@@ -112,6 +115,7 @@ class InstructionExecutor:
         self._on_round_over = on_round_over
         self._sum: Summation | None = None
         self._tasks: set[asyncio.Task[None]] = set()
+        self._processor = ProcessorMeter()
         self._cosign = b""
         self.accepted = 0
 
@@ -407,6 +411,8 @@ class InstructionExecutor:
         # One commitment per site; this gateway's own comes last, so that no gateway below can replace it.
         nonces = {each.site: each for proposal in below for each in proposal.nonces}
         nonces |= {each.site: each for each in total.nonces() if own}
+        processor = dict(islice((item for each in below for item in each.processor.items()), MAX_LISTED - 1))
+        processor[self._site.site] = min(self._processor.take(), MAX_USAGE)
         proposal = Proposal(
             plan=order.plan,
             heads=(*(stored[message_id] for message_id in own), *(head for each in below for head in each.heads)),
@@ -414,6 +420,7 @@ class InstructionExecutor:
             rejected=order.rejected,
             outliers=outliers,
             longest=longest,
+            processor=processor,
             nonces=tuple(nonces.values()),
         )
         message = self._sign(MessageKind.PROPOSE, proposal)

@@ -21,6 +21,23 @@ def steady_ms() -> int:
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
 
+def processor_ms() -> int:
+    """Return the milliseconds of processor time that this process has used."""
+    return time.process_time_ns() // 1_000_000
+
+
+class ProcessorMeter:
+    """Divides the processor time of this process among the calls of `take`."""
+
+    def __init__(self) -> None:
+        self._taken = 0
+
+    def take(self) -> int:
+        """Return the milliseconds since the last call, or since the process started."""
+        before, self._taken = self._taken, processor_ms()
+        return self._taken - before
+
+
 def format_time(at: int) -> str:
     """Format a time in unix milliseconds for people.
 

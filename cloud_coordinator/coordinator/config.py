@@ -57,6 +57,7 @@ from fleetfed.shared.wire.fields import Fraction, Id
 from fleetfed.shared.wire.masking import SEALED_BOX
 from fleetfed.shared.wire.messages import TRAINING_MARGIN, Mode, Training, TrainingFor, Weighting
 
+Amount = Annotated[float, Range(0.0, 1e9)]
 Seconds = Annotated[float, Range(0.0, 30 * 86400.0)]
 
 
@@ -326,6 +327,30 @@ class ReleasePolicy:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class CostConfig:
+    """The prices for `fleetfed report`; they apply to earlier rounds too.
+
+    Attributes:
+        currency: name of the unit of all prices.
+        per_gigabyte: price of 10^9 bytes on the devices' links, in either direction.
+        per_kwh: price of energy.
+        per_device_hour: price of an hour for which a device trains.
+        per_server_hour: price of an hour of processor time of gateways and coordinator.
+        device_watts, server_watts: power that one busy core adds.
+        keep_rounds: rounds whose costs are kept; each takes a row for every owner at every site.
+    """
+
+    currency: Annotated[str, Length(1, 10)] = "USD"
+    per_gigabyte: Amount = 0.0
+    per_kwh: Amount = 0.0
+    per_device_hour: Amount = 0.0
+    per_server_hour: Amount = 0.0
+    device_watts: Amount = 2.0
+    server_watts: Amount = 10.0
+    keep_rounds: Annotated[int, Range(1, 1_000_000)] = 1000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class StorageConfig:
     """The settings of durable state: where it is stored, and how much of it is kept.
 
@@ -363,6 +388,7 @@ class CoordinatorConfig:
         clips: the scale of updates.
         patch: the scale of patches.
         release: which versions applications use.
+        costs: prices for `fleetfed report`.
         storage: the database and retention.
         monitoring: the address for Prometheus, and the number of sites in its metrics.
         autostart: run rounds from the first start on, without `fleetfed round start`.
@@ -381,6 +407,7 @@ class CoordinatorConfig:
     clips: ClipConfig = field(default_factory=ClipConfig)
     patch: PatchConfig = field(default_factory=PatchConfig)
     release: ReleasePolicy = field(default_factory=ReleasePolicy)
+    costs: CostConfig = field(default_factory=CostConfig)
     storage: StorageConfig = field(default_factory=StorageConfig)
     monitoring: MonitoringConfig = field(default_factory=MonitoringConfig)
     autostart: bool = False

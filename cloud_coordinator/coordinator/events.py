@@ -16,6 +16,7 @@ from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.metric import Score
 from fleetfed.shared.wire.envelope import Digest, MessageId
+from fleetfed.shared.wire.update import Usage
 
 if TYPE_CHECKING:
     from fleetfed.cloud_coordinator.coordinator.state import Round
@@ -85,6 +86,7 @@ class UpdateHead:
         head: hash of the head.
         size: bytes of the update as it was sent.
         signed_at: when the device signed it, in unix milliseconds by its clock; 0 from a device without a clock.
+        usage: what the device says it has used; None if it does not say.
         seed: hash of its mask seed, in split mode; never stored.
     """
 
@@ -95,6 +97,7 @@ class UpdateHead:
     head: Digest
     size: int
     signed_at: int = 0
+    usage: Usage | None = None
     seed: bytes = field(default=b"", repr=False, compare=False)
 
 

@@ -418,6 +418,7 @@ def verify_head(raw: bytes, *, current: PlainUpdates, verifier: Verifier, now: i
         head=head.hash,
         size=head.message_size,
         signed_at=head.header.issued_at,
+        usage=extension.usage,
         seed=current.seed_of(head),
     )
 

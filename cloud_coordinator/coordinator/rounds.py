@@ -20,9 +20,10 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Final
 
-from fleetfed.cloud_coordinator.coordinator import events, releases
+from fleetfed.cloud_coordinator.coordinator import costs, events, releases
 from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
 from fleetfed.cloud_coordinator.coordinator.control import aborts, report
 from fleetfed.cloud_coordinator.coordinator.modes import PlainUpdates, add_mode, spend_privacy, sums_of, updates_of
@@ -47,6 +48,7 @@ from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersio
 from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum, Ring
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.meta import MetaSum
+from fleetfed.shared.clock import ProcessorMeter
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.metric import Metric, Score
 from fleetfed.shared.model.card import INFERENCE, ModelCard
@@ -118,6 +120,7 @@ class Rounds:
         self._coordinator = coordinator
         self._store = coordinator.store
         self._randomness = randomness
+        self._processor = ProcessorMeter()
         self._sum: RoundSum | None = None
         self._settings = coordinator.config.rounds
 
@@ -469,8 +472,6 @@ class Rounds:
                 version = replace(version, full_ref=release[0].file)
         coordinator.add_version(version, log)
         self._store.count_contributions(members, number)
-        # How well an update compresses tells something of its device's data.
-        hides_sizes = PRIVACY in before.report and not self.current.equal_sizes
         measured = metrics | holdout_metrics(meta, coordinator.versions.card(version).metric)
         measured |= coordinator.surveys.record(self.current.plan, meta, version=version.version)
         closed = replace(
@@ -480,14 +481,26 @@ class Rounds:
             version=version.version,
             participants=meta.count,
             weight=meta.weight,
-            update_bytes=0 if hides_sizes else sum(member.size for member in members),
+            update_bytes=0 if self._hides_sizes(before) else sum(member.size for member in members),
             patch_bytes=0 if version.patch_ref is None else version.patch_ref.size,
             report=before.report | _report(exchanges, meta, measured) | {"step_seconds": max(0, now - began) / 1000},
         )
         self._end(closed, exchanges)
+        self._share_gains()
         values = ", ".join(f"{name} {value:.4g}" for name, value in metrics.items())
         _log.info("round %d: version %d of %d devices: %s", number, version.version, meta.count, values)
         return events.StepStored(version=version.version, score=Score.of(closed.report))
+
+    def _hides_sizes(self, record: RoundRecord) -> bool:
+        """Return whether the sizes of a round's updates are secret: how well one compresses tells of its data."""
+        assert self.current is not None
+        return PRIVACY in record.report and not self.current.equal_sizes
+
+    def _share_gains(self) -> None:
+        """Store what the last two versions gained: devices measure a version in the round after it was made."""
+        for after, before in pairwise(self._coordinator.versions.recent[:3]):
+            if after.round and (gain := costs.gain(before.metrics, after.metrics)) is not None:
+                self._store.share_gain(after.round, gain / after.contributors)
 
     def _store_evaluation(self, plan: Plan, total: PartialSum) -> None:
         """Store what the devices measured in an evaluation round, and the end of the round."""
@@ -565,6 +578,13 @@ class Rounds:
             reason=record.reason,
         )
         self._store.update_round(record)
+        used = costs.round_costs(
+            exchanges,
+            processor=self._processor.take(),
+            counted=record.participants > 0,
+            sizes=not self._hides_sizes(record),
+        )
+        self._store.add_costs(number, used, keep=coordinator.config.costs.keep_rounds)
         self._store.forget_words(number)
         self._store.put_document(PLAN, self._sign(MessageKind.ROUND_END, end, record.closed, number).encode())
         self._store_results(latest((*self._results(), result_of(record, exchanges))), record.closed)

@@ -65,6 +65,8 @@ MAX_QUARANTINED: Final = 1000
 
 MAX_MISSING: Final = 20
 """Members named in a census or a status that have not answered the open round, and sites that are too small for it."""
+MAX_USAGE: Final = (1 << 32) - 1
+"""Bytes, or milliseconds, that a member can report to have used for one round."""
 MAX_TALLY: Final = 1 << 53
 """Largest count of anything in a census or a proposal: sums of a few still fit 64 bits, and a float holds it."""
 

@@ -427,6 +427,7 @@ class Proposal:
         outliers: devices whose updates were left out because they do not look like the others', with their scores.
         longest: in plain mode, devices whose updates are the longest for their weight, in units of the site's median;
             they count, and are suspected first if the model collapses.
+        processor: by site, milliseconds of processor time that its gateway has used since its last proposal.
     """
 
     plan: Bytes32
@@ -436,6 +437,9 @@ class Proposal:
     nonces: Annotated[tuple[NonceHash, ...], Length(0, limits.MAX_COHORT)] = ()
     outliers: Annotated[dict[Id, float], Length(0, limits.MAX_COHORT)] = field(default_factory=dict)
     longest: Annotated[dict[Id, float], Length(0, limits.MAX_COHORT)] = field(default_factory=dict)
+    processor: Annotated[dict[Id, Annotated[int, Range(0, limits.MAX_USAGE)]], Length(0, limits.MAX_LISTED)] = field(
+        default_factory=dict
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -622,6 +626,7 @@ class Command(StrEnum):
     ROUND_ABORT = "round.abort"
     ROUND_STATUS = "round.status"
     ROUND_LIST = "round.list"
+    ROUND_COSTS = "round.costs"
     MODEL_PUBLISH = "model.publish"
     MODEL_LIST = "model.list"
     MODEL_SHOW = "model.show"

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import struct
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, NamedTuple
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.envelope import Digest, Head, MessageKind
+from fleetfed.shared.wire.limits import MAX_USAGE
 from fleetfed.shared.wire.masking import HYBRID, SEALED_BOX
 
 _EXTENSION: Final = struct.Struct("<BBBBII32s32s")
 EXTENSION_SIZE: Final = _EXTENSION.size
+_USAGE: Final = struct.Struct("<IIII")
 
 PLAIN: Final = 0
 """Code of `messages.Mode.PLAIN`."""
@@ -34,6 +36,21 @@ def box_size(suite: int) -> int:
     return BOX_SIZES.get(suite, BOX_SIZE)
 
 
+class Usage(NamedTuple):
+    """What a device has used since its last accepted update, by its own word.
+
+    Attributes:
+        sent, received: bytes on its connection, without that update and this one.
+        processor: milliseconds of processor time.
+        training: milliseconds for which it trained.
+    """
+
+    sent: int = 0
+    received: int = 0
+    processor: int = 0
+    training: int = 0
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpdateExtension:
     """Extension of the head of an update.
@@ -48,6 +65,7 @@ class UpdateExtension:
         model_sha256: the model file that training began with.
         boxes: sealed keys of `box_size` bytes each: none in plain mode; the body's key for the gateway, the seed for
             the coordinator and, with a helper, the seed for the helper in split mode.
+        usage: for the report of costs; None from a device that keeps it to itself.
     """
 
     mode: int = PLAIN
@@ -59,10 +77,12 @@ class UpdateExtension:
     plan: Digest
     model_sha256: bytes
     boxes: tuple[bytes, ...] = ()
+    usage: Usage | None = None
 
     def encode(self) -> bytes:
-        """Return the extension's bytes: `EXTENSION_SIZE` of them, and the boxes."""
-        return self.fixed() + b"".join(self.boxes)
+        """Return the extension's bytes: `EXTENSION_SIZE` of them, the boxes, and the usage."""
+        usage = b"" if self.usage is None else _USAGE.pack(*(min(each, MAX_USAGE) for each in self.usage))
+        return self.fixed() + b"".join(self.boxes) + usage
 
     def fixed(self) -> bytes:
         """Return the part that the boxes are bound to."""
@@ -89,9 +109,9 @@ class UpdateExtension:
         mode, suite, bits, lane_bits, dimension, meta_words, plan, model = _EXTENSION.unpack_from(head.extension)
         size = box_size(suite)
         count, rest = divmod(len(head.extension) - EXTENSION_SIZE, size)
-        if rest or count > _MOST_BOXES:
+        if rest not in (0, _USAGE.size) or count > _MOST_BOXES:
             raise RemoteProtocolError(RejectReason.MALFORMED, f"{len(head.extension)} bytes of update extension")
-        starts = range(EXTENSION_SIZE, len(head.extension), size)
+        starts = range(EXTENSION_SIZE, len(head.extension) - rest, size)
         return cls(
             mode=mode,
             suite=suite,
@@ -102,4 +122,5 @@ class UpdateExtension:
             plan=Digest(plan),
             model_sha256=model,
             boxes=tuple(head.extension[start : start + size] for start in starts),
+            usage=Usage(*_USAGE.unpack(head.extension[-rest:])) if rest else None,
         )

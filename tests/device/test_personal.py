@@ -79,13 +79,13 @@ def test_otherwise_they_get_the_fleets_model(tmp_path: Path, holdout: Dataset, p
 
 def test_a_round_delays_the_tuning_and_not_the_release(tmp_path: Path) -> None:
     device = OneDevice(tmp_path)
-    first = device.offer(1)
+    first = device.offer(1).fleet_model.read_bytes()
     assert not changed(device.offer(2, busy=True))
     second = device.offer(2)
     assert changed(second)
     previous = second.previous()
     assert previous is not None
-    assert previous.fleet_model.read_bytes() == first.fleet_model.read_bytes(), "a rollback needs no download"
+    assert previous.fleet_model.read_bytes() == first, "a rollback needs no download"
 
 
 def test_changed_settings_count_from_the_next_start_on(tmp_path: Path) -> None:

@@ -9,6 +9,9 @@ import numpy as np
 import pytest
 from fleetfed_testing.local_fleet import running
 
+from fleetfed.cloud_coordinator.coordinator.control.errors import RefusedError
+from fleetfed.shared.wire.messages import Command
+
 pytest.importorskip("dp_accounting")
 
 DEVICES, Z = 6, 40.0
@@ -35,6 +38,10 @@ async def test_a_masked_fleet_makes_versions_with_everybodys_noise(
         assert fact["contributors"] == DEVICES
         assert 0 < fact["epsilon"] < 8.0
         assert "training_loss" not in fact
+        costs = (await fleet.ask(Command.ROUND_COSTS))["total"]
+        assert (costs["unmeasured"], costs["training_seconds"]) == (2 * DEVICES, 0)
+        with pytest.raises(RefusedError, match="does not cover scores"):
+            await fleet.ask(Command.ROUND_EVALUATE)
         steps = np.diff(np.stack([await fleet.weights(number) for number in (0, 3)]), axis=0)
         # Two rounds, 65 weights: deviation of a mean's coordinate, within the chance of so few.
         expected = Z * np.sqrt(2 * variance) / DEVICES

@@ -1,8 +1,9 @@
-"""Covers evaluation rounds and drift in a fleet of processes: real data and a real model, in masked sums."""
+"""Covers evaluation rounds, drift and costs in a fleet of processes: real data and a real model, in masked sums."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 from dataclasses import replace
 from pathlib import Path
 
@@ -53,3 +54,13 @@ async def test_devices_evaluate_and_report_drift(tmp_path: Path, capsys: pytest.
         drift = (await command(fleet, capsys, "round", "evaluate"))[-1]
         assert "class 3 went from" in drift
         assert "input x[0] went from" in drift
+
+        report = json.loads("".join(await command(fleet, capsys, "report", "--json")))
+        assert [row["updates"] for row in report["rounds"]] == [2, 2, 2]
+        assert all(row["server_processor_seconds"] for row in report["sites"])
+        assert report["total"]["gain"] > 0.5
+        assert "(coordinator)" in "".join(await command(fleet, capsys, "report"))
+    # Only what followed the last update is not reported yet.
+    for name, way in (("bytes_up", "sent"), ("bytes_down", "received")):
+        counted = sum(fleet.folder.status(device)["wire"][way] for device in fleet.devices)
+        assert 0.8 * counted < report["total"][name] <= counted

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import secrets
+import time
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -53,6 +54,7 @@ def outside(loop: VirtualLoop, randomness: Callable[[int], bytes]) -> Iterator[P
         yield steady, "steady_ms", loop.clock
     yield device_runtime, "DeviceSession", SimulatedDeviceSession
     yield device_runtime, "TrainingWorker", SimulatedWorker
+    yield time, "process_time_ns", lambda: 0
     yield os, "urandom", randomness
     yield secrets, "token_bytes", randomness
     yield secrets, "randbits", randbits

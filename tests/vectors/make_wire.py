@@ -16,7 +16,7 @@ from fleetfed.shared.wire import messages as m
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.envelope import Digest, MessageKind
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
-from fleetfed.shared.wire.update import BOX_SIZE, SPLIT, UpdateExtension
+from fleetfed.shared.wire.update import BOX_SIZE, SPLIT, UpdateExtension, Usage
 
 NOW = 1_790_000_000_000
 AUTHORITY = SigningKey.from_seed(bytes(range(32)))
@@ -234,6 +234,7 @@ def make() -> dict[str, Any]:
             extension = UpdateExtension(
                 mode=SPLIT if masked else 0,
                 suite=masking.SEALED_BOX if masked else 0,
+                usage=Usage(sent=900, received=4000, processor=700, training=650) if masked else None,
                 bits=4,
                 lane_bits=16,
                 dimension=120,

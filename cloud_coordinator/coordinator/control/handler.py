@@ -21,7 +21,7 @@ from typing import Any, Final, TypeVar
 
 from fleetfed.cloud_coordinator.audit import AuditEntry
 from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
-from fleetfed.cloud_coordinator.coordinator.control import aborts, awaited, quarantine, releases, report
+from fleetfed.cloud_coordinator.coordinator.control import aborts, awaited, costs, quarantine, releases, report
 from fleetfed.cloud_coordinator.coordinator.control.arguments import Arguments
 from fleetfed.cloud_coordinator.coordinator.control.devices import DeviceQuery, list_devices, member_notes
 from fleetfed.cloud_coordinator.coordinator.control.errors import CLOCK, UNKNOWN_COMMAND, CommandError
@@ -64,6 +64,7 @@ _READS: Final = frozenset(
     {
         Command.ROUND_STATUS,
         Command.ROUND_LIST,
+        Command.ROUND_COSTS,
         Command.MODEL_LIST,
         Command.MODEL_SHOW,
         Command.RELEASE_LIST,
@@ -387,6 +388,8 @@ class CommandHandler:
                 return self._status()
             case Command.ROUND_LIST:
                 return self._rounds(*_page(arguments))
+            case Command.ROUND_COSTS:
+                return costs.rows(self._coordinator, arguments)
             case Command.MODEL_LIST:
                 limit, below = _page(arguments)
                 versions = self._coordinator.store.versions(limit=limit, below=below)

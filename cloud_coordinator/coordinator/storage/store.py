@@ -524,6 +524,37 @@ class CoordinatorStore:
         rows = self._read(sa.select(t).where(t.c.id == device))
         return DeviceRecord(**rows[0]) if rows else None
 
+    # --- Costs --------------------------------------------------------------------------------------------------------
+
+    def add_costs(self, round: int, found: Mapping[tuple[str, str], Mapping[str, int]], *, keep: int) -> None:
+        """Store the costs of a round by site and owner; delete all but those of the last ``keep`` rounds."""
+        t, zeros = tables.costs, dict.fromkeys(tables.COSTS, 0)
+        rows = [{"round": round, "site": site, "owner": owner, **zeros, **row} for (site, owner), row in found.items()]
+        with self.transaction():
+            self._write(sa.insert(t), rows)
+            self._write(sa.delete(t).where(t.c.round <= round - keep))
+
+    def share_gain(self, round: int, per_update: float) -> None:
+        """Store what each update of a round has gained."""
+        t = tables.costs
+        self._write(sa.update(t).where(t.c.round == round, t.c.updates > 0).values(gain=t.c.updates * per_update))
+
+    def costs(self, *, first: int, last: int, by: str = "", skip: int = 0, limit: int = 1) -> Sequence[Any]:
+        """Return the summed costs of a range of rounds, with the ``first`` and the ``last`` round in each sum.
+
+        Args:
+            first, last: the range.
+            by: ``round``, ``site`` or ``owner`` for one sum for each, in their order; empty for one sum of all.
+            skip, limit: which of the sums.
+        """
+        t, f = tables.costs, sa.func
+        group = [t.c[by]] if by else []
+        # PostgreSQL would return the sums of integers as decimals.
+        sums = (sa.cast(f.coalesce(f.sum(t.c[name]), 0), sa.BigInteger).label(name) for name in tables.COSTS)
+        others = f.sum(t.c.gain).label("gain"), f.min(t.c.round).label("first"), f.max(t.c.round).label("last")
+        query = sa.select(*group, *sums, *others).where(t.c.round.between(first, last))
+        return self._read(query.group_by(*group).order_by(*group).offset(skip).limit(limit))
+
     # --- Requests -----------------------------------------------------------------------------------------------------
 
     def response(self, message_id: MessageId) -> bytes | None:

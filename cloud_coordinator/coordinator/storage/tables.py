@@ -11,7 +11,19 @@ from enum import StrEnum
 from typing import Any, Final
 
 import msgpack
-from sqlalchemy import BigInteger, Column, Enum, Integer, LargeBinary, MetaData, String, Table, TypeDecorator
+from sqlalchemy import (
+    BigInteger,
+    Column,
+    Enum,
+    Float,
+    Integer,
+    LargeBinary,
+    MetaData,
+    String,
+    Table,
+    Text,
+    TypeDecorator,
+)
 
 from fleetfed.cloud_coordinator.coordinator.events import GOOD, RevealResult, UpdateHead
 from fleetfed.cloud_coordinator.coordinator.training.step import ClipState
@@ -19,6 +31,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageErr
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import Digest, MessageId
 from fleetfed.shared.wire.messages import BlobRef
+from fleetfed.shared.wire.update import Usage
 
 PRIVACY: Final = "privacy"
 """Key of the privacy statement (`accounting.statement`) in a round's report."""
@@ -265,12 +278,13 @@ class Encoded(TypeDecorator[Any]):
 
 def _plain_members(members: tuple[UpdateHead, ...]) -> list[Any]:
     return [
-        [each.device, each.site, each.message_id, each.head, each.size, each.owner, each.signed_at] for each in members
+        [each.device, each.site, each.message_id, each.head, each.size, each.owner, each.signed_at, each.usage]
+        for each in members
     ]
 
 
 def _members(plain: list[Any]) -> tuple[UpdateHead, ...]:
-    # Rows of earlier versions end before the owner, or after it.
+    # Rows of earlier versions lack the last fields.
     return tuple(
         UpdateHead(
             device=device,
@@ -280,6 +294,7 @@ def _members(plain: list[Any]) -> tuple[UpdateHead, ...]:
             head=Digest(head),
             size=size,
             signed_at=more[1] if len(more) > 1 else 0,
+            usage=Usage(*more[2]) if len(more) > 2 and more[2] else None,
         )
         for device, site, message_id, head, size, *more in plain
     )
@@ -395,6 +410,22 @@ devices = Table(
     Column("contributions", Integer, nullable=False),
 )
 """Devices that contributed to a version."""
+
+COSTS: Final = ("updates", "unmeasured", *Usage._fields, "server_processor")
+"""The counts in a row of `costs`: updates that count, committed ones without a `Usage`, the sum of the others' usage,
+and the milliseconds of processor time of a gateway or the coordinator."""
+
+costs = Table(
+    "costs",
+    metadata,
+    Column("round", BigInteger, primary_key=True, autoincrement=False),
+    Column("site", Text, primary_key=True),
+    Column("owner", Text, primary_key=True),
+    *(Column(name, BigInteger, nullable=False) for name in COSTS),
+    Column("gain", Float),
+    sqlite_with_rowid=False,
+)
+"""What one owner's devices at one site cost in a round; ``gain`` is their share of its gain, NULL until it is known."""
 
 requests = Table(
     "requests",

@@ -26,6 +26,7 @@ _COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "round": (".round:round_", "Start, stop and watch rounds."),
     "model": (".model:model", "Build, publish and roll back models."),
     "release": (".release:release", "Decide which version applications use."),
+    "report": (".report:report", "Show what the rounds have cost and gained."),
     "fleet": (".fleet:fleet", "Show gateways and devices; quarantine devices."),
     "privacy": (".privacy:privacy", "Plan and explain differential privacy."),
     "keys": (".keys:keys", "Issue, list and revoke identities."),

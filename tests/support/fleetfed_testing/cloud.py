@@ -52,7 +52,7 @@ from fleetfed.shared.wire.messages import (
     RoundEnd,
 )
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
-from fleetfed.shared.wire.update import UpdateExtension
+from fleetfed.shared.wire.update import UpdateExtension, Usage
 from fleetfed_testing.lone_gateway import FLEET, Authority
 
 START = 1_800_000_000_000
@@ -230,6 +230,7 @@ class ScriptedGateway:
         longest: devices whose updates it says are the longest.
         training_time: milliseconds that each device needs.
         answers: of each device to a survey, by the names of `Contribution`.
+        usage: that each device reports.
     """
 
     def __init__(self, fleet: Fleet, name: str, devices: Sequence[str]) -> None:
@@ -241,6 +242,7 @@ class ScriptedGateway:
         self.correct: int | None = None
         self.longest: dict[str, float] = {}
         self.training_time = 0
+        self.usage: Usage | None = None
         self.answers: dict[str, Any] = {}
 
     def presence(self, life: Life = Life.READY, *, session: int = 1, now: int = START, clock_offset: int = 0) -> bytes:
@@ -283,6 +285,7 @@ class ScriptedGateway:
                 after=self.training_time,
                 correct=self.correct,
                 answers=self.answers,
+                usage=self.usage,
             )
             for device in self.devices
         ]

@@ -108,7 +108,8 @@ def foreign_private_names() -> list[tuple[str, str]]:
     Returns:
         Pairs of module and name.
     """
-    own, used = {"_exit"}, []  # os._exit is documented.
+    # os._exit and the methods of named tuples are documented.
+    own, used = {"_exit", "_asdict", "_fields", "_replace"}, []
     for path in sources():
         for node in nodes(path):
             match node:

@@ -278,6 +278,14 @@ def test_old_rounds_keep_their_line_in_the_history_and_no_message(store: Coordin
     assert store.exchanges(3) == [EXCHANGE]
 
 
+def test_costs_are_summed_as_whole_numbers(store: CoordinatorStore) -> None:
+    for number in (1, 2, 3):
+        store.add_costs(number, {("north", "ann"): {"updates": 2, "sent": 2**40}, ("north", ""): {"sent": 1}}, keep=2)
+    store.share_gain(3, 0.25)
+    (row,) = store.costs(first=1, last=9, by="site", limit=9)
+    assert (row["site"], row["first"], row["sent"], type(row["sent"]), row["gain"]) == ("north", 2, 2**41 + 2, int, 0.5)
+
+
 def test_references_take_no_more_memory_with_a_longer_history(store: CoordinatorStore) -> None:
     with store.transaction():
         for number in range(1, 401):

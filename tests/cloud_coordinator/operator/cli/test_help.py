@@ -36,6 +36,7 @@ def test_the_commands_are_those_of_the_manual() -> None:
         "round",
         "model",
         "release",
+        "report",
         "fleet",
         "privacy",
         "keys",
@@ -43,7 +44,7 @@ def test_the_commands_are_those_of_the_manual() -> None:
         "broker",
     }
     wanted = {
-        "round": {"start", "pause", "list", "resume", "abort", "status", "watch"},
+        "round": {"start", "evaluate", "pause", "list", "resume", "abort", "status", "watch"},
         "model": {"build", "check", "import", "publish", "list", "show", "rollback", "export"},
         "fleet": {"list", "show", "devices", "quarantine", "release"},
         "privacy": {"plan", "explain"},

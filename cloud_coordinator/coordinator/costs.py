@@ -1,0 +1,84 @@
+"""Add up what rounds cost and gain, by round, site and owner, and price it. Pure.
+
+Devices report their usage in the head of each update, and gateways their processor time with each proposal. These are
+their own words: a false one changes the rows of its site and owner, and decides nothing.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+from fleetfed.cloud_coordinator.coordinator.config import CostConfig
+from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
+from fleetfed.shared.metric import Metric
+from fleetfed.shared.wire.messages import Proposal
+from fleetfed.shared.wire.topics import CLOUD_SITE
+
+SERVERS: Final = "(servers)"
+"""The owner of the processor time of gateways and coordinator."""
+OTHER_SITES: Final = "(other gateways)"
+"""The site of gateways without updates of their own in a round, such as those of upper tiers."""
+_HOUR: Final = 3600
+
+
+def round_costs(
+    exchanges: Iterable[ExchangeRecord], *, processor: int, counted: bool, sizes: bool
+) -> dict[tuple[str, str], Counter[str]]:
+    """Return the costs of a round by site and owner, with the names of `tables.COSTS`.
+
+    Args:
+        exchanges: of the round.
+        processor: milliseconds that the coordinator has used since the round before.
+        counted: whether the round has used its sum.
+        sizes: whether the sizes of updates may be kept.
+    """
+    found: defaultdict[tuple[str, str], Counter[str]] = defaultdict(Counter)
+    found[CLOUD_SITE, SERVERS]["server_processor"] = processor
+    for exchange in exchanges:
+        # A gateway can name any site, so only those of its members get rows of their own.
+        sites = {member.site for member in exchange.members}
+        for site, used in own_message(exchange.proposal, Proposal)[0].processor.items():
+            found[site if site in sites else OTHER_SITES, SERVERS]["server_processor"] += used
+        for member in exchange.members:
+            row = found[member.site, member.owner]
+            row["sent"] += member.size * sizes
+            row.update({"unmeasured": 1} if member.usage is None else member.usage._asdict())
+        for member in exchange.contributors if counted else ():
+            found[member.site, member.owner]["updates"] += 1
+    return found
+
+
+def gain(before: Mapping[str, float], after: Mapping[str, float]) -> float | None:
+    """Return by how much accuracy rose, or the error fell, between the metrics of two versions; None if not known."""
+    for metric in Metric:
+        for name in (metric, metric.of_holdout):
+            if name in before and name in after:
+                return before[name] - after[name] if metric is Metric.ERROR else after[name] - before[name]
+    return None
+
+
+def priced(sums: Mapping[str, Any], prices: CostConfig) -> dict[str, Any]:
+    """Return summed costs as a row for operators, with energy and money; the latter is None without any price."""
+    device, server, training = (sums[name] / 1000 for name in ("processor", "server_processor", "training"))
+    watt_hours = (device * prices.device_watts + server * prices.server_watts) / _HOUR
+    items = (
+        (prices.per_gigabyte, (sums["sent"] + sums["received"]) / 1e9),
+        (prices.per_kwh, watt_hours / 1000),
+        (prices.per_device_hour, training / _HOUR),
+        (prices.per_server_hour, server / _HOUR),
+    )
+    return {
+        "updates": sums["updates"],
+        "unmeasured": sums["unmeasured"],
+        "bytes_up": sums["sent"],
+        "bytes_down": sums["received"],
+        "device_processor_seconds": device,
+        "server_processor_seconds": server,
+        "training_seconds": training,
+        "watt_hours": watt_hours,
+        "money": sum(price * amount for price, amount in items) if any(price for price, _ in items) else None,
+        "gain": sums["gain"],
+    }

@@ -1,0 +1,58 @@
+"""Count what the device uses of its link and its processor, so that each update can report its part."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from fleetfed.shared.clock import processor_ms
+from fleetfed.shared.mqtt.meter import ByteCount
+from fleetfed.shared.wire.update import Usage
+
+
+class UsageMeter:
+    """Totals since the state folder was made, and how much of them accepted updates have reported.
+
+    An update reports all that was used since the last accepted one: also downloads, idle time and cancelled trainings.
+
+    Args:
+        stored: what `state` returned in the process before; None for a new device.
+
+    Raises:
+        KeyError, TypeError, ValueError: ``stored`` is damaged.
+    """
+
+    def __init__(self, stored: Mapping[str, Any] | None = None) -> None:
+        self._earlier_processor = int(stored["processor"]) if stored else 0
+        self._training = int(stored["training"]) if stored else 0
+        self._reported = Usage(*map(int, stored["reported"])) if stored else Usage()
+        self._offered = Usage(*map(int, stored["offered"])) if stored else Usage()
+        self._training_since: int | None = None
+
+    def on_training_started(self, now: int) -> None:
+        """Start counting training time; ``now`` is in milliseconds of a steady clock."""
+        self._training_since = now
+
+    def on_training_ended(self, now: int) -> None:
+        """Stop counting it, whatever came of the training."""
+        if self._training_since is not None:
+            self._training += now - self._training_since
+            self._training_since = None
+
+    def report(self, traffic: ByteCount) -> Usage:
+        """Return the usage for the next update; ``traffic`` is that of all runs of the program."""
+        self._offered = Usage(traffic.sent, traffic.received, self._earlier_processor + processor_ms(), self._training)
+        return Usage(*(max(total - known, 0) for total, known in zip(self._offered, self._reported, strict=True)))
+
+    def on_accepted(self, size: int) -> None:
+        """Note that the update with the last report was accepted; the coordinator adds its ``size`` itself."""
+        self._reported = self._offered._replace(sent=self._offered.sent + size)
+
+    def state(self) -> dict[str, Any]:
+        """Return what the next process needs, for JSON."""
+        return {
+            "processor": self._earlier_processor + processor_ms(),
+            "training": self._training,
+            "reported": self._reported,
+            "offered": self._offered,
+        }
