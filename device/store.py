@@ -266,9 +266,8 @@ class DeviceStore:
             before = np.memmap(self.model_path(held), dtype=np.uint8, mode="r").data
             layout = self.card(held).table.layout_hash()
             walk.check_whole(before, layout, data, self.card(model).table, version=manifest.version)
-        # No rename is needed: the file does not count before the record refers to it.
-        self._disk.write(self.model_path(model), data)
-        self._disk.sync(self._models)
+        # The file may exist, and be linked into the folder for applications: it must not be written in place.
+        self._replace(self.model_path(model), data)
         return self._commit_model(manifest)
 
     def _commit_model(self, manifest: Manifest) -> HeldModel:
@@ -432,8 +431,8 @@ class DeviceStore:
         self._replace(self.directory / "record", raw + digest(raw))
         self._record = record
 
-    def _replace(self, path: Path, data: bytes) -> None:
-        write_atomic(path, data, mode=0o600, disk=self._disk)
+    def _replace(self, path: Path, data: bytes | bytearray) -> None:
+        write_atomic(path, memoryview(data), mode=0o600, disk=self._disk)
 
     def _check_models(self) -> None:
         """Drop models whose files are damaged; they can be downloaded again, and the floor stays."""
