@@ -46,7 +46,7 @@ def choose(
     Args:
         releases: of the newest manifest; None if there is none yet.
         store: with the models on this device.
-        folder: with the version that applications use, and the one before it.
+        folder: with the version that applications use, and those before it.
         device, site, labels: of this device.
     """
     if releases is None or not store.models:
@@ -60,8 +60,8 @@ def choose(
     if release is None or (current is not None and current.about.get("decided", 0) > release.decided):
         return None
     model = HeldModel(version=release.version, sha256=release.sha256, card=release.card.digest)
-    for held in () if current is None else (current, current.previous()):
-        if held is not None and held.fleet_sha256 == release.sha256.hex():
+    for held in () if current is None else current.kept():
+        if held.fleet_sha256 == release.sha256.hex():
             return Choice(model, ModelCard.decode(held.card.read_bytes()), held.fleet_model, release)
     path = store.model_path(model)
     return Choice(model, store.card(model) if path.exists() else None, path, release)
@@ -70,8 +70,8 @@ def choose(
 def files_to_compare(survey: Survey, store: DeviceStore, folder: ReleaseFolder) -> tuple[Path, ...]:
     """Return the files of the two versions that a survey compares; empty unless both are on this device."""
     current = folder.current()
-    released = () if current is None else (current, current.previous())
+    released = () if current is None else current.kept()
     files = {model.sha256.hex(): store.model_path(model) for model in store.models}
-    files |= {each.fleet_sha256: each.fleet_model for each in released if each is not None}
+    files |= {each.fleet_sha256: each.fleet_model for each in released}
     found = tuple(files[name] for each in survey.compare if (name := each.sha256.hex()) in files)
     return found if len(found) == 2 else ()

@@ -11,7 +11,7 @@ The folder for applications is replaced in one step::
       current -> versions/7             one rename replaces this link: that is the release
       model.tflite -> current/...       so do model.json and model.card; previous.* is the version released before
       model.fleet.tflite -> ...         the fleet's exact file, if model.tflite has personal layers
-      versions/7/                       the files themselves, which never change
+      versions/7/                       the files themselves, which never change; earlier.* is one more to go back to
 
 An application that opens ``model.tflite`` gets a complete file and keeps it when newer versions are released. To read
 several files of one version, resolve ``current`` once and read them there: the folder stays until the release after the
@@ -394,6 +394,10 @@ class Released:
         """Return the version that was released before this one; None if there is none or it is damaged."""
         return _released(self.folder, "previous")
 
+    def kept(self) -> list[Released]:
+        """Return this version and those that applications used before it, the latest first; three at most."""
+        return [each for each in (self, self.previous(), _released(self.folder, "earlier")) if each is not None]
+
 
 def _released(folder: Path, name: str) -> Released | None:
     try:
@@ -450,16 +454,19 @@ class ReleaseFolder:
         disk.write(staging / "model.card", card)
         lines = (f"{json.dumps(name)}: {json.dumps(value)}" for name, value in about.items())
         disk.write(staging / "model.json", ("{\n " + ",\n ".join(lines) + "\n}\n").encode())
-        same = before is not None and (before.version, before.fleet_sha256) == (after.version, after.fleet_sha256)
         if before is not None:
-            for path in before.folder.glob("previous.*" if same else "model.*"):
-                _link(path, staging / f"previous.{path.name.partition('.')[2]}")
+            # A version is kept once, so that a stage that is taken back displaces none that a rollback leads to.
+            own = after.version, after.fleet_sha256
+            others = (each for each in before.kept() if (each.version, each.fleet_sha256) != own)
+            for name, old in zip(("previous", "earlier"), others, strict=False):
+                for path in old.folder.glob(f"{old.name}.*"):
+                    _link(path, staging / f"{name}.{path.name.partition('.')[2]}")
         if self._group is not None:
             self._grant(staging, *staging.iterdir())
         disk.sync(staging)
         numbers = [int(each.name) for each in self._versions.iterdir() if each.name.isdecimal()]
         folder = self._versions / str(max(numbers, default=0) + 1)
-        names = [path.name for path in staging.iterdir()]
+        names = [path.name for path in staging.iterdir() if path.stem != "earlier"]
         staging.rename(folder)
         disk.sync(self._versions)
         for name in names:

@@ -98,7 +98,7 @@ def test_what_applications_have_or_had_is_not_fetched_again(tmp_path: Path) -> N
     store.install_card(newest.card)
     store._commit_model(newest)
     releases = []
-    for version, data in enumerate((b"first", b"second", b"third"), 1):
+    for version, data in enumerate((b"first", b"second", b"third", b"fourth"), 1):
         manifest, _ = manifest_of(data, CARD, version=version, sha256=digest(data))
         releases.append(release_of(manifest, decided=version + 10))
         (tmp_path / "file").write_bytes(data)
@@ -110,7 +110,7 @@ def test_what_applications_have_or_had_is_not_fetched_again(tmp_path: Path) -> N
         choice = choose((release,), store, folder, device="d", site="", labels={})
         assert choice is not None
         here.append(choice.card is not None)
-    assert here == [False, True, True]
+    assert here == [False, True, True, True]
     store.close()
 
 
