@@ -415,6 +415,7 @@ class DeviceRuntime:
         choice = choose(
             self._sync.releases, self._store, self._releases.folder, device=self._id, site=site, labels=labels
         )
+        self._sync.cancel_release(unless=choice.release if choice is not None and choice.card is None else None)
         if choice is None:
             return
         if choice.card is not None:

@@ -10,7 +10,7 @@ Rules:
    objects on disk. The model that it holds stays in use all the while.
 
 A download that was interrupted continues with the chunks on disk. While no version is being fetched, the device fetches
-the file of a release that it does not have (`fetch_release`).
+the file of a release that it does not have (`fetch_release`), for as long as that is wanted (`cancel_release`).
 """
 
 from __future__ import annotations
@@ -230,6 +230,16 @@ class ModelSync:
             return None
         self._release = release
         return self._continue_release(release, now) if self._download is None else None
+
+    def cancel_release(self, *, unless: Release | None = None) -> None:
+        """Stop fetching a release and delete its chunks, unless it has the file of the given one."""
+        if self._release is None or (unless is not None and unless.file == self._release.file):
+            return
+        self._release = None
+        # Otherwise the download is that of a version, whose installation deletes the chunks.
+        if self._manifest is None:
+            self._end_fetching()
+            self._collect()
 
     def _continue_release(self, release: Release, now: int) -> ModelInstalled | None:
         try:

@@ -81,6 +81,19 @@ def test_a_device_fetches_a_release_that_it_has_missed(site: Site) -> None:
     assert released(site) == MODEL.data
 
 
+def test_a_release_that_was_taken_back_does_not_hold_up_the_next(site: Site) -> None:
+    """The file of the first one never arrives."""
+    gone, _, _ = next_version(site, 0.01)
+    _, _, file = next_version(site, 0.02)
+    newest, blobs = manifest_of(file, CARD, version=3, sha256=digest(file))
+    publish(site, newest, release_of(gone, decided=1), blobs=blobs)
+    site.thread()
+    site.wait_status(lambda s: s["model_version"] == 3)
+    publish(site, newest, release_of(site.manifest, decided=2), blobs=site.blobs)
+    site.wait_status(lambda s: s["release"]["version"] == 1)
+    assert released(site) == MODEL.data
+
+
 def test_a_file_that_is_not_the_named_release_is_refused(site: Site) -> None:
     wrong = dataclasses.replace(release_of(site.manifest, decided=1), version=5, sha256=bytes(32))
     publish(site, site.manifest, wrong, blobs=site.blobs)

@@ -14,7 +14,7 @@ from fleetfed.device.state import HeldModel
 from fleetfed.device.sync import ChunkArrived, ManifestArrived, ModelSync
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.step import StepBound
-from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef
+from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Release
 
 LARGEST = 1 << 20
 OBJECTS = {each.ref.digest[:16]: each for each in (CARD, FILE, *map(patch_blob, range(1, 6)))}
@@ -294,3 +294,26 @@ def test_the_releases_are_followed_again_after_a_fresh_start(ready: Syncing) -> 
     assert ready.sync.releases is None
     ready.follow(manifest(1))
     assert ready.sync.releases == ()
+
+
+RELEASE = Release(version=1, sha256=sha(9), card=CARD.ref, file=FILE.ref, decided=1)
+
+
+def test_a_release_is_fetched_only_while_it_is_wanted(ready: Syncing) -> None:
+    ready.sync.fetch_release(RELEASE, ready.now)
+    ready.sync.on_chunk(ChunkArrived(FILE.ref.digest[:16], 0, FILE.chunk(0)), ready.now)
+    ready.sync.cancel_release(unless=dataclasses.replace(RELEASE, decided=2))
+    assert ready.sync.is_fetching
+    ready.sync.cancel_release()
+    assert set(ready.notes.ended) == set(ready.notes.subscribed)
+    assert ready.deliver() is None
+    assert ready.notes.chunks == {}
+    assert ready.sync.next_deadline() is None
+
+
+def test_cancelling_a_release_leaves_the_download_of_a_version_alone(ready: Syncing) -> None:
+    ready.sync.fetch_release(RELEASE, ready.now)
+    ready.follow(manifest(2, patch(1, 2)))
+    ready.sync.cancel_release()
+    assert ready.deliver() == ModelInstalled((held(2), held(1)))
+    assert ready.notes.kept[-1] == ()
