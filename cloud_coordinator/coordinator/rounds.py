@@ -246,9 +246,7 @@ class Rounds:
             members = (each for exchange in self._store.exchanges(record.number) for each in exchange.members)
             times = [each.signed_at - record.opened for each in members if each.signed_at]
             if times and record.base >= history.since and not record.is_evaluation:
-                usual = statistics.median(times) / 1000
-                wanted = max(round(settings.patience * usual, 1), _SHORTEST_TRAINING)
-                return min(wanted, settings.deadline / TRAINING_MARGIN)
+                return default_training_time(settings, times)
         return 0.0
 
     def _draw(self, plan: Plan, now: int) -> SignedMessage | None:
@@ -770,6 +768,13 @@ def make_plan(
         survey=survey,
         evaluation=evaluation,
     )
+
+
+def default_training_time(settings: RoundSettings, times: Sequence[int]) -> float:
+    """Return the seconds for training after a round whose updates took these ``times``, in milliseconds."""
+    usual = statistics.median(times) / 1000
+    wanted = max(round(settings.patience * usual, 1), _SHORTEST_TRAINING)
+    return min(wanted, settings.deadline / TRAINING_MARGIN)
 
 
 def _quantization(settings: RoundSettings, base: VersionRecord, card: ModelCard, *, live: bool) -> Quantization:
