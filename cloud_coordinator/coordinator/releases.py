@@ -161,6 +161,9 @@ class ReleaseLog:
         log = self._end(ReleaseStage.STAGED, ReleaseStage.SKIPPED)
         if not staged:
             log = log._end(ReleaseStage.IN_FORCE, ReleaseStage.REPLACED)
+        elif log != self:
+            # Devices of the old stage that are not in the new one must hear a later decision.
+            log = log._again(ReleaseStage.IN_FORCE, now)
         record = ReleaseRecord(
             release=replace(release, decided=now),
             stage=ReleaseStage.STAGED if staged else ReleaseStage.IN_FORCE,

@@ -90,6 +90,7 @@ def test_the_manifest_always_names_what_applications_use(steps: list[str], data:
     decided = log.decided
     for version, step in enumerate(steps, 2):
         now = data.draw(st.integers(0, 10), label="the clock may be set back")
+        before = log.named[0]
         if step in ("all", "some"):
             log = log.add(release(version, fraction=1.0 if step == "all" else 0.1), None, now=now)
         elif step == "promote":
@@ -100,6 +101,7 @@ def test_the_manifest_always_names_what_applications_use(steps: list[str], data:
         assert stages.count(ReleaseStage.IN_FORCE) == 1
         assert stages.count(ReleaseStage.STAGED) <= 1
         assert log.named[-1].fraction == 1
+        assert before in log.named or log.named[-1].decided > before.decided, "or devices would keep it"
         latest = max(each.decided for each in log.named)
         assert log.decided >= max(latest, decided)
         decided = log.decided
