@@ -81,10 +81,9 @@ class ClosesAtQuorum(RoundMachine):
 
 ARMS: Final[dict[str, tuple[RoundSettings, type[RoundMachine]]]] = {
     "whole work, close at the quorum": (replace(ROUNDS, patience=0), ClosesAtQuorum),
-    "whole work, patience = 0": (replace(ROUNDS, patience=0), RoundMachine),
     "default": (ROUNDS, RoundMachine),
     "--seconds 90": (replace(ROUNDS, training=replace(ROUNDS.training, seconds=90)), RoundMachine),
-    "quorum_fraction = 0.5": (replace(ROUNDS, quorum_fraction=0.5), RoundMachine),
+    "quorum_overdue = 1": (replace(ROUNDS, quorum_overdue=1.0), RoundMachine),
 }
 
 # --- Devices ----------------------------------------------------------------------------------------------------------
@@ -322,6 +321,7 @@ def measure(arm: str, seed: int, training: Examples, test: Examples) -> dict[str
             rows.append((version.created / HOUR, *scores, *counts))
     hours, accuracy, rare, batches, late = np.array(rows).T
     newest, released = accuracy[hours > 1], accuracy[used(versions, ReleasePolicy())][hours > 1]
+    best = np.maximum.accumulate(accuracy)[hours > 1]
     return {
         "rounds": len(versions) - 1,
         "at deadline": (3600 * np.diff(hours) > settings.deadline).sum(),
@@ -333,6 +333,8 @@ def measure(arm: str, seed: int, training: Examples, test: Examples) -> dict[str
         "newest: worst": newest.min(),
         "released: mean": released.mean(),
         "released: worst": released.min(),
+        "best so far: mean": best.mean(),
+        "best so far: worst": best.min(),
     }
 
 
@@ -350,7 +352,7 @@ def print_row(name: str, runs: Sequence[Mapping[str, float]]) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--data", type=Path, default=ROOT.parent / "shared" / "data" / "mnist.npz")
-    parser.add_argument("--seeds", type=int, nargs="+", default=range(6, 26), help="each takes about a minute")
+    parser.add_argument("--seeds", type=int, nargs="+", default=range(26, 36), help="each takes about a minute")
     options = parser.parse_args()
     if not options.data.exists():
         print(f"unequal_fleet: {options.data} is not there: pass --data mnist.npz", file=sys.stderr)

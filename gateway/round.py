@@ -5,6 +5,7 @@ Rules (docs/protocol.md, Gateway 2 to 7):
 - ``open``: updates, declines and proposals from below are accepted. It closes when every expected gateway has proposed
   and the quorum's fraction of the expected devices has answered, at `close_time`, or once the tier above accepts no
   more proposals. If the plan limits the time for training, a quorum waits until slow devices have had that time.
+  A site without a quorum closes with fewer answers once devices that are awake have had that time twice.
   `Participants` has the expected members.
 - ``proposed``: the set is fixed; the proposal is sent again until the coordinator's commit.
 - ``committed``: waits for the reveals of the gateways below that have members in the commit.
@@ -202,6 +203,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         context: position of the gateway in the fleet.
         devices: the site's devices that are ready or asleep now.
         gateways: the gateways below that are ready now.
+        sleeping: those of the devices that are asleep.
         attendance: by kind, which members missed the last rounds; updated when this round closes.
         now: unix milliseconds.
         connected: whether there is a connection to the tier above.
@@ -226,6 +228,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         *,
         devices: Iterable[str],
         gateways: Iterable[str],
+        sleeping: Iterable[str] = (),
         attendance: Mapping[MemberKind, Attendance] | None = None,
         now: int,
         connected: bool = False,
@@ -239,6 +242,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self.rejected: Counter[str] = Counter()
         self._rejected_devices: dict[str, str] = {}
         self._opened = now
+        self._sleeping = set(sleeping)
         self._connected = connected
         self._closed_above = False
         self._retry_at: int | None = None
@@ -410,6 +414,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             self._participants[kind].join(name)
         elif event.life in (None, Life.DISCONNECTED, Life.RESTING):
             self._participants[kind].leave(name)
+        if event.life is Life.SLEEPING:
+            self._sleeping.add(name)
         return self._close_if_due(now)
 
     def _selected(self, device: str) -> bool:
@@ -449,7 +455,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         # 1e-9: a fraction such as 0.7 of 10 must not become 8.
         needed = max(1, math.ceil(plan.quorum.fraction * len(self.expected) - 1e-9))
         if self.answered < needed:
-            return latest
+            return min(latest, max(self.context.settled, self._wait_for_overdue()))
         return min(latest, max(self.context.settled, self._wait_for_slow(), self._wait_for_absent()))
 
     @property
@@ -463,6 +469,16 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         if not self._participants[MemberKind.DEVICE].awaited:
             return 0
         return self._end_of_training or self._twice_the_time
+
+    def _wait_for_overdue(self) -> int:
+        """Return until when a site without a quorum waits for devices that have let their training time pass."""
+        enough = self.answered >= self.record.plan.quorum.overdue * len(self.expected)
+        if not (enough and self._end_of_training and len(self.record.accepted) >= self.rules.minimum_cohort):
+            return NEVER
+        # The time of a device that was asleep begins whenever it wakes up.
+        if self._sleeping & self._participants[MemberKind.DEVICE].awaited:
+            return NEVER
+        return 2 * self._end_of_training - self._opened
 
     def _wait_for_absent(self) -> int:
         """Return until when absent devices may complete a masked sum; 0 if they are not needed."""

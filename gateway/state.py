@@ -27,7 +27,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.envelope import Digest, Head
-from fleetfed.shared.wire.messages import Census, Training
+from fleetfed.shared.wire.messages import Census, Life, Training
 from fleetfed.shared.wire.results import Results
 from fleetfed.shared.wire.topics import MemberKind
 from fleetfed.shared.wire.update import UpdateExtension
@@ -343,6 +343,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             replace(self.context, level=self.members.level),
             devices=self.members.invited(MemberKind.DEVICE),
             gateways=self.members.invited(MemberKind.GATEWAY),
+            sleeping=(name for name, life in self.members.lives(MemberKind.DEVICE) if life is Life.SLEEPING),
             attendance=self.members.attendance,
             now=now,
             connected=self._connected,

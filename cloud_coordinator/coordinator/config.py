@@ -106,6 +106,8 @@ class RoundSettings:
             away for more than 15 seconds.
         fraction, labels, minimum_examples: which devices take part (`messages.Eligibility`).
         quorum_fraction, quorum_minimum, cohort_cap: when a round closes and counts (`messages.Quorum`).
+        quorum_overdue: the part of a site's devices that is enough once the others have had their training time twice,
+            unless one of them is asleep. It does not apply to ``quorum_fraction = 1``, which waits for every device.
         patience: the training time of each round, as a multiple of what the median device took in the last one. Slower
             devices send what they have done by then. 0 for no limit; ``training.seconds`` sets the time itself.
         deadline: seconds from opening until leaf gateways close.
@@ -151,6 +153,7 @@ class RoundSettings:
     labels: Annotated[dict[str, str], Length(0, 32)] = field(default_factory=dict)
     minimum_examples: Annotated[int, Range(1, 1e12)] = 1
     quorum_fraction: Fraction = 0.8
+    quorum_overdue: Fraction = 0.5
     quorum_minimum: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
     cohort_cap: Annotated[int, Range(1, limits.MAX_COHORT)] = 1000
     patience: Annotated[float, Range(0.0, 1000.0)] = 1.5

@@ -754,7 +754,10 @@ def make_plan(
             quarantined=quarantined,
         ),
         quorum=Quorum(
-            fraction=settings.quorum_fraction, minimum=settings.quorum_minimum, cohort_cap=settings.cohort_cap
+            fraction=settings.quorum_fraction,
+            overdue=settings.quorum_overdue if settings.quorum_fraction < 1 else 1.0,
+            minimum=settings.quorum_minimum,
+            cohort_cap=settings.cohort_cap,
         ),
         weighting=settings.weighting,
         tiers=tiers,

@@ -150,6 +150,18 @@ def test_a_quorum_waits_until_slow_devices_have_had_the_plans_training_time(make
     assert kinds(slow.handle(TimerFired(), T0 + 2_400)) == ["MakeProposal"]
 
 
+def test_without_a_quorum_overdue_devices_are_given_up_and_sleeping_ones_are_not(make: Make) -> None:
+    plan = replace(PLAN, training=Training(seconds=2.0), quorum=replace(PLAN.quorum, fraction=0.8, overdue=0.5))
+    machine = make("a", "b", "c", "d", plan=plan)
+    machine.handle(update("a"), T0)
+    assert machine.next_deadline() == plan.deadline, "most of the site is missing"
+    machine.handle(update("b"), T0)
+    assert machine.next_deadline() == T0 + 4_800
+    for life in (Life.SLEEPING, Life.READY):
+        machine.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="c", life=life), T0)
+        assert machine.next_deadline() == plan.deadline
+
+
 def test_without_a_training_time_a_quorum_waits_twice_as_long_as_its_devices_took(make: Make) -> None:
     machine = make("a", "b", plan=FLEET.plan(1, quorum=0.5)[0])
     machine.handle(update("a"), T0 + 3_000)

@@ -71,7 +71,17 @@ _ALIKE: Final = 5
 STANDING: Final = "standing"
 """Name of the stored document with the guard's state."""
 _SCHEDULE: Final = frozenset(
-    ("rounds", "target", "interval", "start_when", "quorum_fraction", "quorum_minimum", "deadline", "expires")
+    (
+        "rounds",
+        "target",
+        "interval",
+        "start_when",
+        "quorum_fraction",
+        "quorum_overdue",
+        "quorum_minimum",
+        "deadline",
+        "expires",
+    )
 )
 """Settings that say when rounds run; they cannot harm a model."""
 _LONG: Final = 3.0

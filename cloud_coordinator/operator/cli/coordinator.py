@@ -39,7 +39,7 @@ start_when = 1                 # devices that must be ready before a round opens
 # fraction = 1.0               # share of the devices in each round
 # minimum_examples = 1
 # labels = {{ ward = "3" }}      # only devices with these labels
-# quorum_fraction = 1.0        # share of the expected devices that closes a gateway's round
+# quorum_fraction = 0.8        # share of the expected devices that closes a gateway's round
 # quorum_minimum = 1           # fewest devices for a new version
 deadline = 600.0               # seconds until gateways close a round
 expires = 900.0                # seconds until the coordinator closes it
