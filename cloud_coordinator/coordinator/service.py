@@ -495,6 +495,7 @@ class Coordinator:
             # The score is that of the newest version, unless an operator has replaced it since.
             score=Score.of(made.report) if made and newest and made.version == newest.version else None,
             round_=round_,
+            closed=last.closed if last is not None and last.number >= run.first_round else 0,
         )
 
     def _exchange(self, gateway: str) -> ExchangeRecord:

@@ -385,6 +385,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         made: versions that this run's rounds have made.
         score: of the last of them; None if it was not measured.
         round_: the open round.
+        closed: when the last round of this run ended, in unix milliseconds; 0 for none.
 
     Attributes:
         evaluation_requested: when the last evaluation round was asked for, in unix milliseconds; 0 for never.
@@ -411,6 +412,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         made: int = 0,
         score: Score | None = None,
         round_: Round | None = None,
+        closed: int = 0,
     ) -> None:
         self.run = run
         self.round = round_
@@ -422,8 +424,8 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self._requirement = DeviceRequirement()
         self._has_model = has_model
         self._score = score
-        self._not_before = 0
-        self._waiting_since = 0
+        self._not_before = closed + round(run.settings.interval * 1000) if closed else 0
+        self._waiting_since = closed
         self._failures = 0
         self._seen_gateways: frozenset[str] = frozenset()
         super().__init__(State.COLLECTING if round_ is not None else self._idle_state())

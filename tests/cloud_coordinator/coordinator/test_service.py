@@ -48,6 +48,20 @@ async def test_the_next_round_comes_after_its_interval_although_the_clock_is_put
     await world.close()
 
 
+async def test_a_restart_does_not_shorten_the_interval(tmp_path: Path) -> None:
+    world = World(tmp_path, rounds=RoundSettings(weight_cap=50, interval=60.0))
+    north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
+    await world.join(north)
+    await world.run_round(north)
+    await world.restart()
+    await world.join(north)
+    await world.pass_time(50_000)
+    assert world.state() is State.WAITING
+    await world.pass_time(10_000)
+    assert world.plan()[0].round == 2
+    await world.close()
+
+
 async def open_rounds(world: World, devices: list[str], count: int) -> AsyncIterator[set[str]]:
     """Open rounds one after the other; yields which of the devices each selects."""
     for _ in range(count):
