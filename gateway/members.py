@@ -26,10 +26,7 @@ from fleetfed.shared.wire.messages import Census, Life, MissingAnswer, Plan, Pre
 from fleetfed.shared.wire.topics import MemberKind
 
 _MAX_LEVEL: Final = 7
-_INVITED: Final = {
-    MemberKind.DEVICE: frozenset({Life.READY, Life.SLEEPING}),
-    MemberKind.GATEWAY: frozenset({Life.READY}),
-}
+_INVITED: Final = frozenset({Life.READY, Life.SLEEPING})
 RATE: Final = 100
 SAVED: Final = 16_000
 _SOON: Final = 1_000
@@ -162,8 +159,8 @@ class Members:
         return iter(self._known[MemberKind.DEVICE].items())
 
     def invited(self, kind: MemberKind) -> Iterator[str]:
-        """Return the members that a round invites if it opens now, sleeping devices included."""
-        return (name for name, member in self._known[kind].items() if member.life in _INVITED[kind])
+        """Return the members that a round invites if it opens now, sleeping ones included."""
+        return (name for name, member in self._known[kind].items() if member.life in _INVITED)
 
     @property
     def level(self) -> int:
@@ -184,7 +181,7 @@ class Members:
     ) -> Census:
         """Count the subtree: the own devices and what the gateways below counted.
 
-        Devices below a gateway without a connection count as lost.
+        Devices below a gateway that is neither ready nor asleep count as lost.
 
         Args:
             site: that the gateway serves.
@@ -199,8 +196,8 @@ class Members:
             (member.life, member.census) for member in self._known[MemberKind.GATEWAY].values() if member.census
         ]
         below = [census for _, census in gateways]
-        ready = [census for life, census in gateways if life is Life.READY]
-        away = [census for life, census in gateways if life is not Life.READY]
+        ready = [census for life, census in gateways if life in _INVITED]
+        away = [census for life, census in gateways if life not in _INVITED]
 
         def lives(life: Life) -> int:
             return sum(member.life is life for member in own.values())
@@ -323,7 +320,7 @@ class DeviceListing:
             name: each for name, each in self._below.items() if self._members.life(MemberKind.GATEWAY, name) is not None
         }
         for name, each in below.items():
-            away = self._members.life(MemberKind.GATEWAY, name) is not Life.READY
+            away = self._members.life(MemberKind.GATEWAY, name) not in _INVITED
             devices += (replace(device, life=Life.LOST) for device in each.devices) if away else each.devices
         many = len(devices) > limits.MAX_LISTED
         if many:

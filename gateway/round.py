@@ -202,7 +202,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         ring: the plan's arithmetic, which fits the plan.
         context: position of the gateway in the fleet.
         devices: the site's devices that are ready or asleep now.
-        gateways: the gateways below that are ready now.
+        gateways: the gateways below that are ready or asleep now.
         sleeping: those of the devices that are asleep.
         attendance: by kind, which members missed the last rounds; updated when this round closes.
         now: unix milliseconds.
@@ -409,8 +409,9 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         if self.state is not RoundState.OPEN:
             return []
         kind, name = event.kind, event.member
-        # Plans select devices only; every gateway takes part.
-        if event.life is Life.READY and (kind is MemberKind.GATEWAY or self._selected(name)):
+        # Plans select devices only; every gateway takes part. Sleeping members join too: after a start, the plan that
+        # the broker has queued arrives before their retained presence.
+        if event.life in (Life.READY, Life.SLEEPING) and (kind is MemberKind.GATEWAY or self._selected(name)):
             self._participants[kind].join(name)
         elif event.life in (None, Life.DISCONNECTED, Life.RESTING):
             self._participants[kind].leave(name)

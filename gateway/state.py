@@ -246,6 +246,9 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             return []
         if isinstance(event, ev.UpdateArrived | ev.DeclineArrived):
             self.listing.record_answer(event.member, now)
+        if self.round.state is RoundState.OPEN and self.members.level > self.round.context.level:
+            # After a start, a round may begin before the gateways below are known, and it must close later than theirs.
+            self.round.context = replace(self.round.context, level=self.members.level)
         before = self.round.answered, self.round.state
         instructions = self.round.handle(event, now)
         if (self.round.answered, self.round.state) != before:

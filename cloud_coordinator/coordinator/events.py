@@ -158,6 +158,7 @@ class FleetChanged:
 
     Attributes:
         gateways: direct gateways that are ready.
+        sleeping: direct gateways that a timer will start again.
         stopped: direct gateways that stopped for good.
         devices: number of devices that are ready or asleep, in all their subtrees.
         resting: number of devices that are connected, but not ready by their own conditions.
@@ -167,6 +168,7 @@ class FleetChanged:
     """
 
     gateways: frozenset[str]
+    sleeping: frozenset[str] = frozenset()
     stopped: frozenset[str] = frozenset()
     devices: int
     resting: int = 0

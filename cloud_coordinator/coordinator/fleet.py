@@ -137,11 +137,13 @@ class Fleet:
     def summary(self) -> FleetChanged:
         """Return the gateways and the counts by which the machine decides."""
         ready = frozenset(name for name in self.presences if self.life(name) is Life.READY)
+        present = frozenset(name for name in self.presences if self.life(name) in _PRESENT)
         return FleetChanged(
             gateways=ready,
+            sleeping=present - ready,
             stopped=frozenset(name for name in self.presences if self.life(name) is Life.DISCONNECTED),
-            devices=_total(c.ready + c.sleeping for name, c in self.censuses.items() if name in ready),
-            resting=_total(c.resting for name, c in self.censuses.items() if name in ready),
+            devices=_total(c.ready + c.sleeping for name, c in self.censuses.items() if name in present),
+            resting=_total(c.resting for name, c in self.censuses.items() if name in present),
             known=_total(census.devices for census in self.censuses.values()),
             tiers=min(1 + max((census.level for census in self.censuses.values()), default=0), 8),
         )
@@ -207,8 +209,8 @@ class Fleet:
         ready or asleep. In split mode the devices of a site count only if they are enough for a sum. Devices that no
         list names, because there are too many or it is not here yet, are estimated.
         """
-        censuses = [census for name, census in self.censuses.items() if self.life(name) is Life.READY]
-        lists = [each for name, each in self.lists.items() if self.life(name) is Life.READY]
+        censuses = [census for name, census in self.censuses.items() if self.life(name) in _PRESENT]
+        lists = [each for name, each in self.lists.items() if self.life(name) in _PRESENT]
         absent = frozenset[str]().union(*map(self.absent, self.censuses))
         known = [device for each in lists for device in each.devices if device.life in _PRESENT]
         likely = [member for member in known if member.life is Life.READY and member.id not in absent]

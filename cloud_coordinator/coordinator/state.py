@@ -606,7 +606,8 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
 
     def _invited(self) -> frozenset[str]:
         """Return the gateways that a round opened now waits for, even if they disconnect during it."""
-        return frozenset(filter(self._attendance.awaits, self.fleet.gateways)) or self.fleet.gateways
+        present = self.fleet.gateways | self.fleet.sleeping
+        return frozenset(filter(self._attendance.awaits, present)) or present
 
     def _adjust_for_clock_change(self, now: int) -> None:
         """Keep the remaining wait instead of the absolute time if the clock was set back."""

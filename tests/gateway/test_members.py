@@ -94,7 +94,7 @@ def test_only_the_ready_and_the_sleeping_are_invited() -> None:
         members.take_presence(MemberKind.DEVICE, str(life), Presence(life=life, session=1), now=0)
         members.take_presence(MemberKind.GATEWAY, str(life), Presence(life=life, session=1), now=0)
     assert set(members.invited(MemberKind.DEVICE)) == {"ready", "sleeping"}
-    assert set(members.invited(MemberKind.GATEWAY)) == {"ready"}
+    assert set(members.invited(MemberKind.GATEWAY)) == {"ready", "sleeping"}
 
 
 @pytest.mark.parametrize("list_first", [False, True])

@@ -57,6 +57,22 @@ def test_a_plan_waits_for_its_model() -> None:
     machine.validate()
 
 
+@pytest.mark.parametrize("plan_first", [False, True])
+def test_a_round_waits_for_sleeping_members_whenever_their_presence_arrives(plan_first: bool) -> None:
+    machine, plan = gateway(), plan_event(1)
+    asleep = Presence(life=Life.SLEEPING, session=1)
+    presences = [
+        ev.PresenceArrived(kind=MemberKind.DEVICE, member="d", presence=asleep),
+        ev.PresenceArrived(kind=MemberKind.GATEWAY, member="below", presence=asleep),
+    ]
+    arrivals: list[ev.Event] = [served(), plan, *presences] if plan_first else [served(), *presences, plan]
+    for event in arrivals:
+        machine.handle(event, T0)
+    assert machine.round is not None
+    assert machine.round.awaited == {"d", "below"}
+    assert (machine.round.next_deadline() or 0) > plan.plan.deadline, "the gateway below closes first"
+
+
 def test_a_later_plan_ends_the_round() -> None:
     machine = gateway()
     machine.handle(served(), T0)

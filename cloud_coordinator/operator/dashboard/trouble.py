@@ -90,7 +90,7 @@ def _sites(view: View, now: int) -> Iterator[Trouble]:
     for site in view.sites:
         name, gateway = site.get("site", site["id"]), site["id"]
         show = Remedy(line=f"fleetfed fleet show {shlex.quote(gateway)}")
-        if site["life"] != Life.READY:
+        if site["life"] not in (Life.READY, Life.SLEEPING):
             since = f"{format_duration(now - site['since'])} ago" if site.get("since") else "without a goodbye"
             why = f"Its gateway {gateway} went {since}; its devices keep their updates until it is back."
             yield Trouble(what=f"Site {name} is away.", why=why, severe=True, remedy=show)

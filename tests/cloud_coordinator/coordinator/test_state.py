@@ -124,6 +124,17 @@ def refusals(instructions: list[Any]) -> list[RejectReason]:
     return [each.reason for each in instructions if isinstance(each, events.SendRejection)]
 
 
+def test_a_round_waits_for_sleeping_gateways_but_does_not_open_for_them_alone() -> None:
+    driver = Driver(machine())
+    driver.feed(replace(fleet(), sleeping=frozenset("ab")))
+    driver.tick(1_000)
+    assert driver.state() is State.WAITING
+    driver.feed(replace(fleet("a"), sleeping=frozenset("b")))
+    driver.tick(1_000)
+    driver.feed(proposal("a", "d-1"), reveal("a", 1))
+    assert driver.machine.awaited == {"b"}
+
+
 def test_a_round_waits_for_enough_devices_and_for_gateways_to_gather() -> None:
     driver = Driver(machine(start_when=5))
     driver.feed(fleet("a", devices=4))
