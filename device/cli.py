@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final
 from fleetfed.shared import console, memory
 from fleetfed.shared.errors import ConfigError, FleetFedError, StorageError
 from fleetfed.shared.logs import FORMATS, LEVELS, configure_logging, set_log_identity
+from fleetfed.shared.on_demand import WAIT, WAIT_HELP
 
 if TYPE_CHECKING:
     from fleetfed.device.config import DeviceConfig
@@ -103,6 +104,9 @@ def _parser() -> argparse.ArgumentParser:
         "--once",
         action="store_true",
         help="do what is due now, such as an open round, then exit; 1 without a connection",
+    )
+    run.add_argument(
+        "--wait", type=float, default=WAIT, metavar="SECONDS", help=f"with --once: {WAIT_HELP} (default: {WAIT:g})"
     )
     run.add_argument("--log-level", choices=LEVELS, help="overrides [run] log_level")
     run.add_argument("--log-format", choices=FORMATS, help="overrides [run] log_format")
@@ -198,7 +202,8 @@ def _run(options: argparse.Namespace) -> int:
             runtime.request_stop()
 
         threading.Thread(target=wait_for_signal, name="signals", daemon=True).start()
-        return 0 if runtime.run(once=options.once) else 1
+        runtime.run(once=options.once, wait=options.wait)
+    return 0
 
 
 def _check(options: argparse.Namespace) -> int:

@@ -53,6 +53,7 @@ class DeviceReceiver:
 
     Attributes:
         certificate: to be replaced when it is renewed.
+        node: the gateway's last presence; None before the first.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class DeviceReceiver:
     ) -> None:
         self._verifier = verifier
         self.certificate = certificate
+        self.node: Presence | None = None
         self._on_revocations = on_revocations
         self._on_trust_bundle = on_trust_bundle
         self._waiting = PendingBroadcasts()
@@ -136,8 +138,8 @@ class DeviceReceiver:
                 self._check_node(by, "results")
                 return ResultsArrived(results)
             case BroadcastTopic(what=Broadcast.NODE):
-                presence = codec.decode(Presence, payload, limit=limits.MAX_SMALL_MESSAGE)
-                return NodeReady(retained) if presence.life is Life.READY else None
+                self.node = codec.decode(Presence, payload, limit=limits.MAX_SMALL_MESSAGE)
+                return NodeReady(retained) if self.node.life is Life.READY else None
             case BroadcastTopic(what=Broadcast.REVOKED):
                 lists, _, by = verifier.open(payload, Revocations, kind=MessageKind.REVOCATIONS, now=now)
                 if verifier.revoke(lists, by=by):

@@ -46,6 +46,7 @@ from fleetfed.shared.memory import peak_mb, resident_bytes
 from fleetfed.shared.model.step import step_bound
 from fleetfed.shared.mqtt.diagnosis import not_connected
 from fleetfed.shared.mqtt.packets import WillMessage
+from fleetfed.shared.on_demand import POLL, WAIT, IdleWatch, Workload
 from fleetfed.shared.presence import OwnPresence
 from fleetfed.shared.systemd import Notifier
 from fleetfed.shared.trust.identity import Identity
@@ -59,11 +60,6 @@ from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
 _log = logging.getLogger(__name__)
 
 _SHORTEST_WAIT: Final = 0.001
-QUIET = 3.0
-"""Seconds without anything to do after which a device that runs once stops: after a connection, the broker sends its
-retained messages one by one."""
-CONNECT_PATIENCE = 60.0
-"""Seconds that such a device tries to connect."""
 _DISK_PROBLEM: Final = "disk_unwritable"
 """Label in the last presence of a device that stopped because its disk is full or broken."""
 _LAST_LIFE: Final = {StopAs.SLEEPING: Life.SLEEPING, StopAs.DISCONNECTED: Life.DISCONNECTED}
@@ -178,7 +174,7 @@ class DeviceRuntime:
         self._telemetry = TelemetryReporter(started=self._clock(), enabled=settings.run.telemetry)
         self._stopping = False
         self._failure = ""
-        self._busy_until: int | None = None
+        self._idle_watch: IdleWatch | None = None
 
     def _make_machine(self) -> DeviceMachine:
         """Return a machine that starts from the durable state."""
@@ -191,16 +187,15 @@ class DeviceRuntime:
         self._stopping = True
         self._queue.put(None)
 
-    def run(self, *, once: bool = False) -> bool:
+    def run(self, *, once: bool = False, wait: float = WAIT) -> None:
         """Run until `request_stop`.
 
         Args:
             once: also stop when nothing is left to do, for example because the open round has the device's update.
-
-        Returns:
-            False if ``once`` was given and there was no connection for `CONNECT_PATIENCE`.
+            wait: with ``once``, most seconds to wait for the broker and for the gateway.
 
         Raises:
+            NotReadyError: with ``once``, there was no connection for ``wait``.
             StorageError: durable state is damaged.
             OSError: durable state cannot be written.
         """
@@ -217,14 +212,9 @@ class DeviceRuntime:
             self._session.start()
             self._renewal.start()
             _log.info("%s of site %s, %s", self._id, self._topics.site, self._model_in_words())
-            started = steady_ms()
-            self._busy_until = started if once else None
+            self._idle_watch = IdleWatch(wait, now=steady_ms()) if once else None
             while not self._stopping and not self._is_done():
                 self._run_once()
-                if once and not self._sender.online and steady_ms() - started > 1000 * CONNECT_PATIENCE:
-                    _log.error("%s", self._problem())
-                    self._stopping = True
-                    return False
             self._stopping = True
             self._systemd.stopping()
             # No round waits for the return of a device that could not take part.
@@ -248,15 +238,14 @@ class DeviceRuntime:
             self._worker.join(timeout=10.0)
             self._store.close()
             self._write_status()
-        return True
 
     # --- The loop -----------------------------------------------------------------------------------------------------
 
     def _run_once(self) -> None:
         """Wait for the next item, handle it, and fire the timers that are due."""
         item = self._next_item()
-        if self._busy_until is not None and (item is not None or self._is_busy()):
-            self._busy_until = steady_ms()
+        if self._idle_watch is not None and item is not None:
+            self._idle_watch.record_activity(steady_ms())
         self._systemd.alive()
         match item:
             case None:
@@ -324,19 +313,25 @@ class DeviceRuntime:
         wait = max((until - self._clock()) / 1000, _SHORTEST_WAIT)
         if self._systemd.interval is not None:
             wait = min(wait, self._systemd.interval)
-        if self._busy_until is not None:
-            wait = min(wait, QUIET / 10)
+        if self._idle_watch is not None:
+            wait = min(wait, POLL)
         try:
             return self._queue.get(timeout=wait)
         except queue.Empty:
             return None
 
     def _is_done(self) -> bool:
-        """Return whether a device that runs once has had nothing to do for `QUIET`."""
-        return self._busy_until is not None and steady_ms() - self._busy_until > 1000 * QUIET
+        """Return whether a device that runs once exits now."""
+        watch, now = self._idle_watch, steady_ms()
+        if watch is None:
+            return False
+        workload = Workload.BUSY if self._is_busy() else Workload.EXPECTED if self._sync.is_fetching else Workload.NONE
+        if not self._worker.data.problem and not self._readiness.missing:
+            workload = max(workload, watch.expected_from(self._receiver.node, now=now, fleet_time=self._clock()))
+        return watch.is_over(workload, obstacle="" if self._sender.online else self._problem(), now=now)
 
     def _is_busy(self) -> bool:
-        if not self._sender.online or self._sync.is_fetching or self._releases.is_running_command:
+        if self._releases.is_running_command:
             return True
         if self._worker.data.problem or self._readiness.missing:
             # The device takes no part now, but an update that it has made is still sent.

@@ -279,6 +279,8 @@ class SiteConnected:
     """The site's broker is connected for the first time; its retained presences have arrived by ``settled``."""
 
     settled: int
+    awake: int = 0
+    """As in `round.GatewayContext`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -130,6 +130,8 @@ class GatewayReceiver:
         self._on_event = on_event
         self._on_revocations = on_revocations
         self._on_upstream_restart = on_upstream_restart
+        self.node: Presence | None = None
+        """The last presence of the node above."""
         self._clock = clock
         self._member_limits = MemberLimits()
         self._on_receipt = on_receipt
@@ -469,6 +471,7 @@ class GatewayReceiver:
         self._on_event(ev.UpstreamPlanArrived(plan=plan, hash=head.hash, raw=payload, signer=head.header.sender))
 
     def _node(self, presence: Presence, *, live: bool) -> None:
+        self.node = presence
         # Another session or time means that the node above, or its connection, was restarted; messages for it may be
         # lost. A first presence that is live was published after this gateway's messages, and some brokers deliver
         # retained ones only for exact subscriptions.

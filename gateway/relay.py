@@ -127,6 +127,11 @@ class Relay:
         """The manifest that is served, or will be next; None before the first."""
         return self._current.manifest if self._current else None
 
+    @property
+    def is_fetching(self) -> bool:
+        """Whether a file of the newest manifest is incomplete."""
+        return self._target is not None and any(ref.digest not in self._complete for ref in self._target.all)
+
     def served_now(self) -> ModelServed | None:
         """Return the model that was served before a restart, if any."""
         return self._event(self._current) if self._current else None

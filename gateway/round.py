@@ -173,6 +173,8 @@ class GatewayContext:
         level: 0 with devices alone below it.
         settled: unix milliseconds until which presence may be incomplete after a start; until then, a round closes only
             at its deadline.
+        awake: unix milliseconds by which timers have started the devices, if one has started this gateway; else 0.
+            A quorum gives missing devices their training time from then on.
         journal_limit: bytes that one round may take on disk.
     """
 
@@ -180,6 +182,7 @@ class GatewayContext:
     direct: bool
     level: int = 0
     settled: int = NEVER
+    awake: int = 0
     journal_limit: int = 1 << 30
 
 
@@ -274,8 +277,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
                 return self._take_child_proposal(event, now)
             case ev.MemberChanged():
                 return self._update_participants(event, now)
-            case ev.SiteConnected(settled):
-                self.context = replace(self.context, settled=settled)
+            case ev.SiteConnected(settled, awake):
+                self.context = replace(self.context, settled=settled, awake=awake)
                 return self._close_if_due(now)
             case ev.UpstreamRoundClosed():
                 self._closed_above = True
@@ -463,13 +466,13 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
     def _end_of_training(self) -> int:
         """The time by which every device has trained and sent what fits into the plan's time; 0 without such a time."""
         seconds = self.record.plan.training.seconds
-        return self._opened + round(1000 * TRAINING_MARGIN * seconds) if seconds else 0
+        return max(self._opened, self.context.awake) + round(1000 * TRAINING_MARGIN * seconds) if seconds else 0
 
     def _wait_for_slow(self) -> int:
         """Return until when a quorum waits for the other awaited devices; 0 if all have answered."""
         if not self._participants[MemberKind.DEVICE].awaited:
             return 0
-        return self._end_of_training or self._twice_the_time
+        return self._end_of_training or self._twice_the_time + max(0, self.context.awake - self._opened)
 
     def _wait_for_overdue(self) -> int:
         """Return until when a site without a quorum waits for devices that have let their training time pass."""

@@ -42,6 +42,7 @@ from fleetfed.shared.mqtt.errors import SessionLostError
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.mqtt.packets import WillMessage
 from fleetfed.shared.mqtt.session import Session, SessionStatistics
+from fleetfed.shared.on_demand import IdleWatch, Workload
 from fleetfed.shared.presence import OwnPresence
 from fleetfed.shared.service import Service
 from fleetfed.shared.trust.certificates import Role
@@ -254,6 +255,7 @@ class Gateway(Service):
 
     async def start(self) -> list[Coroutine[Any, Any, None]]:
         """Continue from the journal, and return the tasks of a running gateway."""
+        self._presence.on_demand = self.idle_watch is not None
         self.executor.execute(self.machine.resume(self.clock()))
         if self.trust.trust is not None:
             self._handle(ev.CoordinatorsChanged(listed=frozenset(self.trust.coordinators)))
@@ -279,7 +281,7 @@ class Gateway(Service):
 
     async def say_goodbye(self) -> None:
         """Tell the site and the tier above that this gateway stops."""
-        gone = self._presence.say(Life.DISCONNECTED)
+        gone = self._presence.say(self.last_life)
         if self._below is self._above:
             # The session's will, and so its goodbye, is for the tier above; the site needs its own.
             self._below.retain(self.site.broadcast(Broadcast.NODE), gone)
@@ -291,6 +293,15 @@ class Gateway(Service):
                 await self.executor.drain()
         except TimeoutError:
             _log.warning("stopped without a goodbye, since there is no connection; others see this gateway as lost")
+
+    def workload(self, watch: IdleWatch) -> Workload:
+        """Return what this gateway has to do; it stays until the site's broker has the newest model."""
+        return max(
+            self.machine.workload(self.clock()),
+            watch.expected_from(self.receiver.node, now=steady_ms(), fleet_time=self.clock()),
+            Workload.EXPECTED if self.relay.is_fetching else Workload.NONE,
+            Workload.BUSY if self._below.is_publishing else Workload.NONE,
+        )
 
     async def _run_timer(self) -> None:
         while True:
@@ -325,8 +336,13 @@ class Gateway(Service):
     async def _on_site_connected(self, session_present: bool) -> None:
         self._below.retain(self.site.broadcast(Broadcast.NODE), self._presence.say(Life.READY))
         if not self._site_connected.is_set():
-            self._handle(ev.SiteConnected(self.clock() + round(1000 * self.config.limits.settle)))
+            self._await_members()
             self._site_connected.set()
+
+    def _await_members(self) -> None:
+        now = self.clock()
+        awake = 0 if self.idle_watch is None else now + self.idle_watch.wait
+        self._handle(ev.SiteConnected(now + round(1000 * self.config.limits.settle), awake))
 
     async def _on_upstream_connected_directly(self, session_present: bool) -> None:
         # Clear the retained bridge state: an earlier bridge may have left "down" there.
@@ -350,6 +366,10 @@ class Gateway(Service):
         self.set_connected(False)
 
     async def _on_message(self, topic: str, payload: bytes, retained: bool) -> None:
+        if self.asleep:
+            return
+        if self.relay.is_fetching:
+            self.record_activity()
         self.receiver.receive(topic, payload, live=not retained)
         # The broker gets its acknowledgement only after this, which slows down senders while memory is short.
         await self._worker.room()
@@ -397,6 +417,7 @@ class Gateway(Service):
 
     def _on_round_over(self, round: int) -> None:
         self.receiver.round_over()
+        self.record_activity()
         if self.machine.previous.aborted:
             self.counters.commits_refused.add(self.machine.previous.aborted)
         _log.info("round %d is over", round)
@@ -418,7 +439,7 @@ class Gateway(Service):
     async def _time_changed(self) -> None:
         """Compute every deadline again after a clock change, and have the site's devices compare their clocks."""
         _log.warning("%s", self.clock.describe() or "this machine's clock agrees with the fleet's again")
-        self._handle(ev.SiteConnected(self.clock() + round(1000 * self.config.limits.settle)))
+        self._await_members()
         if self._below.connected:
             await self._on_site_connected(True)
         if self._above.connected:

@@ -25,6 +25,7 @@ from fleetfed.shared.aggregate.accumulator import Ring
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.machine import Machine, TimerFired
+from fleetfed.shared.on_demand import Workload
 from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.envelope import Digest, Head
 from fleetfed.shared.wire.messages import Census, Life, Training
@@ -178,6 +179,11 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         times = [self.round.next_deadline() if self.round else None, *reports]
         return min((time for time in times if time is not None), default=None)
 
+    def workload(self, now: int) -> Workload:
+        """Return whether a round needs this gateway: until the tier above has its sum, or the plan expires."""
+        unfinished = self.round.record if self.round and self.round.state is not RoundState.CLOSED else self._pending
+        return Workload.BUSY if unfinished is not None and now < unfinished.plan.expires else Workload.NONE
+
     def validate(self) -> None:
         """Assert every invariant."""
         assert (self.round is not None) == (self.state is GatewayState.ROUND)
@@ -223,8 +229,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             # For the round and for this machine.
             case ev.RevocationsChanged():
                 return self._apply_revocations(event, now)
-            case ev.SiteConnected(settled):
-                self.context = replace(self.context, settled=settled)
+            case ev.SiteConnected(settled, awake):
+                self.context = replace(self.context, settled=settled, awake=awake)
                 return self._to_round(event, now)
             case ev.UpstreamConnected():
                 self._connected = True

@@ -10,11 +10,13 @@ from typing import Final, Generic, Protocol, TypeVar
 
 from fleetfed.shared import console, health
 from fleetfed.shared.clock import unix_ms
-from fleetfed.shared.errors import ConfigError, StorageError
+from fleetfed.shared.errors import ConfigError, NotReadyError, StorageError
 from fleetfed.shared.logs import FORMATS, LEVELS, LogFormat, configure_logging
-from fleetfed.shared.service import STATUS_FILE, Runnable, run_program
+from fleetfed.shared.on_demand import WAIT, WAIT_HELP
+from fleetfed.shared.service import STATUS_FILE, Service, run_program
 
 OK: Final = 0
+FAILED: Final = 1
 BAD_CONFIG: Final = 2
 BAD_STORAGE: Final = 3
 
@@ -59,7 +61,7 @@ class ServiceCommands(Generic[C]):
     description: str
     examples: str
     load: Callable[[Path], C]
-    make: Callable[[C], Runnable]
+    make: Callable[[C], Service]
 
     def main(self, argv: Sequence[str] | None = None) -> int:
         """Run the command line; return the exit code."""
@@ -70,7 +72,11 @@ class ServiceCommands(Generic[C]):
                 return self._status(config.state / STATUS_FILE, arguments)
             log_format = arguments.log_format or config.log_format
             configure_logging(self.role, arguments.log_level or config.log_level, log_format=log_format)
-            run_program(config.state, lambda: self.make(config))
+            wait = arguments.wait if arguments.until_idle else None
+            run_program(config.state, lambda: self.make(config).until_idle(wait))
+        except NotReadyError as error:
+            console.print_error(f"fleetfed-{self.role}", error)
+            return FAILED
         except (ConfigError, StorageError) as error:
             console.print_error(f"fleetfed-{self.role}", error)
             return BAD_CONFIG if isinstance(error, ConfigError) else BAD_STORAGE
@@ -86,6 +92,14 @@ class ServiceCommands(Generic[C]):
         )
         commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
         run = commands.add_parser("run", help="serve until SIGTERM or SIGINT")
+        run.add_argument("--until-idle", action="store_true", help="do what is due, then exit; for timers and jobs")
+        run.add_argument(
+            "--wait",
+            type=float,
+            default=WAIT,
+            metavar="SECONDS",
+            help=f"with --until-idle: {WAIT_HELP} (default: {WAIT:g})",
+        )
         run.add_argument("--log-level", choices=LEVELS, help="instead of the file's log_level")
         run.add_argument("--log-format", choices=FORMATS, help="instead of the file's log_format")
         status = commands.add_parser("status", help=f"what the {self.role} last wrote about itself")

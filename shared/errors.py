@@ -210,5 +210,9 @@ class RemoteProtocolError(FleetFedError):
         return f"{self.reason}: {self.detail}" if self.detail else str(self.reason)
 
 
+class NotReadyError(FleetFedError):
+    """A program that runs on demand could not begin its work, for example because no broker answered."""
+
+
 class StorageError(FleetFedError):
     """Durable state is missing or damaged."""

@@ -26,6 +26,7 @@ class OwnPresence:
         resting: the condition for which a device rests; empty if it does not.
         held_back: why applications on a device do not get its newest model.
         work_time: as in `MemberState`.
+        on_demand: as in `Presence`.
     """
 
     def __init__(
@@ -36,6 +37,7 @@ class OwnPresence:
         self.resting = ""
         self.held_back = ""
         self.work_time = 0
+        self.on_demand = False
         self._clock = clock
         self._software = software[:100]
         self._labels = dict(labels or {})
@@ -70,5 +72,6 @@ class OwnPresence:
                 problem=problem,
                 held_back=self.held_back if life is not Life.LOST else "",
                 work_time=self.work_time,
+                on_demand=self.on_demand,
             )
         )

@@ -2,7 +2,8 @@
 
 `run_program` makes a process of a program: it is alone in its state folder, stops in good order on SIGTERM and SIGINT,
 and fails with one error that names the remedy. `Service` is the frame of a member of the fleet: it answers Prometheus
-and health checks, tells systemd that its event loop turns, and writes ``status.json``.
+and health checks, tells systemd that its event loop turns, and writes ``status.json``. With `Service.until_idle` it
+also stops by itself.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ import signal
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine, Iterable
 from pathlib import Path
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, Self
 
 from fleetfed.shared import health
-from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.clock import steady_ms, unix_ms
 from fleetfed.shared.fatal import single_error
 from fleetfed.shared.files import lock_directory, write_atomic
 from fleetfed.shared.logs import set_log_identity
@@ -27,9 +28,11 @@ from fleetfed.shared.memory import peak_mb
 from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.monitoring.server import MonitoringServer
+from fleetfed.shared.on_demand import POLL, IdleWatch, Workload
 from fleetfed.shared.systemd import Notifier, run_watchdog
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.version import software_version
+from fleetfed.shared.wire.messages import Life
 
 _log = logging.getLogger(__name__)
 
@@ -79,6 +82,8 @@ class Service(ABC):
 
     Attributes:
         systemd: told by the service when it is ready.
+        idle_watch: decides when a service that runs on demand stops; None for one that runs until `stop`.
+        asleep: whether it stops because it is idle. It begins no more work then, since it could not finish it.
     """
 
     def __init__(self, role: str, certificate: Certificate, state: Path, monitoring: MonitoringConfig) -> None:
@@ -90,6 +95,8 @@ class Service(ABC):
         self._state = state
         self._monitoring = monitoring
         self.systemd = Notifier()
+        self.idle_watch: IdleWatch | None = None
+        self.asleep = False
         self._stop = asyncio.Event()
         self._status_due = asyncio.Event()
 
@@ -119,7 +126,22 @@ class Service(ABC):
     def collect(self) -> Samples:
         """Return the metrics; see `fleetfed.shared.monitoring.server.MonitoredRole`."""
 
+    def workload(self, watch: IdleWatch) -> Workload:
+        """Return what this program has to do now; roles that can run on demand override this."""
+        return Workload.BUSY
+
     # --- What all do --------------------------------------------------------------------------------------------------
+
+    def until_idle(self, wait: float | None) -> Self:
+        """Let `run` return when nothing is due; ``wait`` is that of `IdleWatch`, and None changes nothing."""
+        if wait is not None:
+            self.idle_watch = IdleWatch(wait, now=steady_ms())
+        return self
+
+    @property
+    def last_life(self) -> Life:
+        """The state to name in the goodbye: rounds wait for a member that its timer will start again."""
+        return Life.SLEEPING if self.asleep else Life.DISCONNECTED
 
     def stop(self) -> None:
         """Ask `run` to say goodbye and return."""
@@ -139,6 +161,8 @@ class Service(ABC):
                 # Starting may take long, and systemd wants signs of life meanwhile.
                 tasks = [group.create_task(run_watchdog(self.systemd))]
                 tasks += map(group.create_task, [*await self.start(), self._keep_status()])
+                if self.idle_watch is not None:
+                    tasks.append(group.create_task(self._stop_when_idle(self.idle_watch)))
                 await self._stop.wait()
                 self.systemd.stopping()
                 await self.say_goodbye()
@@ -158,9 +182,24 @@ class Service(ABC):
             self.systemd.status("not connected")
         self.update_status()
 
+    def record_activity(self) -> None:
+        """Record work that may be too short for `workload` to show it."""
+        if self.idle_watch is not None:
+            self.idle_watch.record_activity(steady_ms())
+
     def update_status(self) -> None:
         """Have ``status.json`` written soon."""
         self._status_due.set()
+
+    async def _stop_when_idle(self, watch: IdleWatch) -> None:
+        while not self._stop.is_set():
+            workload = self.workload(watch)
+            if watch.is_over(workload, obstacle=self.not_ready_reason(), now=steady_ms()):
+                why = "no work came within --wait" if workload is Workload.EXPECTED else "nothing more is due"
+                _log.info("the %s exits: %s", self._role, why)
+                self.asleep = True
+                self.stop()
+            await asyncio.sleep(POLL)
 
     async def _keep_status(self) -> None:
         """Write the status when it changed, and regularly as a sign of life."""

@@ -32,6 +32,7 @@ from fleetfed.shared.mqtt.errors import PublishRefusedError, SessionLostError
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.mqtt.packets import WillMessage
 from fleetfed.shared.mqtt.session import Session, SessionStatistics
+from fleetfed.shared.on_demand import IdleWatch, Workload
 from fleetfed.shared.service import Service
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
@@ -181,7 +182,7 @@ class Runtime(Service):
         with contextlib.suppress(TimeoutError, SessionLostError, PublishRefusedError):
             async with asyncio.timeout(_SHUTDOWN):
                 await self._sender.drain()
-                await self._session.say_goodbye(self._presence(Life.DISCONNECTED), patience=_SHUTDOWN - 1)
+                await self._session.say_goodbye(self._presence(self.last_life), patience=_SHUTDOWN - 1)
 
     async def close(self) -> None:
         """Close the database once no step uses it."""
@@ -199,7 +200,8 @@ class Runtime(Service):
         self.set_connected(False)
 
     async def _message(self, topic: str, payload: bytes, retained: bool) -> None:
-        await self._receiver.message(topic, payload, live=not retained)
+        if not self.asleep:
+            await self._receiver.message(topic, payload, live=not retained)
 
     async def _run_timers(self) -> None:
         written = (-1, 0)
@@ -211,6 +213,8 @@ class Runtime(Service):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait):
                     await self._changed.wait()
+            if self.asleep:
+                return
             if self._clock.detect_jump():
                 _log.warning("this machine's clock was set; the fleet's rounds follow the new time")
                 # Members compare their clocks with the coordinator's when they receive its presence.
@@ -220,6 +224,7 @@ class Runtime(Service):
             progress = (self.coordinator.finished_rounds, 0 if newest is None else newest.version)
             if progress != written:
                 written = progress
+                self.record_activity()
                 self.update_status()
 
     async def _watch_clocks(self) -> None:
@@ -240,6 +245,10 @@ class Runtime(Service):
     def connection(self) -> tuple[SessionStatistics, ByteCount]:
         """Return the statistics of the broker connection, and the bytes sent and received."""
         return self._session.statistics(), self._session.meter.snapshot()
+
+    def workload(self, watch: IdleWatch) -> Workload:
+        """Return what the coordinator has to do; it stays until the broker has the whole model."""
+        return Workload.BUSY if self._session.is_publishing else self.coordinator.workload()
 
     def not_ready_reason(self) -> str:
         """Return why the coordinator cannot work now; empty if it can."""
@@ -274,7 +283,10 @@ class Runtime(Service):
 
     def _presence(self, life: Life) -> bytes:
         since = 0 if life is Life.LOST else self._clock()
-        return codec.encode(Presence(life=life, session=self._session_number, since=since, software=self.software))
+        on_demand = self.idle_watch is not None
+        return codec.encode(
+            Presence(life=life, session=self._session_number, since=since, software=self.software, on_demand=on_demand)
+        )
 
     def _send(self, packet: Outgoing) -> None:
         if packet.retain:

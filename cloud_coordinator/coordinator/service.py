@@ -43,6 +43,7 @@ from fleetfed.shared.counters import Counters
 from fleetfed.shared.errors import RejectReason, StorageError
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.metric import Score
+from fleetfed.shared.on_demand import Workload
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.signer import SignedMessage, Signer
 from fleetfed.shared.wire import codec, limits
@@ -192,6 +193,13 @@ class Coordinator:
             self.surveys.next_evaluation(),
         )
         return min((at for at in deadlines if at is not None), default=None)
+
+    def workload(self) -> Workload:
+        """Return whether a round, or the judgement of a release, keeps a coordinator that runs on demand."""
+        now, due = self.clock(), releases.due(self.releases, self.config.release)
+        if due is None or now < due:
+            return self.machine.workload(now)
+        return max(self.machine.workload(now), Workload.EXPECTED if self._judgement_due() is None else Workload.BUSY)
 
     def timer(self) -> None:
         """Do what is due; call at the time that `next_deadline` returned, or earlier."""
@@ -419,8 +427,8 @@ class Coordinator:
     def _judgement_due(self) -> int | None:
         """Return when the devices' reports about the newest release are counted, in unix milliseconds."""
         due = releases.due(self.releases, self.config.release)
-        # After a start, and while no gateway is connected, nobody has reported yet.
-        if due is None or not self.fleet.lists or not self.machine.fleet.gateways:
+        # After a start, and while no gateway is connected or asleep, nobody has reported yet.
+        if due is None or not self.fleet.lists or not (self.machine.fleet.gateways or self.machine.fleet.sleeping):
             return None
         return max(due, self._started + _GATHER)
 

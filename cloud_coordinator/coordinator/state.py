@@ -73,6 +73,7 @@ from fleetfed.shared.clock import format_time
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.metric import Score
+from fleetfed.shared.on_demand import Workload
 from fleetfed.shared.wire.envelope import Digest, MessageId
 from fleetfed.shared.wire.masking import may_leave_out
 
@@ -492,6 +493,13 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         if self.round is not None:
             assert self.round.number == self.last_round
             self.round.validate()
+
+    def workload(self, now: int) -> Workload:
+        """Return whether a round is open, or is due and waits for the fleet."""
+        if self.round is not None:
+            return Workload.BUSY
+        due = self.state is State.WAITING and self._not_before <= now + _SETTLE
+        return Workload.EXPECTED if due else Workload.NONE
 
     def waits_until(self) -> dict[str, int]:
         """Return the gateways that have not finished the open round, with the time until which it waits; 0 for none."""

@@ -120,6 +120,10 @@ class FleetProcesses:
 
     async def start_role(self, name: str) -> None:
         """Start the coordinator, a gateway or a device."""
+        await self.supervisor.start(name, self.command(name), environment=_ENVIRONMENT)
+
+    def command(self, name: str) -> tuple[str, ...]:
+        """Return the command that runs a role."""
         path = self.folder.config(name)
         match path.stem:
             case "coordinator":
@@ -128,7 +132,7 @@ class FleetProcesses:
                 command = (*_python("fleetfed.cloud_coordinator.helper"), "run", "--config", str(path))
             case role:
                 command = (*_python(f"fleetfed.{role}"), "run", "--config", str(path))
-        await self.supervisor.start(name, command, environment=_ENVIRONMENT)
+        return command
 
     async def stop(self) -> None:
         """Stop devices first and the broker last, so that no process sends to one that has stopped."""

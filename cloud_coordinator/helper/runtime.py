@@ -19,7 +19,7 @@ from fleetfed.cloud_coordinator.helper.checks import BadSeedsError, CheckedReque
 from fleetfed.cloud_coordinator.helper.config import HelperConfig
 from fleetfed.cloud_coordinator.helper.state import HelperMachine
 from fleetfed.cloud_coordinator.helper.store import HelperStore
-from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.clock import steady_ms, unix_ms
 from fleetfed.shared.counters import Counters
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.files import write_atomic
@@ -32,6 +32,7 @@ from fleetfed.shared.mqtt.diagnosis import not_connected
 from fleetfed.shared.mqtt.errors import PublishRefusedError, SessionLostError
 from fleetfed.shared.mqtt.packets import WillMessage
 from fleetfed.shared.mqtt.session import Session
+from fleetfed.shared.on_demand import IdleWatch, Workload
 from fleetfed.shared.presence import OwnPresence
 from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.service import Service
@@ -97,6 +98,7 @@ class Helper(Service):
         self._presence = OwnPresence(certificate, self._fleet_clock, software=self.software)
         self._verifier = identity.verifier()
         self._waiting = PendingBroadcasts()
+        self._coordinator: Presence | None = None
         config.state.mkdir(parents=True, exist_ok=True)
         self.trust = TrustStore(config.state / "trust.bin", identity, self._verifier)
         self._signer = identity.signer(sequence=SequenceFile(config.state / "sequence"), randomness=secrets.token_bytes)
@@ -142,7 +144,7 @@ class Helper(Service):
         """Tell the coordinator that this helper stops."""
         try:
             async with asyncio.timeout(_GOODBYE):
-                await self._session.say_goodbye(self._presence.say(Life.DISCONNECTED))
+                await self._session.say_goodbye(self._presence.say(self.last_life))
         except (TimeoutError, SessionLostError, PublishRefusedError):
             _log.warning("stopping while disconnected: the coordinator will see this helper as lost")
 
@@ -150,6 +152,12 @@ class Helper(Service):
         """Finish what the thread has begun, and close the store."""
         await asyncio.to_thread(self._thread.shutdown)
         self.store.close()
+
+    def workload(self, watch: IdleWatch) -> Workload:
+        """Return whether the coordinator may ask for masks; a helper sees no plans, so it stays while that runs."""
+        if self._session.connected and self._coordinator is not None and self._coordinator.life is Life.READY:
+            return Workload.BUSY
+        return watch.expected_from(self._coordinator, now=steady_ms(), fleet_time=self.clock())
 
     def status(self) -> dict[str, object]:
         """Return what ``status.json`` says of this helper."""
@@ -230,10 +238,11 @@ class Helper(Service):
                 case BroadcastTopic(what=Broadcast.TRUST) if payload:
                     if await self._in_thread(lambda: self.trust.take(payload, now=self.clock())):
                         self._waiting.prerequisite_arrived()
-                case BroadcastTopic(what=Broadcast.NODE) if payload and not retained:
+                case BroadcastTopic(what=Broadcast.NODE) if payload:
+                    self._coordinator = codec.decode(Presence, payload, limit=limits.MAX_SMALL_MESSAGE)
                     # A coordinator may have just subscribed, and some brokers send retained messages only for a
                     # subscription to exactly that topic.
-                    if codec.decode(Presence, payload, limit=limits.MAX_SMALL_MESSAGE).life is Life.READY:
+                    if self._coordinator.life is Life.READY and not retained:
                         await self._greet()
                 case MemberTopic(member=self.id, verb=Verb.ASK):
                     await self._ask(payload)

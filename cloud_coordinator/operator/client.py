@@ -268,6 +268,8 @@ class ControlClient:
                 f"another machine is using the identity {self.id}: each machine needs its own)"
             )
         life = None if self._coordinator is None else self._coordinator.life
+        if life is Life.SLEEPING:
+            return "the coordinator sleeps until its timer starts it; start it now, or give a longer --timeout"
         if life is None or life is not Life.READY:
             state = "was never connected to this broker" if life is None else f"is {life}"
             return f"the coordinator {state}; start it with `fleetfed coordinator run` and try again"

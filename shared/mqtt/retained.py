@@ -132,9 +132,14 @@ class RetainedMessages:
         if will is not None:
             self._forget(will)
 
+    @property
+    def is_publishing(self) -> bool:
+        """Whether the broker has yet to confirm or refuse a message."""
+        return bool(self._first or self._later or self._flying)
+
     async def settled(self) -> None:
         """Return when the broker holds everything, or has refused it."""
-        while self._first or self._later or self._flying:
+        while self.is_publishing:
             self._changed.clear()
             await self._changed.wait()
 

@@ -209,6 +209,11 @@ class Session:
         """
         self._retained.put(topic, payload, later=later, done=done)
 
+    @property
+    def is_publishing(self) -> bool:
+        """Whether retained messages are on their way to the broker."""
+        return self.connected and self._retained.is_publishing
+
     async def say_goodbye(self, payload: bytes, *, patience: float = 1.0) -> None:
         """Publish ``payload`` in the will's place; from then on the session closes in good order.
 

@@ -541,11 +541,13 @@ class Presence(MemberState):
         session: random per process; a will with another session than the last birth is stale (Sparkplug's bdSeq).
         serial: of the member's certificate, so that no round waits for a revoked member; 0 for unknown.
         until: when that certificate ends, because no list names it any more then; 0 for unknown.
+        on_demand: whether this node exits when it is idle; members that run on demand stay until it says ``sleeping``.
     """
 
     session: Count
     serial: Count = 0
     until: Millis = 0
+    on_demand: bool = False
 
     def is_outdated(self, now: int) -> bool:
         """Return whether it is the last word of a member that no broker lets in any more.

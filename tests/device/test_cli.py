@@ -283,7 +283,7 @@ from fleetfed.shared import memory
 memory.configure_allocator()  # as `run` does before it imports the rest
 from fleetfed.device.runtime import DeviceRuntime
 stop = DeviceRuntime.run
-def run(self, once):
+def run(self, once, wait):
     threading.Timer(0.2, self.request_stop).start()
     return stop(self, once=once)
 DeviceRuntime.run = run

@@ -9,6 +9,7 @@ import os
 import signal
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -17,18 +18,19 @@ import pytest
 from fleetfed_testing.device_site import CARD, MODEL, Site, digest, end, next_version
 from fleetfed_testing.lone_gateway import Authority, signer_of
 
-from fleetfed.device import config, readiness, runtime, update
+from fleetfed.device import config, readiness, update
 from fleetfed.device.renewal import CertificateRenewed
 from fleetfed.device.runtime import DeviceRuntime
 from fleetfed.device.store import DeviceStore
 from fleetfed.device.tflite import TfliteTrainer
 from fleetfed.device.trainer import Trained, TrainingTask, make_trainer
+from fleetfed.shared import on_demand
 from fleetfed.shared.aggregate.accumulator import Accumulator, Ring
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.aggregate.lanes import levels
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.clock import unix_ms
-from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.errors import NotReadyError, RejectReason
 from fleetfed.shared.files import Disk
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust.certificates import Role, issue
@@ -423,30 +425,32 @@ def test_a_device_rests_while_its_own_condition_does_not_hold(site: Site, monkey
 
 
 def test_a_device_that_runs_once_does_what_is_due_and_stops(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(runtime, "QUIET", 0.5)
+    monkeypatch.setattr(on_demand, "QUIET", 0.5)
     site.publish_model()
     site.next_plan()
 
-    def run_once() -> bool:
+    def run_once() -> None:
         settings = config.load(site.settings())
         device = DeviceRuntime(
             settings, site.device, DeviceStore(settings.state), make_trainer(settings), software="test"
         )
-        ended: list[bool] = []
-        thread = threading.Thread(target=lambda: ended.append(device.run(once=True)))
-        thread.start()
-        site.gateway.wait(lambda: not thread.is_alive())
-        return ended[0]
+        with ThreadPoolExecutor(1) as thread:
+            ended = thread.submit(device.run, once=True, wait=1.0)
+            try:
+                site.gateway.wait(ended.done)
+            finally:
+                device.request_stop()
+        ended.result()
 
-    assert run_once()
+    run_once()
     assert site.status["rounds"][0]["outcome"] == "accepted"
     assert (site.directory / "state/release/model.tflite").exists()
-    assert run_once(), "nothing is due"
+    run_once()
     assert len(site.gateway.updates) == 1
     assert site.gateway.presence["d-1"].life is Life.SLEEPING
-    monkeypatch.setattr(runtime, "CONNECT_PATIENCE", 0.2)
     site.broker.stop()
-    assert not run_once()
+    with pytest.raises(NotReadyError, match="broker"):
+        run_once()
 
 
 @pytest.mark.slow

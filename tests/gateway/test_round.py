@@ -169,6 +169,15 @@ def test_without_a_training_time_a_quorum_waits_twice_as_long_as_its_devices_too
     assert kinds(machine.handle(TimerFired(), T0 + 6_000)) == ["MakeProposal"]
 
 
+@pytest.mark.parametrize(("seconds", "given"), [(2.0, 2_400), (0.0, 2_000)])
+def test_a_quorum_waits_for_devices_whose_timers_start_them_later(make: Make, seconds: float, given: int) -> None:
+    plan = replace(FLEET.plan(1, quorum=0.5)[0], training=Training(seconds=seconds))
+    machine = make("a", "b", plan=plan, awake=T0 + 10_000)
+    machine.handle(update("a"), T0 + 1_000)
+    assert machine.next_deadline() == T0 + 10_000 + given
+    assert "MakeProposal" in kinds(machine.handle(update("b"), T0 + 5_000))
+
+
 def test_a_lost_device_stays_expected_and_a_disconnected_one_does_not(make: Make) -> None:
     machine = make("a", "b", "c")
     machine.handle(update("a"), T0)

@@ -25,6 +25,7 @@ from fleetfed.gateway.round import GatewayContext, RoundMachine, RoundState
 from fleetfed.gateway.state import CENSUS_EVERY, CENSUS_SOON, GatewayMachine, GatewayState
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
+from fleetfed.shared.on_demand import Workload
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import Life, Presence, Training
 from fleetfed.shared.wire.results import Results, pack_ids
@@ -71,6 +72,17 @@ def test_a_round_waits_for_sleeping_members_whenever_their_presence_arrives(plan
     assert machine.round is not None
     assert machine.round.awaited == {"d", "below"}
     assert (machine.round.next_deadline() or 0) > plan.plan.deadline, "the gateway below closes first"
+
+
+def test_a_gateway_has_work_until_its_proposal_is_answered_or_the_plan_expires() -> None:
+    machine, event = gateway(), plan_event(1)
+    assert machine.workload(T0) is Workload.NONE
+    machine.handle(event, T0)
+    assert machine.workload(T0) is Workload.BUSY
+    machine.handle(served(), T0)
+    assert "MakeProposal" in kinds(machine.handle(TimerFired(), event.plan.deadline))
+    assert machine.workload(event.plan.expires - 1) is Workload.BUSY
+    assert machine.workload(event.plan.expires) is Workload.NONE
 
 
 def test_a_later_plan_ends_the_round() -> None:

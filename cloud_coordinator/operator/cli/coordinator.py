@@ -9,6 +9,7 @@ import click
 from fleetfed.cloud_coordinator.coordinator.control.errors import CommandFailedError
 from fleetfed.cloud_coordinator.operator.cli import output
 from fleetfed.shared.logs import FORMATS, LEVELS
+from fleetfed.shared.on_demand import WAIT, WAIT_HELP
 
 TEMPLATE = """\
 # Settings of the FleetFed coordinator. Relative paths begin at this file's folder. What is commented out shows the
@@ -125,7 +126,9 @@ def init(config: Path, identity: str, host: str, port: int, model: str, as_json:
 @_config
 @click.option("--log-level", type=click.Choice(LEVELS), help="Log level.  [default: from the settings]")
 @click.option("--log-format", type=click.Choice(FORMATS), help="Log format.  [default: from the settings]")
-def run(config: Path, log_level: str | None, log_format: str | None) -> int:
+@click.option("--until-idle", is_flag=True, help="Run the rounds that are due, then exit; for timers and jobs.")
+@click.option("--wait", default=WAIT, show_default=True, metavar="SECONDS", help=f"With --until-idle: {WAIT_HELP}.")
+def run(config: Path, log_level: str | None, log_format: str | None, until_idle: bool, wait: float) -> int:
     """Run the coordinator until SIGTERM or Ctrl-C; it resumes where it stopped at the next start."""
     from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
     from fleetfed.cloud_coordinator.coordinator.runtime import Runtime
@@ -137,7 +140,7 @@ def run(config: Path, log_level: str | None, log_format: str | None) -> int:
     plugins.search_in(config.parent)
     settings = CoordinatorConfig.load(config)
     configure_logging("coordinator", log_level or settings.log_level, log_format=log_format or settings.log_format)
-    run_program(settings.state, lambda: Runtime(settings))
+    run_program(settings.state, lambda: Runtime(settings).until_idle(wait if until_idle else None))
     return 0
 
 

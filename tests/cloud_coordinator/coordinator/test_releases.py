@@ -15,8 +15,10 @@ from fleetfed.cloud_coordinator.coordinator.config import ReleasePolicy, RoundSe
 from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, ReleaseStage, Verdict, judge, judge_scores
 from fleetfed.shared.aggregate.survey import Comparison
 from fleetfed.shared.metric import Metric, Score
+from fleetfed.shared.on_demand import Workload
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import BlobRef, Command, Life, Release
+from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.training.test_quality import ScriptedEvaluator, judged_by, rounds
 
 REF = BlobRef(digest=bytes(32), size=1, raw_size=1, chunk=1, parts=bytes(16))
@@ -235,6 +237,22 @@ def test_summed_scores_take_back_a_release_that_is_surely_worse(
     judged = judge_scores(log, scores, Metric.ACCURACY, tolerance=0.01, now=3)
     assert [each.version for each in judged.named] == [used]
     assert not judged.to_compare
+
+
+async def test_a_coordinator_on_demand_stays_until_it_has_judged_a_stage(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1, fraction=0.5, seconds=60.0)
+    judged_by(world, ScriptedEvaluator(0.9))
+    await rounds(world, north, 1)
+    assert world.coordinator.workload() is Workload.NONE
+    world.clock.now += 60_000
+    await world.restart()
+    assert world.coordinator.workload() is Workload.EXPECTED
+    await world.hear("north", Verb.STATE, north.presence(Life.SLEEPING))
+    world.coordinator.fleet.update_devices("north", *devices(3, held_back=0))
+    assert world.coordinator.workload() is Workload.BUSY
+    await world.pass_time(31_000)
+    assert (named(world), world.coordinator.workload()) == ([2], Workload.NONE)
+    await world.close()
 
 
 async def test_without_releases_applications_use_every_version(tmp_path: Path) -> None:

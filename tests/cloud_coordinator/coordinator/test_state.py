@@ -17,6 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine, Rou
 from fleetfed.shared.errors import IllegalTransitionError, RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.metric import Metric, Score
+from fleetfed.shared.on_demand import Workload
 from fleetfed.shared.wire.envelope import Digest, MessageId
 from fleetfed.shared.wire.messages import Mode
 
@@ -133,6 +134,17 @@ def test_a_round_waits_for_sleeping_gateways_but_does_not_open_for_them_alone() 
     driver.tick(1_000)
     driver.feed(proposal("a", "d-1"), reveal("a", 1))
     assert driver.machine.awaited == {"b"}
+
+
+def test_a_coordinator_has_work_while_a_round_is_due_or_open() -> None:
+    driver = Driver(machine(interval=60.0))
+    assert driver.machine.workload(driver.now) is Workload.EXPECTED
+    driver.open("a")
+    assert driver.machine.workload(driver.now) is Workload.BUSY
+    driver.tick(900_000)
+    assert driver.machine.workload(driver.now) is Workload.NONE
+    assert driver.machine.workload(driver.now + 60_000) is Workload.EXPECTED
+    assert machine(wish=DesiredState.PAUSE).workload(driver.now) is Workload.NONE
 
 
 def test_a_round_waits_for_enough_devices_and_for_gateways_to_gather() -> None:
