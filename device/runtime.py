@@ -203,6 +203,7 @@ class DeviceRuntime:
         goodbye = None
         try:
             self._load_revocations()
+            self._on_release_state(self._status.release)
             self._write_status()
             self._use_newest_model()
             self._report_speed()

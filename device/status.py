@@ -20,6 +20,7 @@ from fleetfed.device.state import Answer, AnswerKind, Fate
 from fleetfed.device.update import PreparedUpdate
 from fleetfed.device.usage import UsageMeter
 from fleetfed.shared.counters import Counters
+from fleetfed.shared.errors import HeldBack
 from fleetfed.shared.memory import peak_mb
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.wire.telemetry import Telemetry
@@ -223,6 +224,10 @@ class StatusFile:
                 self._rejected.add(str(reason), int(count))
             self._before = ByteCount(int(status["wire"]["sent"]), int(status["wire"]["received"]))
             self.usage = UsageMeter(status["usage"])
+            # The next check of the release may come after a long training, and the coordinator may judge before that.
+            if status["release"]["held_back"]:
+                version, reason, detail = (status["release"][key] for key in ("version", "held_back", "detail"))
+                self.release = ReleaseState(int(version), str(HeldBack(reason)), str(detail))
         except (OSError, ValueError, KeyError, TypeError, AttributeError):
             return
 

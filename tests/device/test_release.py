@@ -22,6 +22,7 @@ from fleetfed.device.config import DeviceConfig, DeviceEndpoint, ReleaseConfig
 from fleetfed.device.modes import PrivacySpending
 from fleetfed.device.release import Releases, ReleaseState, is_far_worse
 from fleetfed.device.state import HeldModel
+from fleetfed.device.status import StatusFile
 from fleetfed.device.store import DeviceStore
 from fleetfed.device.tflite import TfliteTrainer
 from fleetfed.device.trainer import InterruptedCheckError
@@ -31,6 +32,7 @@ from fleetfed.shared.errors import HeldBack
 from fleetfed.shared.metric import Metric
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Adam, Model
+from fleetfed.shared.mqtt.meter import ByteCount
 
 DIGITS = zoo.load("digits", seed=1)
 CARD = DIGITS.card
@@ -278,6 +280,18 @@ def test_a_device_releases_and_its_gateway_hears_of_what_it_holds_back(site: Sit
     status = site.wait_status(lambda s: s["release"]["held_back"])
     assert status["model_version"] == 2
     assert status["release"]["version"] == 1
+
+
+def test_after_a_start_a_device_says_what_it_held_back_until_it_has_checked_again(site: Site) -> None:
+    DeviceStore(site.directory / "state").close()
+    earlier = StatusFile(site.directory / "state" / "status.json", device="d-1", software="test")
+    earlier.release = ReleaseState(1, HeldBack.WORSE)
+    earlier.write(0, ByteCount(), {})
+    site.thread()
+    site.gateway.wait(lambda: "d-1" in site.gateway.presence)
+    assert site.gateway.presence["d-1"].held_back == HeldBack.WORSE
+    site.publish_model()
+    site.gateway.wait(lambda: not site.gateway.presence["d-1"].held_back)
 
 
 def test_with_a_privacy_ledger_only_the_devices_own_people_hear_of_it(site: Site) -> None:
