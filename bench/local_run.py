@@ -50,37 +50,45 @@ def _halve(validation: Path, test: Path) -> None:
     np.savez(validation, x=x[::2], y=y[::2])
 
 
+async def lay_out(wanted: LocalRun, fleet: FleetProcesses) -> int:
+    """Write keys, data and settings, and start the broker; return its port."""
+    folder, tree = fleet.folder, fleet.topology
+    model = zoo.load("digits", 1)
+    deal = sources.Deal(devices=wanted.devices, split=wanted.split, alpha=wanted.alpha, seed=1, per_device=0)
+    keyring = layout.make_keys(folder, tree, now=unix_ms())
+    port = await fleet.start_broker(keyring)
+    first = folder.role(COORDINATOR) / "model.tflite"
+    first.parent.mkdir()
+    first.write_bytes(model.data)
+    first.with_suffix(".card").write_bytes(model.card.encode())
+    write_data(sources.load("digits", deal, model.card), folder, tree)
+    if wanted.test is not None:
+        _halve(folder.role(COORDINATOR) / "validation.npz", wanted.test)
+    settings = Settings(
+        model=first,
+        validation=folder.role(COORDINATOR) / "validation.npz",
+        data={place.id: {"path": "data.npz", "holdout": 0.1} for place in tree.devices},
+        rounds={"start_when": wanted.devices} | dict(wanted.rounds),
+        tables=dict(wanted.tables),
+        device=wanted.device,
+    )
+    layout.write_roles(folder, tree, settings, port=port)
+    for index, labels in wanted.labels.items():
+        with folder.config(tree.devices[index].id).open("a") as file:
+            file.write(f"\n{layout.toml({'labels': labels})}")
+    return port
+
+
 async def run(wanted: LocalRun, directory: Path) -> tuple[list[RoundFacts], list[list[dict[str, Any]]]]:
     """Run all rounds; return them, and for each device its rounds as its status has them."""
     tree = topology.plan(devices=wanted.devices, gateways=1, tiers=1)
     model = zoo.load("digits", 1)
-    deal = sources.Deal(devices=wanted.devices, split=wanted.split, alpha=wanted.alpha, seed=1, per_device=0)
     folder = Folder(directory)
     folder.prepare()
     try:
         fleet = FleetProcesses(folder, tree, broker="embedded")
         async with stop_on_exit(fleet):
-            keyring = layout.make_keys(folder, tree, now=unix_ms())
-            port = await fleet.start_broker(keyring)
-            first = folder.role(COORDINATOR) / "model.tflite"
-            first.parent.mkdir()
-            first.write_bytes(model.data)
-            first.with_suffix(".card").write_bytes(model.card.encode())
-            write_data(sources.load("digits", deal, model.card), folder, tree)
-            if wanted.test is not None:
-                _halve(folder.role(COORDINATOR) / "validation.npz", wanted.test)
-            settings = Settings(
-                model=first,
-                validation=folder.role(COORDINATOR) / "validation.npz",
-                data={place.id: {"path": "data.npz", "holdout": 0.1} for place in tree.devices},
-                rounds={"start_when": wanted.devices} | dict(wanted.rounds),
-                tables=dict(wanted.tables),
-                device=wanted.device,
-            )
-            layout.write_roles(folder, tree, settings, port=port)
-            for index, labels in wanted.labels.items():
-                with folder.config(tree.devices[index].id).open("a") as file:
-                    file.write(f"\n{layout.toml({'labels': labels})}")
+            port = await lay_out(wanted, fleet)
             await fleet.start_roles()
             found: list[RoundFacts] = []
             async with ControlClient(fleet.operator(layout.WATCHER, port)) as client:
