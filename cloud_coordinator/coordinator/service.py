@@ -495,6 +495,7 @@ class Coordinator:
             asked = run.evaluation if last.is_evaluation else None
             round_ = self.rounds.restore(last, asked.apply(run.settings) if asked else run.settings)
         made = next((each for each in rounds if each.number >= run.first_round and each.version), None)
+        trained = (each for each in rounds if not each.is_evaluation)
         return CoordinatorMachine(
             run=run,
             has_model=newest is not None,
@@ -503,7 +504,7 @@ class Coordinator:
             # The score is that of the newest version, unless an operator has replaced it since.
             score=Score.of(made.report) if made and newest and made.version == newest.version else None,
             round_=round_,
-            closed=last.closed if last is not None and last.number >= run.first_round else 0,
+            closed=next((each.closed for each in trained if each.number >= run.first_round), 0),
         )
 
     def _exchange(self, gateway: str) -> ExchangeRecord:

@@ -498,7 +498,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         """Return whether a round is open, or is due and waits for the fleet."""
         if self.round is not None:
             return Workload.BUSY
-        due = self.state is State.WAITING and self._not_before <= now + _SETTLE
+        due = self.state is State.WAITING and self._opens_at <= now + _SETTLE
         return Workload.EXPECTED if due else Workload.NONE
 
     def waits_until(self) -> dict[str, int]:

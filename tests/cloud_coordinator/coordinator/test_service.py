@@ -10,6 +10,7 @@ from fleetfed_testing.cloud import ScriptedGateway, World
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
 from fleetfed.cloud_coordinator.coordinator.state import State
+from fleetfed.shared.on_demand import Workload
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.selection import is_invited
 
@@ -48,17 +49,23 @@ async def test_the_next_round_comes_after_its_interval_although_the_clock_is_put
     await world.close()
 
 
-async def test_a_restart_does_not_shorten_the_interval(tmp_path: Path) -> None:
+async def test_a_restart_keeps_the_interval_since_the_last_training(tmp_path: Path) -> None:
     world = World(tmp_path, rounds=RoundSettings(weight_cap=50, interval=60.0))
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)
     await world.run_round(north)
+    await world.pass_time(30_000)
+    await world.restart()
+    await world.ask(Command.ROUND_EVALUATE)
+    assert world.coordinator.workload() is Workload.EXPECTED
+    await world.join(north)
+    await world.run_round(north)
     await world.restart()
     await world.join(north)
-    await world.pass_time(50_000)
+    await world.pass_time(20_000)
     assert world.state() is State.WAITING
     await world.pass_time(10_000)
-    assert world.plan()[0].round == 2
+    assert world.plan()[0].round == 3
     await world.close()
 
 
