@@ -25,15 +25,15 @@ from fleetfed.cloud_coordinator.models.builder.build import (
     build_from_source,
     build_to_directory,
 )
-from fleetfed.cloud_coordinator.models.builder.check import Survey, check, survey
+from fleetfed.cloud_coordinator.models.builder.check import Findings, check, survey
 from fleetfed.cloud_coordinator.models.builder.problems import CannotBuildError, Problem
 
 __all__ = [
     "BuiltModel",
     "BuiltPaths",
     "CannotBuildError",
+    "Findings",
     "Problem",
-    "Survey",
     "build",
     "build_from_source",
     "build_to_directory",

@@ -22,7 +22,7 @@ _BATCH: Final = 2
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Survey:
+class Findings:
     """What there is to know of a model before it is built.
 
     Attributes:
@@ -39,7 +39,7 @@ def check(source: str, *, loss: Any = None, task: str = "") -> list[Problem]:
     return list(survey(source, loss=loss, task=task).problems)
 
 
-def survey(source: str, *, loss: Any = None, task: str = "") -> Survey:
+def survey(source: str, *, loss: Any = None, task: str = "") -> Findings:
     """Look a model over without converting it.
 
     Args:
@@ -55,9 +55,9 @@ def survey(source: str, *, loss: Any = None, task: str = "") -> Survey:
 
     try:
         with quiet(), computing_in(model, "float32"):
-            return Survey(facts=_facts(trace_model(model, batch=_BATCH, loss=loss, task=task)))
+            return Findings(facts=_facts(trace_model(model, batch=_BATCH, loss=loss, task=task)))
     except CannotBuildError as error:
-        return Survey(problems=error.problems)
+        return Findings(problems=error.problems)
 
 
 def _facts(programs: Programs) -> dict[str, Any]:
