@@ -495,7 +495,7 @@ class CommandHandler:
 
     async def _devices(self, query: DeviceQuery) -> dict[str, Any]:
         fleet = self._coordinator.fleet
-        away = frozenset(name for name in fleet.lists if fleet.life(name) is not Life.READY)
+        away = frozenset(name for name in fleet.lists if fleet.life(name) not in (Life.READY, Life.SLEEPING))
         quarantined = self._coordinator.rounds.quarantine.aside
         # A large fleet takes a second, during which rounds must continue.
         return await asyncio.to_thread(
