@@ -108,6 +108,8 @@ def _table(text: str, where: str) -> dict[str, Any]:
 
 
 def _toml(value: Any) -> str:
+    if isinstance(value, bool):
+        return str(value).lower()
     if isinstance(value, bytes):
         return f'"{value.hex()}"'
     if isinstance(value, Enum):

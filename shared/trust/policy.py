@@ -51,6 +51,8 @@ class Policy:
         minimum_owners: fewest distinct owners among them.
         minimum_lane_bits, maximum_bits: bounds of the ring: narrow lanes overflow, wide symbols dominate a sum.
         weight_cap: largest weight_cap; a device of weight w counts for w others.
+        same_work: whether a plan must ask the same of every device. That forbids ``training_for`` and comparisons of
+            releases, with which a coordinator could make a few devices stand out of a masked sum.
         privacy: what a plan must promise; None for nothing.
         cards: BLAKE2b-256 of the model cards (architectures) that may be trained; empty for any.
         largest_step: largest root mean square by which one version's weights may differ from the one before, which
@@ -68,6 +70,7 @@ class Policy:
     minimum_lane_bits: Annotated[int, Range(4, 64)] = 4
     maximum_bits: Annotated[int, Range(2, 16)] = 16
     weight_cap: Annotated[int, Range(1, 2**31 - 1)] = 2**31 - 1
+    same_work: bool = False
     privacy: PrivacyFloor | None = None
     cards: Annotated[tuple[Bytes32, ...], Length(0, 1000)] = field(default_factory=tuple)
     largest_step: Annotated[float, Range(0.0, 1e6)] = 0.0
@@ -103,6 +106,9 @@ def _broken(plan: Plan, policy: Policy) -> list[str]:
         need(split.minimum_cohort >= policy.minimum_cohort, f"cohorts from {split.minimum_cohort}")
         need(split.minimum_owners >= policy.minimum_owners, f"owners from {split.minimum_owners}")
         need(split.bucket == 0 or split.bucket >= split.minimum_cohort, f"buckets of {split.bucket}")
+    if policy.same_work:
+        need(not plan.training_for, "other training for some devices")
+        need(plan.survey is None or not plan.survey.compare, "a comparison that only some devices can make")
     if floor is not None:
         if privacy is None:
             need(False, "no differential privacy")

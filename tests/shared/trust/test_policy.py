@@ -6,12 +6,14 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from fleetfed_testing import training_jobs
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.policy import Policy, PrivacyFloor, check_plan
 from fleetfed.shared.wire.masking import Split
-from fleetfed.shared.wire.messages import Mode, Plan, Quantization
+from fleetfed.shared.wire.messages import Mode, Plan, Quantization, TrainingFor
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
+from fleetfed.shared.wire.survey import Survey, VersionRef
 
 FLOOR = PrivacyFloor(
     mechanisms=(Mechanism.SPLIT_CENTRAL,),
@@ -104,3 +106,12 @@ def test_a_stronger_plan_is_good() -> None:
     check_plan(with_("privacy", noise_multiplier=9.0, min_separation=8, epsilon=1.0), POLICY)
     check_plan(with_("split", minimum_cohort=20, minimum_owners=9, bucket=0), POLICY)
     check_plan(replace(PLAN, policy=4), POLICY)
+
+
+def test_the_same_work_for_all_forbids_plans_that_single_devices_out() -> None:
+    pair = (VersionRef(version=1, sha256=bytes(32)),) * 2
+    check_plan(training_jobs.plan(survey=Survey(classes=3)), Policy(same_work=True))
+    for changes in ({"training_for": (TrainingFor(labels={"ward": "3"}),)}, {"survey": Survey(compare=pair)}):
+        check_plan(training_jobs.plan(**changes), Policy())
+        with pytest.raises(RemoteProtocolError, match="some devices"):
+            check_plan(training_jobs.plan(**changes), Policy(same_work=True))
