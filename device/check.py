@@ -75,7 +75,7 @@ def check(settings: DeviceConfig, identity: Identity) -> Iterator[str]:
             return
         model = models[0]
         card = store.card(model)
-        yield from _test_training(trainer, card, store.model_path(model), f"version {model.version}")
+        yield from _test_training(settings, trainer, card, store.model_path(model), f"version {model.version}")
     finally:
         store.close()
 
@@ -88,7 +88,7 @@ def _check_beside_running_device(settings: DeviceConfig, trainer: Trainer) -> It
         yield _without_model(settings)
         return
     card = ModelCard.decode(released.card.read_bytes())
-    yield from _test_training(trainer, card, released.model, f"version {released.version}")
+    yield from _test_training(settings, trainer, card, released.model, f"version {released.version}")
 
 
 def check_model(settings: DeviceConfig, path: Path) -> Iterator[str]:
@@ -116,15 +116,15 @@ def check_model(settings: DeviceConfig, path: Path) -> Iterator[str]:
         yield f"model      {card.name}, {card.parameters} parameters"
         yield f"data       {trainer.prepare(card)}"
     else:
-        yield from _test_training(trainer, card, model_file if path == card_file else path, f"of {path}")
-    if settings.personal is not None:
-        yield f"personal   {', '.join(personal_tensors(card, settings.personal))}"
+        yield from _test_training(settings, trainer, card, model_file if path == card_file else path, f"of {path}")
 
 
-def _test_training(trainer: Trainer, card: ModelCard, file: Path, which: str) -> Iterator[str]:
+def _test_training(settings: DeviceConfig, trainer: Trainer, card: ModelCard, file: Path, which: str) -> Iterator[str]:
     """Read the data, train one step and describe the update; yield a line for each."""
     yield f"model      {card.name} {which}, {card.parameters} parameters, {card.file_bytes} bytes"
     yield f"data       {trainer.prepare(card)}"
+    if settings.personal is not None:
+        yield f"personal   {', '.join(personal_tensors(card, settings.personal))}"
     task = TrainingTask(
         training=Training(),
         eligibility=Eligibility(),

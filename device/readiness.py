@@ -11,7 +11,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from enum import StrEnum
@@ -187,7 +187,10 @@ class Conditions:
 
     def check(self) -> Readiness:
         """Return whether all conditions hold."""
-        for condition, check in self._checks():
+        return self._first_unmet(self._checks())
+
+    def _first_unmet(self, checks: Iterable[tuple[Condition, Callable[[], None]]]) -> Readiness:
+        for condition, check in checks:
             try:
                 check()
             except _UnmetError as error:
@@ -281,11 +284,14 @@ class Conditions:
         """Remember how many examples a round trains on."""
         self._trained = round_, self._examples
 
-    def on_answer_accepted(self, round_: int) -> None:
-        """Do not count the examples as new any more that this round trained on."""
+    def on_answer_accepted(self, round_: int) -> Readiness:
+        """Do not count the examples as new any more that this round trained on; return whether enough are left."""
         trained, examples = self._trained
-        if self._settings.new_examples and trained == round_:
-            write_atomic(self._used_file, b"%d\n" % examples)
+        if not self._settings.new_examples or trained != round_:
+            return Readiness()
+        write_atomic(self._used_file, b"%d\n" % examples)
+        self._trained = 0, 0
+        return self._first_unmet([(Condition.FEW_NEW_EXAMPLES, self._check_examples)])
 
 
 class Watcher:
@@ -308,6 +314,10 @@ class Watcher:
         self._current = self._last = self._check()
         threading.Thread(target=self._run, name="readiness", daemon=True).start()
         return self._current
+
+    def assume(self, known: Readiness) -> None:
+        """Go on from a state that is certain without a second check."""
+        self._current = self._last = known
 
     def stop(self) -> None:
         """End the thread."""

@@ -129,7 +129,14 @@ class Releases:
         return self._command is not None and self._command.is_running
 
     def release(
-        self, model: HeldModel, card: ModelCard, path: Path, interrupted: Callable[[], bool], *, decided: int = 0
+        self,
+        model: HeldModel,
+        card: ModelCard,
+        path: Path,
+        interrupted: Callable[[], bool],
+        *,
+        decided: int = 0,
+        staged: bool = False,
     ) -> bool:
         """Check a version, release it, and tune its personal layers; return False if that was interrupted.
 
@@ -137,13 +144,14 @@ class Releases:
             model, card, path: the version, its card and its file.
             interrupted: returns whether to stop.
             decided: when the fleet chose this version for applications; 0 for the newest version.
+            staged: whether the fleet tries it on this device first.
         """
         before = self.folder.current()
         version = before.version if before else 0
         if before is None or (version, before.fleet_sha256) != (model.version, model.sha256.hex()):
             try:
-                # An older version was chosen because the one in use is not good, whatever it looks like here.
-                compared = None if model.version < version else before
+                # The fleet goes back to an older version because the one in use is not good, whatever it scores here.
+                compared = None if model.version < version and not staged else before
                 scores = self._check(card, path, compared, interrupted)
                 about = describe(model, card, scores) | ({"decided": decided} if decided else {})
                 before = self.folder.put(path, card.encode(), about)
@@ -193,7 +201,8 @@ class Releases:
             current = self.folder.put(current.model, card.encode(), about, personal=tuned.file)
         result = (
             f"{'in use' if tuned.file else 'not better'}: {card.metric} {tuned.after.score:.4g} on "
-            f"{tuned.after.examples} held-out examples, where the fleet's model has {tuned.before.score:.4g}"
+            f"{tuned.after.examples} held-out examples at the release (loss {tuned.after.loss:.3g}), "
+            f"the fleet's model {tuned.before.score:.4g} ({tuned.before.loss:.3g})"
         )
         _log.info("personal layers of version %d: %s", current.version, result)
         # Without this file they are tuned again after the next start.

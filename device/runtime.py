@@ -416,7 +416,10 @@ class DeviceRuntime:
             return
         if choice.card is not None:
             decided = 0 if choice.release is None else choice.release.decided
-            release = partial(self._releases.release, choice.model, choice.card, choice.path, decided=decided)
+            staged = choice.release is not None and choice.release.is_staged
+            release = partial(
+                self._releases.release, choice.model, choice.card, choice.path, decided=decided, staged=staged
+            )
             self._worker.when_idle(release)
         elif choice.release is not None:
             self._on_model(self._sync.fetch_release(choice.release, self._clock()))
@@ -462,9 +465,7 @@ class DeviceRuntime:
             case events.SettleAnswer(answer):
                 self._store.save_fate(answer)
                 if answer is self._machine.answer and (answer.kind, answer.fate) == (AnswerKind.UPDATE, Fate.ACCEPTED):
-                    self._status.usage.on_accepted(answer.size)
-                if answer.fate is Fate.ACCEPTED and self._conditions is not None:
-                    self._conditions.on_answer_accepted(answer.round)
+                    self._on_update_accepted(answer)
             case events.RecordRound(round_, outcome, detail):
                 if outcome in ("cancelled", "missed"):
                     detail = str(self._worker.data) or str(self._readiness) or detail
@@ -512,6 +513,15 @@ class DeviceRuntime:
         steps, loss = made.training.steps, made.training.training_loss
         _log.info("round %d: update of %d bytes, %d steps, loss %.4f", answer.round, answer.size, steps, loss)
         return answer
+
+    def _on_update_accepted(self, answer: Answer) -> None:
+        self._status.usage.on_accepted(answer.size)
+        if self._conditions is None or self._watcher is None:
+            return
+        # The next plan may arrive long before the next check, and would train on the same examples.
+        if (left := self._conditions.on_answer_accepted(answer.round)).missing:
+            self._watcher.assume(left)
+            self._on_readiness(left)
 
     def _report_speed(self) -> None:
         """Announce how long training takes, if that has changed by more than a quarter."""

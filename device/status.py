@@ -222,8 +222,9 @@ class StatusFile:
             self._rounds.update((int(row["round"]), dict(row)) for row in status["rounds"][-_MOST_ROUNDS:])
             for reason, count in status["rejected"].items():
                 self._rejected.add(str(reason), int(count))
-            self._before = ByteCount(int(status["wire"]["sent"]), int(status["wire"]["received"]))
+            # Traffic without the part that was reported would be reported again.
             self.usage = UsageMeter(status["usage"])
+            self._before = ByteCount(int(status["wire"]["sent"]), int(status["wire"]["received"]))
             # The next check of the release may come after a long training, and the coordinator may judge before that.
             if status["release"]["held_back"]:
                 version, reason, detail = (status["release"][key] for key in ("version", "held_back", "detail"))

@@ -88,6 +88,11 @@ class Release:
     labels: Annotated[dict[str, str], Length(0, 32)] = field(default_factory=dict)
     sites: Annotated[tuple[Id, ...], Length(0, 100)] = ()
 
+    @property
+    def is_staged(self) -> bool:
+        """Whether it is for some devices only."""
+        return self.fraction < 1 or bool(self.labels or self.sites)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Manifest:

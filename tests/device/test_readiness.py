@@ -138,7 +138,7 @@ def test_examples_are_new_until_an_update_with_them_is_accepted(board: Board) ->
     assert new(conditions) == "", "its update is not accepted yet"
     conditions.on_answer_accepted(6)
     assert new(conditions) == "", "another round's"
-    conditions.on_answer_accepted(7)
+    assert conditions.on_answer_accepted(7).missing is Condition.FEW_NEW_EXAMPLES
     assert new(conditions) == "30 new examples since the last update, wanted 50"
     assert new(board.conditions(source, new_examples=50)) != "", "also after a restart"
     table.write_text("a,label\n" + "1,2\n" * 20)

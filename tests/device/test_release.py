@@ -80,12 +80,12 @@ class ReleaseHarness:
             ReleaseConfig(**settings), self.folder, trainer or TfliteTrainer(config), self._said.put
         )
 
-    def offer(self, version: int, data: bytes, card: ModelCard = CARD) -> ReleaseState:
+    def offer(self, version: int, data: bytes, card: ModelCard = CARD, *, staged: bool = False) -> ReleaseState:
         """Let the device install a version; returns what came of it."""
         path = self.directory / f"{version}.tflite"
         path.write_bytes(data)
         model = HeldModel(version=version, sha256=hashlib.sha256(data).digest(), card=bytes(16))
-        self.worker.when_idle(partial(self.releases.release, model, card, path))
+        self.worker.when_idle(partial(self.releases.release, model, card, path, staged=staged))
         return self._said.get(timeout=PATIENCE)
 
     @property
@@ -306,3 +306,12 @@ def test_with_a_privacy_ledger_only_the_devices_own_people_hear_of_it(site: Site
     site.wait_status(lambda s: s["release"]["held_back"] == HeldBack.NOT_FINITE)
     assert site.gateway.presence["d-1"].held_back == ""
     assert site.runtime._presence.held_back == ""
+
+
+def test_an_older_version_is_compared_in_a_stage_and_not_in_a_rollback(tmp_path: Path, trained: Any) -> None:
+    weights, x, y = trained
+    np.savez(tmp_path / "data.npz", x=x, y=y)
+    harness = ReleaseHarness(tmp_path)
+    harness.offer(7, with_weights(weights))
+    assert harness.offer(1, DIGITS.data, staged=True).held_back == HeldBack.WORSE
+    assert harness.offer(1, DIGITS.data) == ReleaseState(1)
