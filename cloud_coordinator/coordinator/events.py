@@ -38,10 +38,12 @@ class EvaluationRequested:
 
     Attributes:
         fraction, labels: which devices take part.
+        watch: whether the watch for drift asks; the round then releases a newest version that is better on devices.
     """
 
     fraction: float = 1.0
     labels: dict[str, str] = field(default_factory=dict)
+    watch: bool = False
 
     def apply(self, settings: RoundSettings) -> RoundSettings:
         """Return the settings of the evaluation round: those of training rounds, less what concerns deltas."""

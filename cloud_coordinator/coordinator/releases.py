@@ -54,7 +54,7 @@ class ReleaseStage(StrEnum):
     REPLACED = "replaced"
     """It was in force until a later one was."""
     SKIPPED = "skipped"
-    """A later version was released before all devices had it."""
+    """A later version was released before all devices had it, or no device was in its stage."""
     WORSE = "worse"
     """Devices held it back, or scored it worse than the release before."""
     WITHDRAWN = "withdrawn"
@@ -154,9 +154,9 @@ class ReleaseLog:
     def add(self, release: Release, score: Score | None, *, now: int, reason: str = "") -> ReleaseLog:
         """Release a version, for the devices that the release names.
 
-        A ``reason`` marks an operator's choice, which a slightly lower score on devices does not overrule.
+        Devices are not asked to score a release with a ``reason``: an operator chose it, or they have scored it.
         """
-        staged = release.fraction < 1 or bool(release.labels) or bool(release.sites)
+        staged = release.is_staged
         now = self._next(now)
         log = self._end(ReleaseStage.STAGED, ReleaseStage.SKIPPED)
         if not staged:
@@ -286,6 +286,9 @@ def judge(log: ReleaseLog, lists: Iterable[DeviceList], now: int) -> ReleaseLog:
         if back is not None:
             _log.error("release of version %d: %s; the release before is used again", record.release.version, verdict)
             return back
+    elif not verdict.devices and (record.release.labels or record.release.sites):
+        _log.error("release of version %d: no device is in its stage; check labels and sites", record.release.version)
+        return log.take_back(ReleaseStage.SKIPPED, "no connected device has its labels and site", now) or log
     elif record.stage is ReleaseStage.STAGED:
         _log.info("version %d is released to all devices", record.release.version)
         return log.promote(now)
@@ -293,21 +296,25 @@ def judge(log: ReleaseLog, lists: Iterable[DeviceList], now: int) -> ReleaseLog:
     return replace(log, records=tuple(judged if each is record else each for each in log.records))
 
 
+def sure_gain(comparison: Comparison, metric: Metric) -> float:
+    """Return how much better the newer version is, in the unit of ``tolerance``; 0 if chance may explain it.
+
+    That is a sign test in which each device has one vote, so that no single one decides.
+    """
+    gain, votes = -worse_by(comparison.older, comparison.newer, metric), comparison.better - comparison.worse
+    sure = gain * votes > 0 and abs(votes) > _SURE * math.sqrt(comparison.better + comparison.worse)
+    return gain if sure else 0.0
+
+
 def judge_scores(
     log: ReleaseLog, comparison: Comparison | None, metric: Metric, *, tolerance: float, now: int
 ) -> ReleaseLog:
-    """Record how the releases `ReleaseLog.to_compare` scored on devices, and take the newer one back if it is worse.
-
-    It must be worse by more than ``tolerance`` over all examples, and on more devices than chance explains. Each device
-    has one vote in the latter, so that no single one decides.
-    """
+    """Record how the releases `ReleaseLog.to_compare` scored on devices, and take the newer one back if it is worse."""
     record = log.last(ReleaseStage.STAGED) or log.last(ReleaseStage.IN_FORCE)
     assert record is not None
     scored = replace(record, compared=True, comparison=comparison)
     log = replace(log, records=tuple(scored if each is record else each for each in log.records))
-    if comparison is None or worse_by(comparison.older, comparison.newer, metric) <= tolerance:
-        return log
-    if comparison.worse - comparison.better <= _SURE * math.sqrt(comparison.worse + comparison.better):
+    if comparison is None or sure_gain(comparison, metric) >= -tolerance:
         return log
     reason = (
         f"worse on {comparison.worse} of {comparison.devices} devices: "

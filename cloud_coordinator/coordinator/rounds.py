@@ -394,7 +394,7 @@ class Rounds:
         began = coordinator.clock()
         total, parts = self._sum.report()
         if self.current.plan.evaluation:
-            self._store_evaluation(self.current.plan, total)
+            await self._store_evaluation(self.current.plan, total)
             return
         sums, robust = self.sums(), None
         if settings.robust is not Robust.NONE:
@@ -500,14 +500,25 @@ class Rounds:
             if after.round and (gain := costs.gain(before.metrics, after.metrics)) is not None:
                 self._store.share_gain(after.round, gain / after.contributors)
 
-    def _store_evaluation(self, plan: Plan, total: PartialSum) -> None:
+    async def _store_evaluation(self, plan: Plan, total: PartialSum) -> None:
         """Store what the devices measured in an evaluation round, and the end of the round."""
         coordinator = self._coordinator
         # Each partial sum was checked, and the bounds of the words add up as the words do.
         meta = total.meta()
         exchanges, before = self._store.exchanges(plan.round), self.record(plan.round)
+        newest, release = coordinator.versions.recent[0], None
+        if coordinator.surveys.prefers_newest(plan, meta):
+            release = await asyncio.to_thread(coordinator.versions.release_of, newest)
         with coordinator.transaction():
             coordinator.change_releases(coordinator.surveys.judge_release(plan, meta))
+            # An operator may have changed the releases meanwhile.
+            if release is not None and coordinator.surveys.prefers_newest(plan, meta):
+                first, now = releases.for_first_devices(release, coordinator.config.release), coordinator.clock()
+                log = coordinator.releases.add(first, Score.of(newest.metrics), now=now, reason="better on devices")
+                coordinator.change_releases(log)
+            if coordinator.surveys.is_of_fleet(plan):
+                coordinator.add_metrics(holdout_metrics(meta, plan.metric))
+                self._share_gains()
             measured = holdout_metrics(meta, plan.metric) | {"holdout_examples": meta.holdout_examples}
             measured |= coordinator.surveys.record(plan, meta, version=0)
             closed = replace(

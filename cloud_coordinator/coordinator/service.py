@@ -219,7 +219,7 @@ class Coordinator:
         due = self.surveys.next_evaluation()
         if due is not None and now >= due:
             settings = self.machine.run.settings
-            self.handle(events.EvaluationRequested(fraction=settings.fraction, labels=settings.labels))
+            self.handle(events.EvaluationRequested(fraction=settings.fraction, labels=settings.labels, watch=True))
         if deadline is not None and (now >= deadline or put_back):
             self.handle(TimerFired())
 

@@ -390,6 +390,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
 
     Attributes:
         evaluation_requested: when the last evaluation round was asked for, in unix milliseconds; 0 for never.
+        evaluation_refused: why it could not be opened; empty if it could.
     """
 
     NAME = "coordinator"
@@ -420,6 +421,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self.last_round = last_round
         self.made = made
         self.evaluation_requested = 0
+        self.evaluation_refused = ""
         self.fleet = FleetChanged(gateways=frozenset(), devices=0)
         self._attendance = Attendance()
         self._requirement = DeviceRequirement()
@@ -533,6 +535,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
                 return self._resume_run(now)
             case EvaluationRequested():
                 self.run, self.evaluation_requested = replace(self.run, evaluation=event), now
+                self.evaluation_refused = ""
                 return [StoreRun(), *self._stay_or_idle(now)]
             case AbortRequested(reason) if self.run.evaluation and (self.round is None or self.round.evaluation):
                 return self._end_evaluation(now) if self.round is None else self._abort(reason, now)
@@ -699,7 +702,13 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         ):
             # A gateway that was too slow for other settings may be fast enough for these.
             self._attendance.await_everyone()
-        self.run = Run(wish=DesiredState.ROUNDS, settings=settings, first_round=self.last_round + 1, revoked=revoked)
+        self.run = Run(
+            wish=DesiredState.ROUNDS,
+            settings=settings,
+            first_round=self.last_round + 1,
+            revoked=revoked,
+            evaluation=self.run.evaluation,
+        )
         self.made = 0
         self._score = None
         self._retry_soon(now)
@@ -738,7 +747,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         # No plan was published under this number, so the next round takes it.
         self.last_round -= 1
         if self.run.evaluation:
-            self.run = replace(self.run, problem=self.run.problem or event.reason)
+            self.evaluation_refused = f"no evaluation round opened: {event.reason}"
             return self._end_evaluation(now)
         self._failures += 1
         # A lasting problem makes every further attempt fail as well, so an operator has to look at it.

@@ -12,6 +12,7 @@ from fleetfed.cloud_coordinator.coordinator.drift import DRIFT, DataProfile, Dri
 from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, ReleaseStage
 from fleetfed.cloud_coordinator.coordinator.state import State
 from fleetfed.shared.aggregate.meta import MetaSum
+from fleetfed.shared.aggregate.survey import Comparison
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import Plan
 from fleetfed.shared.wire.survey import Survey, VersionRef
@@ -43,19 +44,23 @@ class Surveys:
     def choose(self, settings: RoundSettings, *, evaluation: bool) -> Survey | None:
         """Return the survey of the next plan; None for none.
 
-        A new release is compared with the one before it. If there is no such release, an evaluation round compares the
-        newest version with the release in force.
+        A new release is compared with the one before it. An evaluation round compares the newest version with the
+        release in force instead, unless that version is the new release.
         """
         coordinator = self._coordinator
         base, log = coordinator.versions.recent[0], coordinator.releases
         survey = Survey() if settings.drift is None else profile_survey(coordinator.versions.card(base))
         pair = [(each.version, each.sha256, each.card) for each in log.to_compare]
-        if evaluation and not pair and (used := log.last(ReleaseStage.IN_FORCE)) is not None:
+        if (
+            evaluation
+            and (not pair or log.is_due(base.version, 1))
+            and (used := log.last(ReleaseStage.IN_FORCE)) is not None
+        ):
             release = used.release
             pair = [(base.version, base.sha256, base.card_ref), (release.version, release.sha256, release.card)]
         # Devices run both files with the card of the plan's model.
         files = {sha256 for _, sha256, card in pair if card.digest == base.card_ref.digest}
-        if coordinator.config.release.every and len(files) == 2:
+        if coordinator.config.release.every and len(files) == 2 and not coordinator.verifier.policy.same_work:
             survey = replace(survey, compare=tuple(VersionRef(version=n, sha256=sha256) for n, sha256, _ in pair))
         return None if survey == Survey() else survey
 
@@ -64,10 +69,24 @@ class Surveys:
         coordinator = self._coordinator
         log, compared = coordinator.releases, _compared_versions(plan)
         # An operator may have changed the releases during the round.
-        if not compared or compared != [each.version for each in log.to_compare] or not self._is_of_fleet(plan):
+        if not compared or compared != [each.version for each in log.to_compare] or not self.is_of_fleet(plan):
             return log
         tolerance = coordinator.config.release.tolerance
-        return releases.judge_scores(log, meta.comparison, plan.metric, tolerance=tolerance, now=coordinator.clock())
+        return releases.judge_scores(
+            log, _comparison(plan, meta), plan.metric, tolerance=tolerance, now=coordinator.clock()
+        )
+
+    def prefers_newest(self, plan: Plan, meta: MetaSum) -> bool:
+        """Return whether the watch for drift has found the newest version better on devices than the release.
+
+        No training round measures the last version of a run, and after drift a validation set has the old data.
+        """
+        coordinator, comparison = self._coordinator, _comparison(plan, meta)
+        asked, log = coordinator.machine.run.evaluation, coordinator.releases
+        if comparison is None or asked is None or not asked.watch or not log.is_due(plan.model_version, 1):
+            return False
+        of_newest = _compared_versions(plan)[0] == plan.model_version
+        return of_newest and releases.sure_gain(comparison, plan.metric) > coordinator.config.release.tolerance
 
     def record(self, plan: Plan, meta: MetaSum, *, version: int) -> dict[str, Any]:
         """Store what a round measured, in the surrounding transaction; return it for the round's report.
@@ -78,9 +97,9 @@ class Surveys:
         """
         coordinator, settings = self._coordinator, self._coordinator.machine.run.settings.drift
         found: dict[str, Any] = {}
-        if meta.comparison is not None:
-            found[COMPARISON] = {"versions": _compared_versions(plan)} | asdict(meta.comparison)
-        if meta.profile is None or settings is None:
+        if (comparison := _comparison(plan, meta)) is not None:
+            found[COMPARISON] = {"versions": _compared_versions(plan)} | asdict(comparison)
+        if meta.profile is None or meta.profile.devices < plan.fewest_per_site or settings is None:
             return found
         before, newest = self.drift, coordinator.versions.recent[0]
         after = before.observe(
@@ -90,12 +109,12 @@ class Surveys:
             in_force=coordinator.released_version or newest.version,
             kept=[each.version for each in coordinator.releases.needed],
         )
-        if self._is_of_fleet(plan):
+        if self.is_of_fleet(plan):
             self._store_drift(after, retrain=settings.retrain)
         assert after.last is not None
         return found | {DRIFT: asdict(after.last) | {"changes": list(after.last.changes), "alarm": self.drift.alarm}}
 
-    def _is_of_fleet(self, plan: Plan) -> bool:
+    def is_of_fleet(self, plan: Plan) -> bool:
         """Return whether a round speaks for the devices that train; an evaluation of others decides nothing."""
         return plan.eligibility.labels == self._coordinator.machine.run.settings.labels
 
@@ -111,12 +130,21 @@ class Surveys:
                 coordinator.handle(events.DataDrifted())
 
     def next_evaluation(self) -> int | None:
-        """Return when a finished run looks at the fleet's data again, in unix milliseconds; None for never."""
+        """Return when a finished run is evaluated, at its end and after each interval; None for never."""
         machine, history = self._coordinator.machine, self._coordinator.history
         settings = machine.run.settings.drift
         if machine.state is not State.FINISHED or settings is None or not settings.interval or not history:
             return None
-        return max(history[-1].closed, machine.evaluation_requested) + round(1000 * settings.interval)
+        last = history[-1]
+        if last.version and machine.evaluation_requested < last.closed:
+            return last.closed
+        return max(last.closed, machine.evaluation_requested) + round(1000 * settings.interval)
+
+
+def _comparison(plan: Plan, meta: MetaSum) -> Comparison | None:
+    """Return a round's comparison, unless fewer devices made it than a masked sum needs."""
+    found = meta.comparison
+    return found if found is not None and found.devices >= plan.fewest_per_site else None
 
 
 def _compared_versions(plan: Plan) -> list[int]:

@@ -28,7 +28,13 @@ async def command(fleet: LocalFleet, capsys: pytest.CaptureFixture[str], *words:
 
 
 async def test_devices_evaluate_and_report_drift(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    rounds = {"mode": "split", "minimum_cohort": 2, "seed_holders": 2, "quorum_fraction": 1.0, "drift": {"rounds": 1}}
+    rounds = {
+        "mode": "split",
+        "minimum_cohort": 2,
+        "seed_holders": 2,
+        "quorum_fraction": 1.0,
+        "drift": {"rounds": 1, "interval": 0},
+    }
     async with prepared(tmp_path, devices=2, helper=True, rounds=rounds) as fleet:
         digits(fleet)
         source = DataConfig(path=tmp_path / "data.npz")
@@ -64,3 +70,15 @@ async def test_devices_evaluate_and_report_drift(tmp_path: Path, capsys: pytest.
     for name, way in (("bytes_up", "sent"), ("bytes_down", "received")):
         counted = sum(fleet.folder.status(device)["wire"][way] for device in fleet.devices)
         assert 0.8 * counted < report["total"][name] <= counted
+
+
+@pytest.mark.slow
+async def test_new_examples_start_one_round(tmp_path: Path) -> None:
+    async with prepared(tmp_path, devices=1) as fleet:
+        (tmp_path / "data.csv").write_text("a,label\n" + "1,2\n" * 60)
+        device = {**fleet.settings.device, "ready": {"new_examples": 50}}
+        fleet.settings = replace(fleet.settings, device=device, data={"d-01": {"path": str(tmp_path / "data.csv")}})
+        await fleet.start()
+        await fleet.begin(0)
+        status = await fleet.until(lambda status: "few_new_examples" in status.waiting_for)
+        assert status.version == 2

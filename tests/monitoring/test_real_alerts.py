@@ -175,7 +175,7 @@ async def test_rounds_and_models_that_go_wrong(tmp_path: Path) -> None:
 
 
 async def test_data_that_drift(tmp_path: Path) -> None:
-    rounds = {**_ROUNDS, "drift": {"rounds": 1}}
+    rounds = {**_ROUNDS, "drift": {"rounds": 1, "interval": 0}}
     async with prepared(tmp_path / "fleet", metrics=True, devices=2, trainer="misbehaving", rounds=rounds) as fleet:
         await fleet.start()
         async with monitored(fleet) as prometheus:

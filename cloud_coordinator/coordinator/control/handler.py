@@ -443,7 +443,10 @@ class CommandHandler:
             "absent": awaited.absent(status),
             "rejected": self._coordinator.rejected.snapshot(),
             "trust": self._coordinator.trust.store.status(self._coordinator.clock()),
-            "warnings": [*self._warnings(), *filter(None, [self._coordinator.surveys.drift.warning])],
+            "warnings": [
+                *self._warnings(),
+                *filter(None, [self._coordinator.surveys.drift.warning, machine.evaluation_refused]),
+            ],
             "next_round": status.next_round,
             "evaluating": bool(machine.run.evaluation),
             "settings": _plain(machine.run.settings),

@@ -57,7 +57,7 @@ def what_is_missing(machine: CoordinatorMachine, fleet: Fleet) -> str:
     if needed == settings.quorum_minimum != wanted:
         why = f"a version needs as many: quorum_minimum = {needed}"
     problems = aborts.tally(fleet.problems())
-    not_ready = f"; not ready: {problems}, see `fleetfed fleet devices --state disconnected`" if problems else ""
+    not_ready = f"; not ready: {problems}, see `fleetfed fleet devices`" if problems else ""
     return f"devices: {ready} of {needed} are ready or asleep ({why}){not_ready}"
 
 

@@ -535,9 +535,13 @@ class CoordinatorStore:
             self._write(sa.delete(t).where(t.c.round <= round - keep))
 
     def share_gain(self, round: int, per_update: float) -> None:
-        """Store what each update of a round has gained."""
+        """Store what each update of a round has gained, unless that is known: later scores may be of other data."""
         t = tables.costs
-        self._write(sa.update(t).where(t.c.round == round, t.c.updates > 0).values(gain=t.c.updates * per_update))
+        self._write(
+            sa.update(t)
+            .where(t.c.round == round, t.c.updates > 0, t.c.gain.is_(None))
+            .values(gain=t.c.updates * per_update)
+        )
 
     def costs(self, *, first: int, last: int, by: str = "", skip: int = 0, limit: int = 1) -> Sequence[Any]:
         """Return the summed costs of a range of rounds, with the ``first`` and the ``last`` round in each sum.

@@ -56,7 +56,8 @@ async def _run(config: OperatorConfig, arguments: Mapping[str, Any], timeout: fl
                     return dict(row)
             waiting = status["waiting_for"]
             if not status["evaluating"]:
-                raise CommandFailedError(f"no evaluation round opened: {waiting or 'an operator has cancelled it'}")
+                refused = (each for each in status["warnings"] if each.startswith("no evaluation"))
+                raise CommandFailedError(next(refused, "an operator has cancelled the evaluation"))
             if waiting not in ("", told):
                 told = waiting
                 click.echo(console.printable(f"The evaluation waits for {waiting}"), err=True)

@@ -51,7 +51,11 @@ def promote(
     timeout: float,
     as_json: bool,
 ) -> None:
-    """Release VERSION; without a number, release the staged version to all devices."""
+    """Release VERSION; without a number, release the staged version to all devices.
+
+    With --percent, --label or --site it is staged: all other devices get it after `seconds` of [release], unless the
+    first ones hold it back.
+    """
     arguments: dict[str, Any] = {"labels": dict(label.partition("=")[::2] for label in labels)}
     arguments |= {"percent": percent, "site": site} | ({} if version is None else {"version": version})
     _show(ask(config, Command.RELEASE_PROMOTE, arguments, timeout=timeout), as_json)
@@ -109,7 +113,7 @@ def _show(result: Mapping[str, Any], as_json: bool) -> None:
 
 def _comparison(scores: Mapping[str, Any] | None) -> str:
     """Describe how a release and the one before it scored on the devices' held-out examples."""
-    return "-" if scores is None else f"{scores['newer']:.4g} after {scores['older']:.4g}"
+    return "-" if scores is None else f"{scores['newer']:.4g} after {scores['older']:.4g} ({scores['devices']} devices)"
 
 
 def _devices(row: Mapping[str, Any]) -> str:

@@ -118,6 +118,11 @@ def test_a_release_in_force_is_not_forgotten_however_many_were_staged_since() ->
     assert len(log.records) == 50
 
 
+def test_a_stage_for_no_device_does_not_go_to_all() -> None:
+    log = ReleaseLog().add(release(1), None, now=1).add(release(2, sites=("mars",)), None, now=2)
+    assert [each.version for each in judge(log, devices(20, held_back=0), 100).named] == [1]
+
+
 def named(world: World) -> list[int]:
     return [each.version for each in world.manifest().releases]
 

@@ -71,6 +71,15 @@ async def test_an_evaluation_that_waits_for_the_fleet_can_be_cancelled(tmp_path:
     await world.close()
 
 
+async def test_an_evaluation_that_cannot_open_leaves_a_warning_and_no_problem(tmp_path: Path) -> None:
+    world, _ = await started(tmp_path)
+    await world.ask(Command.ROUND_EVALUATE, fraction=1e-9)
+    found = await status(world)
+    assert (found["state"], found["waiting_for"]) == ("idle", "")
+    assert found["warnings"][0].startswith("no evaluation round opened: fraction")
+    await world.close()
+
+
 async def test_devices_overrule_the_validation_set(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=2)
     judged_by(world, ScriptedEvaluator(0.9, 0.95, 0.95))
@@ -91,6 +100,8 @@ async def test_a_finished_run_watches_for_drift(tmp_path: Path, retrain: bool) -
     world, north = await started(tmp_path)
     north.answers, north.correct = {"profile": (0.2, 0.2, 0.2, 0.2, 0.2, *INPUTS)}, 9
     await rounds(world, north, 3, drift={"interval": 100.0, "retrain": retrain})
+    await world.pass_time(1_000)
+    await world.run_round(north)
     north.answers, north.correct = {"profile": (0.6, 0.1, 0.1, 0.1, 0.1, *INPUTS)}, 6
     for _ in range(3):
         assert not (await status(world))["warnings"]
@@ -107,6 +118,10 @@ async def test_a_finished_run_watches_for_drift(tmp_path: Path, retrain: bool) -
             await world.run_round(north)
         assert named(world) == [6], "although the old data were easier"
         assert not (await status(world))["warnings"]
+        north.answers["comparison"] = Comparison(examples=10, newer=0.9, older=0.6, better=1, worse=0)
+        await world.pass_time(1_000)
+        await world.run_round(north)
+        assert named(world) == [7], "the last version of the run, which no training round has measured"
     assert world.state() is State.FINISHED
     await world.close()
 
