@@ -11,6 +11,7 @@ import gc
 import os
 import resource
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -57,12 +58,17 @@ def _libc(function: str) -> Any:
         return None
 
 
+_saving = threading.Event()
+"""Set in a process that is short of memory. Elsewhere, as in a simulation, trimming costs more than training."""
+
+
 def configure_allocator() -> None:
-    """Configure malloc to save memory. Call this once, before numpy is imported.
+    """Configure malloc to save memory, and let `trim` work. Call this once, before numpy is imported.
 
     All threads share one heap, and large blocks return to the system when they are freed: by default, glibc makes a
     heap per thread and keeps large blocks. The linear algebra library starts no threads, which a device does not need.
     """
+    _saving.set()
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
     os.environ.setdefault("OMP_NUM_THREADS", "1")
     mallopt = _libc("mallopt")
@@ -81,7 +87,7 @@ def trim(parameters: int) -> None:
     Args:
         parameters: of the model that was in memory; for a small one this does nothing.
     """
-    if parameters < _WORTH_TRIMMING:
+    if parameters < _WORTH_TRIMMING or not _saving.is_set():
         return
     gc.collect()
     malloc_trim = _libc("malloc_trim")
@@ -101,7 +107,7 @@ def release_clean_pages(parameters: int) -> None:
         parameters: as for `trim`.
     """
     madvise = _libc("madvise")
-    if parameters < _WORTH_TRIMMING or madvise is None or not sys.platform.startswith("linux"):
+    if parameters < _WORTH_TRIMMING or not _saving.is_set() or madvise is None or not sys.platform.startswith("linux"):
         return
     try:
         candidates = [line for line in Path("/proc/self/maps").read_text().splitlines() if _is_code_or_file(line)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import threading
 from collections.abc import Iterator
 from typing import Any
 
@@ -35,6 +36,9 @@ def make_interpreter(*, num_threads: int = 1, delegate: bool = True, **source: A
     return Interpreter(num_threads=num_threads, experimental_op_resolver_type=kind, **source)
 
 
+_MOVING_STDERR = threading.RLock()
+
+
 @contextlib.contextmanager
 def silent_stderr() -> Iterator[None]:
     """Keep the runtime's start-up notes off stderr.
@@ -44,6 +48,13 @@ def silent_stderr() -> Iterator[None]:
     if os.environ.get("FLEETFED_RUNTIME_LOG"):
         yield
         return
+    # Without the lock, a second thread would keep the first one's /dev/null and put that back last.
+    with _MOVING_STDERR, _stderr_to_null():
+        yield
+
+
+@contextlib.contextmanager
+def _stderr_to_null() -> Iterator[None]:
     try:
         kept = os.dup(2)
     except OSError:  # a daemon may run without stderr

@@ -227,7 +227,8 @@ def test_trainers_that_are_none(files: Path, monkeypatch: pytest.MonkeyPatch, te
         make_trainer(dataclasses.replace(settings(files), trainer="odd_trainer:factory"))
 
 
-def test_released_pages_come_back(files: Path) -> None:
+def test_released_pages_come_back(files: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory._saving, "is_set", lambda: True)
     trainer = TfliteTrainer(settings(files))
     before = trainer.train(task(files)).delta
     for _ in range(3):
