@@ -234,6 +234,7 @@ class OptimizerName(StrEnum):
     MOMENTUM = "momentum"
     ADAM = "adam"
     YOGI = "yogi"
+    ADAGRAD = "adagrad"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -242,10 +243,11 @@ class OptimizerConfig:
 
     Attributes:
         name: of the optimizer.
-        learning_rate: lr; 1 with FedAvg takes the mean as it is. Adam and Yogi need about 0.01.
+        learning_rate: lr; 1 with FedAvg takes the mean as it is. Adam, Yogi and Adagrad need about 0.01.
         beta1: decay of the first moment, or momentum.
         beta2: decay of the second moment.
         tau: the degree of adaptivity; larger is closer to plain momentum.
+        factory: ``module:factory`` of an optimizer of your own, in place of all of these; see docs/python.md.
     """
 
     name: OptimizerName = OptimizerName.FEDAVG
@@ -253,6 +255,7 @@ class OptimizerConfig:
     beta1: float = 0.9
     beta2: float = 0.99
     tau: float = 1e-3
+    factory: Annotated[str, Length(0, 200)] = ""
 
     def __post_init__(self) -> None:
         if not (math.isfinite(self.learning_rate) and self.learning_rate > 0):

@@ -15,7 +15,7 @@ import struct
 import sys
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Annotated, Any, Final, assert_never
+from typing import Annotated, Any, Final, Protocol, assert_never
 
 import msgpack
 import numpy as np
@@ -23,11 +23,11 @@ from numpy.typing import NDArray
 
 from fleetfed.cloud_coordinator.coordinator.config import ClipConfig, CoordinatorConfig, OptimizerConfig, OptimizerName
 from fleetfed.cloud_coordinator.coordinator.privacy.matrix import MatrixState
-from fleetfed.cloud_coordinator.coordinator.training.robust import RobustRule
+from fleetfed.cloud_coordinator.coordinator.training.own_optimizer import OwnOptimizer, StoredOptimizer, Strategy
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, check_partial
 from fleetfed.shared.aggregate.lanes import Values
 from fleetfed.shared.aggregate.meta import MetaSum
-from fleetfed.shared.aggregate.quantize import mean_delta
+from fleetfed.shared.aggregate.quantize import Grid, mean_delta
 from fleetfed.shared.aggregate.scheme import Scheme, derive_scheme
 from fleetfed.shared.errors import FleetFedError, StorageError
 from fleetfed.shared.model.card import ModelCard
@@ -58,6 +58,8 @@ class ServerOptimizer:
                   v <- beta2 * v + (1 - beta2) * d**2               step = lr * m / (sqrt(v) + tau)
         Yogi      m as Adam
                   v <- v - (1 - beta2) * d**2 * sign(v - d**2)      step = lr * m / (sqrt(v) + tau)
+        Adagrad   m as Adam
+                  v <- v + d**2                                     step = lr * m / (sqrt(v) + tau)
 
     ``m`` starts at 0 and ``v`` at ``tau**2`` (algorithm 2 asks for at least that); as there, no bias correction. The
     step is a difference, not a model, because the model that results is what the patch can express.
@@ -74,7 +76,7 @@ class ServerOptimizer:
                 self._moments: tuple[Vector, ...] = ()
             case OptimizerName.MOMENTUM:
                 self._moments = (np.zeros(dimension),)
-            case OptimizerName.ADAM | OptimizerName.YOGI:
+            case OptimizerName.ADAM | OptimizerName.YOGI | OptimizerName.ADAGRAD:
                 self._moments = np.zeros(dimension), np.full(dimension, config.tau * config.tau)
             case _:
                 assert_never(config.name)
@@ -95,13 +97,15 @@ class ServerOptimizer:
                 m *= config.beta1
                 m += mean
                 return m * config.learning_rate
-            case OptimizerName.ADAM | OptimizerName.YOGI:
+            case OptimizerName.ADAM | OptimizerName.YOGI | OptimizerName.ADAGRAD:
                 m, v = self._moments
                 m *= config.beta1
                 m += (1 - config.beta1) * mean
                 square = mean * mean
                 if config.name is OptimizerName.YOGI:
                     v -= (1 - config.beta2) * square * np.sign(v - square)
+                elif config.name is OptimizerName.ADAGRAD:
+                    v += square
                 else:
                     v *= config.beta2
                     v += (1 - config.beta2) * square
@@ -377,6 +381,13 @@ class Step:
     noise: MatrixState | None = None
 
 
+class MeanRule(Protocol):
+    """Another way to the fleet's delta than the weighted mean, such as `RobustRule`."""
+
+    def mean(self, grid: Grid) -> Vector:
+        """Return the delta, float64 of shape (grid.dimension,)."""
+
+
 def scheme_for(plan: Plan, card: ModelCard) -> Scheme:
     """Return the arithmetic of a plan's round for the model of ``card``.
 
@@ -400,8 +411,9 @@ def take_step(
     state: ServerState,
     clips: ClipState,
     config: CoordinatorConfig,
-    robust: RobustRule | None = None,
+    robust: MeanRule | None = None,
     sums: ExactSums = _EXACT,
+    strategy: Strategy | None = None,
 ) -> Step:
     """Make the next version.
 
@@ -415,6 +427,7 @@ def take_step(
         config: the settings of the server optimizer, the clips and patches.
         robust: combines the sums that ``total`` was made of; None for their plain mean.
         sums: what may be used of the total.
+        strategy: a server optimizer in place of that of the settings.
 
     Raises:
         StepError: the sum is impossible, or the optimizer leaves the finite numbers.
@@ -428,11 +441,12 @@ def take_step(
             vector = scheme.lift(mean_delta(usable.values, scheme.grid, weight=meta.weight))
         else:
             vector = scheme.lift(robust.mean(scheme.grid))
-        optimizer = ServerOptimizer(config.optimizer, plan.dimension)
+        name, optimizer = _optimizer(config.optimizer, plan.dimension, strategy)
         # A changed optimizer starts without state, because the moments belong to the old one.
-        if state.name == config.optimizer.name:
+        if state.name == name:
             optimizer.restore(state.optimizer)
         step = _step(vector, optimizer, card)
+        moments = optimizer.state()
         patched = make_patch(
             base,
             step,
@@ -451,14 +465,25 @@ def take_step(
         raise StepError(f"the round's sum cannot be applied: {error}") from error
     return Step(
         patched=patched,
-        state=ServerState(name=config.optimizer.name.value, optimizer=optimizer.state(), residual=patched.residual),
+        state=ServerState(name=name, optimizer=moments, residual=patched.residual),
         clips=after,
         meta=meta,
         noise=usable.state,
     )
 
 
-def _step(vector: Vector, optimizer: ServerOptimizer, card: ModelCard) -> Vector:
+def _optimizer(
+    config: OptimizerConfig, dimension: int, strategy: Strategy | None
+) -> tuple[str, ServerOptimizer | OwnOptimizer]:
+    """Return the server optimizer, and the name under which its state is kept."""
+    if strategy is not None:
+        return "", OwnOptimizer(strategy)
+    if config.factory:
+        return config.factory, StoredOptimizer.load(config.factory)
+    return config.name.value, ServerOptimizer(config, dimension)
+
+
+def _step(vector: Vector, optimizer: ServerOptimizer | OwnOptimizer, card: ModelCard) -> Vector:
     """Step the weights with the optimizer; moving statistics take the fleet's mean instead."""
     spans = card.table.splits()
     means = {i: vector[spans[i]].copy() for i in card.statistics}

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord
+from fleetfed.cloud_coordinator.coordinator.training.own_optimizer import StoredOptimizer
 from fleetfed.cloud_coordinator.coordinator.training.robust import RobustRule
 from fleetfed.cloud_coordinator.coordinator.training.step import (
     ExactSums,
@@ -105,6 +106,9 @@ class Versions:
         evaluator: AnyEvaluator | None = None,
         policy: Callable[[], Policy] = Policy,
     ) -> None:
+        if config.optimizer.factory:
+            # A wrong name is reported at the start, and not after the fleet has trained.
+            StoredOptimizer.load(config.optimizer.factory)
         self.recent = list(recent)
         self.evaluator = evaluator
         self._config = config

@@ -15,7 +15,7 @@ from fleetfed.shared.errors import ConfigError, StorageError
 ALL = list(OptimizerName)
 
 
-def config(name: OptimizerName, **settings: float) -> OptimizerConfig:
+def config(name: OptimizerName, **settings: Any) -> OptimizerConfig:
     return OptimizerConfig(name=name, **settings)
 
 
@@ -38,6 +38,8 @@ def by_hand(name: OptimizerName, lr: float, b1: float, b2: float, tau: float, de
         m = b1 * m + (1 - b1) * d
         if name is OptimizerName.ADAM:
             v = b2 * v + (1 - b2) * d**2
+        elif name is OptimizerName.ADAGRAD:
+            v = v + d**2
         elif v > d**2:
             v = v - (1 - b2) * d**2
         elif v < d**2:

@@ -1,0 +1,110 @@
+"""Step the model with a server optimizer of the user's own."""
+
+from __future__ import annotations
+
+import io
+from typing import Any, Protocol, Self
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.plugins import load_function
+
+_NUMERIC = (np.ndarray, np.number, int, float)
+
+
+class Strategy(Protocol):
+    """A server optimizer. It sees only the fleet's mean, which is all that a masked fleet ever knows."""
+
+    def step(self, mean: NDArray[np.float64]) -> Any:
+        """Return what to add to the weights for a round's mean delta; both have the shape (parameters,)."""
+
+
+class OwnOptimizer:
+    """A `Strategy` that keeps its state by itself, as in a simulation."""
+
+    def __init__(self, strategy: Strategy) -> None:
+        if not callable(getattr(strategy, "step", None)):
+            raise ConfigError(f"server optimizer: {type(strategy).__name__} has no method step(mean)")
+        self._strategy = strategy
+
+    def step(self, mean: NDArray[np.float64]) -> NDArray[np.float64]:
+        """Return the strategy's step.
+
+        Raises:
+            ConfigError: it failed, or its step is not finite or has another shape.
+        """
+        name = f"{type(self._strategy).__name__}.step"
+        try:
+            step = np.array(self._strategy.step(mean), dtype=np.float64)
+        # The user's code may raise anything.
+        except (Exception, SystemExit) as error:
+            raise ConfigError(f"{name} failed: {type(error).__name__}: {error}") from error
+        if step.shape != mean.shape or not np.isfinite(step).all():
+            raise ConfigError(f"{name} must return {mean.size} finite numbers; it returned the shape {step.shape}")
+        return step
+
+    def state(self) -> bytes:
+        """Return nothing: the strategy has it."""
+        return b""
+
+    def restore(self, state: bytes) -> None:
+        """Do nothing, for the same reason."""
+
+
+class StoredOptimizer(OwnOptimizer):
+    """A `Strategy` that is made anew for every step, so that a restart or a rollback cannot change what it does.
+
+    Its state is those attributes that steps have changed. They are stored with each version, and not by pickle, which
+    would let the database run code.
+    """
+
+    def __init__(self, strategy: Strategy) -> None:
+        super().__init__(strategy)
+        if not hasattr(strategy, "__dict__"):
+            raise ConfigError(f"server optimizer: the state of {type(strategy).__name__} is in slots; remove them")
+        self._initial = {name: _fingerprint(value) for name, value in vars(strategy).items()}
+
+    @classmethod
+    def load(cls, factory: str) -> Self:
+        """Call ``module:factory``.
+
+        Raises:
+            ConfigError: it cannot be imported, fails, or returns no strategy.
+        """
+        make = load_function(factory)
+        try:
+            strategy = make()
+        # The user's code may raise anything.
+        except (Exception, SystemExit) as error:
+            raise ConfigError(f"optimizer.factory {factory} failed: {type(error).__name__}: {error}") from error
+        return cls(strategy)
+
+    def state(self) -> bytes:
+        """Return the changed attributes.
+
+        Raises:
+            ConfigError: one of them is no number and no array of numbers.
+        """
+        file = io.BytesIO()
+        for name, value in sorted(vars(self._strategy).items()):
+            if _fingerprint(value) == self._initial.get(name):
+                continue
+            if not isinstance(value, _NUMERIC):
+                kind = type(value).__name__
+                raise ConfigError(f"server optimizer: {name} is a {kind}; only numbers and arrays are kept over rounds")
+            np.save(file, name)
+            np.save(file, value, allow_pickle=False)
+        return file.getvalue()
+
+    def restore(self, state: bytes) -> None:
+        """Set the attributes that `state` returned."""
+        file = io.BytesIO(state)
+        while file.tell() < len(state):
+            name, value = str(np.load(file)), np.load(file)
+            setattr(self._strategy, name, value if value.ndim else value.item())
+
+
+def _fingerprint(value: object) -> object:
+    return value.tobytes() if isinstance(value, np.ndarray) else repr(value)
