@@ -1,4 +1,4 @@
-"""Download the current model from the broker as members do: manifest, chunks and patches, with every hash checked."""
+"""Upload a model to the coordinator, or download the current one as members do, with every hash checked."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import asyncio
 import contextlib
 import hashlib
 from dataclasses import dataclass
+from typing import Any
 
 from fleetfed.cloud_coordinator.coordinator.control.errors import CommandFailedError, NoAnswerError
-from fleetfed.cloud_coordinator.operator.client import OperatorConfig
+from fleetfed.cloud_coordinator.operator.client import ControlClient, OperatorConfig
 from fleetfed.cloud_coordinator.operator.relay.session import OperatorSession
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import RemoteProtocolError
@@ -21,10 +22,12 @@ from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.blobs import check_ref, unwrap
 from fleetfed.shared.wire.download import Action, Download, ForgetChunk, RequestChunk, WriteChunk
 from fleetfed.shared.wire.envelope import MessageKind
-from fleetfed.shared.wire.messages import BlobRef, Manifest
+from fleetfed.shared.wire.messages import BlobRef, Command, Manifest
 from fleetfed.shared.wire.topics import CLOUD_SITE, BlobTopic, Broadcast, SiteTopics, parse
 
 _QUEUE = 64
+_PART = 48 * 1024
+"""Bytes of an upload that fit into one command."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -34,6 +37,20 @@ class FetchedModel:
     manifest: Manifest
     data: bytes
     card: bytes
+
+
+async def upload_model(client: ControlClient, model: bytes, card: bytes, *, timeout: float) -> dict[str, Any]:
+    """Send a model file and its encoded card to the coordinator, and publish them; return the version's row.
+
+    Raises:
+        RefusedError, NoAnswerError: as `ControlClient.request`; ``timeout`` is for the publication.
+    """
+    for name, data in (("model", model), ("card", card)):
+        for offset in range(0, len(data), _PART):
+            part = {"name": name, "size": len(data), "offset": offset, "data": data[offset : offset + _PART]}
+            await client.request(Command.MODEL_UPLOAD, part)
+    whole = hashlib.sha256(model + card).hexdigest()
+    return await client.request(Command.MODEL_PUBLISH, {"upload": whole}, timeout=timeout)
 
 
 async def fetch_model(config: OperatorConfig, *, timeout: float) -> FetchedModel:

@@ -636,6 +636,7 @@ class Command(StrEnum):
     ROUND_STATUS = "round.status"
     ROUND_LIST = "round.list"
     ROUND_COSTS = "round.costs"
+    MODEL_UPLOAD = "model.upload"
     MODEL_PUBLISH = "model.publish"
     MODEL_LIST = "model.list"
     MODEL_SHOW = "model.show"

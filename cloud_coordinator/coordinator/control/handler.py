@@ -6,7 +6,8 @@ request is rejected, and its stored response can be deleted.
 
 Such commands are in the audit log, carried out or refused, before their sender gets the response.
 
-``model.publish`` names a file on the coordinator's machine, so operators on other machines copy it there first.
+``model.publish`` names a file on the coordinator's machine, or one that ``model.upload`` has brought there. An upload
+changes nothing until it is published, so its parts are neither stored with their responses nor in the audit log.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from fleetfed.cloud_coordinator.coordinator.control import aborts, awaited, cost
 from fleetfed.cloud_coordinator.coordinator.control.arguments import Arguments
 from fleetfed.cloud_coordinator.coordinator.control.devices import DeviceQuery, list_devices, member_notes
 from fleetfed.cloud_coordinator.coordinator.control.errors import CLOCK, UNKNOWN_COMMAND, CommandError
+from fleetfed.cloud_coordinator.coordinator.control.uploads import Uploads
 from fleetfed.cloud_coordinator.coordinator.events import (
     AbortRequested,
     CertificatesRevoked,
@@ -116,6 +118,8 @@ class CommandHandler:
         try:
             if request.command in _READS:
                 result = await self._read(request)
+            elif request.command == Command.MODEL_UPLOAD:
+                result = self._upload(operator, Arguments(request))
             else:
                 await self._change(operator, request, head)
                 return
@@ -126,6 +130,13 @@ class CommandHandler:
             self._send(operator, self._response(head, error=refusal.label, detail=refusal.detail[:2000]))
             return
         self._send(operator, self._response(head, result=result))
+
+    def _upload(self, operator: str, arguments: Arguments) -> dict[str, Any]:
+        name, data = arguments.text("name"), arguments.binary("data")
+        size, offset = arguments.integer("size", low=1), arguments.integer("offset", low=0)
+        arguments.end()
+        Uploads(self._coordinator.config.state, operator).write(name, size=size, offset=offset, data=data)
+        return {}
 
     async def _change(self, operator: str, request: Request, head: Head) -> None:
         coordinator = self._coordinator
@@ -188,6 +199,10 @@ class CommandHandler:
                 reason = arguments.text("reason", default="aborted by an operator")
                 arguments.end()
                 return self._abort(reason)
+            case Command.MODEL_PUBLISH if "upload" in request.arguments:
+                sha256, uploads = arguments.text("upload"), Uploads(self._coordinator.config.state, operator)
+                arguments.end()
+                return await self._publish(*await asyncio.to_thread(uploads.files, sha256))
             case Command.MODEL_PUBLISH:
                 file, card = Path(arguments.text("file")), arguments.text("card", default="")
                 arguments.end()
