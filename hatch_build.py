@@ -3,6 +3,8 @@
 hatchling refuses an editable install when a source path is renamed, so the editable install points at
 `.hatch/editable/fleetfed/`, a folder of links that this hook makes. The links stand under `.hatch/` because
 hatchling never walks that folder: anywhere else it would follow them and leave the real packages out of the wheel.
+
+The hook also provides `fleetfed/__init__.py`, which has no folder of its own in the sources.
 """
 
 from __future__ import annotations
@@ -12,17 +14,22 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
+_PACKAGE_FILES = {
+    "cloud_coordinator/api/exports.py": "fleetfed/__init__.py",
+    "cloud_coordinator/api/py.typed": "fleetfed/py.typed",
+}
+
 
 class EditableLinks(BuildHookInterface):  # type: ignore[type-arg]
     """Links `.hatch/editable/fleetfed/<role>` to `<role>/` before an editable build."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Create the links when ``version`` is ``editable``; a regular wheel needs none."""
-        del build_data
         if version != "editable":
+            build_data["force_include"].update(_PACKAGE_FILES)
             return
         root = Path(self.root)
-        for source, target in self.build_config.sources.items():
+        for source, target in (self.build_config.sources | _PACKAGE_FILES).items():
             link = root / ".hatch" / "editable" / target.rstrip("/")
             link.parent.mkdir(parents=True, exist_ok=True)
             wanted = Path("../../..") / source.rstrip("/")
@@ -30,4 +37,4 @@ class EditableLinks(BuildHookInterface):  # type: ignore[type-arg]
                 if link.readlink() == wanted:
                     continue
                 link.unlink()
-            link.symlink_to(wanted, target_is_directory=True)
+            link.symlink_to(wanted)

@@ -77,11 +77,20 @@ class TfliteTrainer:
 
     Args:
         settings: the device's settings.
+        data: other examples than those of the settings.
+        open_model: returns an interpreter with a task's initial weights; by default a new one, which saves memory.
     """
 
-    def __init__(self, settings: DeviceConfig) -> None:
+    def __init__(
+        self,
+        settings: DeviceConfig,
+        *,
+        data: TrainingData | None = None,
+        open_model: Callable[[TrainingTask], Model] | None = None,
+    ) -> None:
         self._settings = settings
-        self._data = TrainingData(settings.data)
+        self._data = data or TrainingData(settings.data)
+        self._model = open_model or self._open_model
 
     def prepare(self, card: ModelCard) -> str:
         """Load and describe the data, as `Trainer.prepare` specifies."""
@@ -163,7 +172,7 @@ class TfliteTrainer:
             before_loss=before.loss,
         )
 
-    def _model(self, task: TrainingTask) -> Model:
+    def _open_model(self, task: TrainingTask) -> Model:
         model = Model(task.model, task.card, num_threads=self._settings.run.threads)
         memory.release_clean_pages(task.card.parameters)
         return model
@@ -356,9 +365,11 @@ class TrainingData:
 
     Args:
         settings: the ``[data]`` table.
+        arrays: examples in memory, as for `dataset.load`.
     """
 
-    def __init__(self, settings: DataConfig) -> None:
+    def __init__(self, settings: DataConfig, *, arrays: object = None) -> None:
+        self._arrays = arrays
         self._settings = settings
         self._parts: tuple[Dataset, Dataset] | None = None
         self._origin: tuple[object, ...] = ()
@@ -381,7 +392,7 @@ class TrainingData:
             # Old and new examples may not fit into the memory together.
             self._parts, self._problem, self._origin = None, None, origin
             try:
-                whole = dataset.load(settings, card)
+                whole = dataset.load(settings, card, arrays=self._arrays)
             except ConfigError as error:
                 # The problem is kept, so that a bad file is not read again and again. It is kept as text, because the
                 # traceback would keep the arrays in memory.

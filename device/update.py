@@ -85,17 +85,20 @@ class TrainingJob:
     def of(cls, order: Train, store: DeviceStore, *, device: str, labels: Mapping[str, str], seed: int) -> Self:
         """Return the job for an instruction; ``seed`` is the setting, 0 for none."""
         card = store.card(order.model)
-        # The device's id is part of the seed, so that two devices with the same setting do not make the same noise.
-        own = int.from_bytes(digest(device.encode())[:8], "little")
         return cls(
             plan=order.plan,
             card=card,
             model=store.model_path(order.model),
             residual=lambda: store.residual(card.layout),
-            seed=[seed, order.plan.plan.round, own] if seed else None,
+            seed=seed_of(seed, order.plan.plan.round, device) if seed else None,
             labels=labels,
             until=time.monotonic() + order.time / 1000 if order.time else math.inf,
         )
+
+
+def seed_of(seed: int, round_: int, device: str) -> list[int]:
+    """Return the seed of a training; it has the device's id, so that two devices do not make the same noise."""
+    return [seed, round_, int.from_bytes(digest(device.encode())[:8], "little")]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)

@@ -38,7 +38,7 @@ def read(config: DataConfig, targets: Targets) -> Content:
     with _impatience(config.function):
         value = _call(config.function)
         if isinstance(value, tuple | Mapping | np.ndarray):
-            return _content(value, config, targets, config.function)
+            return as_content(value, config, targets, config.function)
         if not isinstance(value, Iterable):
             raise DataError(
                 DataProblem.UNREADABLE,
@@ -56,7 +56,7 @@ def process(config: DataConfig, content: Content, targets: Targets) -> Content:
     """
     x: Any = content.x if len(content.x) > 1 else next(iter(content.x.values()))
     value = _call(config.processing, x, content.y)
-    return _content(value, config, targets, config.processing)._replace(notes=content.notes)
+    return as_content(value, config, targets, config.processing)._replace(notes=content.notes)
 
 
 def _batches(values: Iterator[Any], config: DataConfig, targets: Targets) -> Iterator[Content]:
@@ -68,7 +68,7 @@ def _batches(values: Iterator[Any], config: DataConfig, targets: Targets) -> Ite
             raise _failure(config.function, error) from error
         if item is None:
             return
-        batch = _content(item, config, targets, config.function)
+        batch = as_content(item, config, targets, config.function)
         more = count(batch, config.function)
         empty = 0 if more else empty + 1
         if empty > _MOST_EMPTY:
@@ -94,7 +94,7 @@ def _joined(batches: list[Content], reference: str) -> Content:
         raise DataError(DataProblem.UNREADABLE, f"{reference}: batches of different shapes") from error
 
 
-def _content(value: Any, config: DataConfig, targets: Targets, where: str) -> Content:
+def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> Content:
     """Return a function's result in the form of data read from a file."""
     x, y = value if isinstance(value, tuple) and len(value) == 2 else (value, None)
     several = isinstance(x, Mapping)

@@ -82,19 +82,22 @@ def _scaled(x: Array, scale: float) -> Array:
     return x
 
 
-def load(config: DataConfig, card: ModelCard | None = None) -> Dataset:
+def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = None) -> Dataset:
     """Read the configured source and fit it to a model.
 
     Args:
         config: the source.
         card: of the model. Without one the data are only read; their labels may be any text or numbers, or be missing.
+        arrays: examples in memory, as a sensor's function returns them, in place of the source; None for none.
 
     Raises:
         DataError: the data are missing, damaged, too large, or do not fit; the message says where and what to do.
         ConfigError: a setting is wrong.
     """
     targets = Targets(card)
-    if config.function:
+    if arrays is not None:
+        content, where = datafunction.as_content(arrays, config, targets, "the arrays"), "the arrays"
+    elif config.function:
         content, where = datafunction.read(config, targets), config.function
     elif config.path is None:
         raise ConfigError("no data: set path to a file or function to a sensor's module:name")

@@ -53,7 +53,7 @@ class EvaluationRequested:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Run:
+class RunRequest:
     """The operator's request: whether rounds run, and with which settings. Durable.
 
     Attributes:
@@ -433,7 +433,7 @@ class PublishModel:
 
 @dataclass(frozen=True, slots=True)
 class StoreRun:
-    """Store the operator's request (`Run`)."""
+    """Store the operator's request (`RunRequest`)."""
 
 
 @dataclass(frozen=True, slots=True)

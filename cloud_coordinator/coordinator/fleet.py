@@ -45,7 +45,7 @@ class Progress:
     expected: int = 0
 
 
-class Fleet:
+class KnownFleet:
     """The last presence, census and device list of each direct gateway.
 
     Attributes:

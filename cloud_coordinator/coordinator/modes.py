@@ -82,7 +82,8 @@ def sums_of(updates: PlainUpdates, settings: RoundSettings, budget: PrivacyBudge
     Raises:
         StorageError: the state of correlated noise is missing or damaged.
     """
-    return ExactSums() if updates.plan.privacy is None else budget.sums(updates, settings)
+    plan = updates.plan
+    return ExactSums() if plan.privacy is None else budget.sums(plan, updates.hash, updates.secret, settings)
 
 
 class PlainUpdates:

@@ -21,7 +21,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import pairwise
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from fleetfed.cloud_coordinator.coordinator import costs, events, releases
 from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
@@ -38,12 +38,11 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     ExchangeRecord,
     History,
     RoundRecord,
-    VersionRecord,
 )
 from fleetfed.cloud_coordinator.coordinator.training.projection import choose_projection
 from fleetfed.cloud_coordinator.coordinator.training.quality import Judgement
 from fleetfed.cloud_coordinator.coordinator.training.robust import Robust, RobustRule
-from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, StepError, ring_of
+from fleetfed.cloud_coordinator.coordinator.training.step import ClipState, ExactSums, StepError, ring_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersion
 from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum, Ring
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
@@ -693,11 +692,27 @@ def _evaluation_time(settings: RoundSettings) -> float:
     return settings.training.seconds or min(_SHORTEST_TRAINING, settings.deadline / TRAINING_MARGIN)
 
 
+class PlanBase(Protocol):
+    """The part of a `VersionRecord` that a plan needs."""
+
+    @property
+    def version(self) -> int:
+        """The number of the version."""
+
+    @property
+    def sha256(self) -> bytes:
+        """The hash of its file."""
+
+    @property
+    def clips(self) -> ClipState:
+        """The clips of the next plan."""
+
+
 def make_plan(
     settings: RoundSettings,
     *,
     number: int,
-    base: VersionRecord,
+    base: PlanBase,
     card: ModelCard,
     history: History,
     tiers: int,
@@ -791,7 +806,7 @@ def default_training_time(settings: RoundSettings, times: Sequence[int]) -> floa
     return min(wanted, settings.deadline / TRAINING_MARGIN)
 
 
-def _quantization(settings: RoundSettings, base: VersionRecord, card: ModelCard, *, live: bool) -> Quantization:
+def _quantization(settings: RoundSettings, base: PlanBase, card: ModelCard, *, live: bool) -> Quantization:
     # Variances of one layer differ by a factor of a hundred, and the small ones matter as much as the large ones.
     bits = max(base.clips.bits, _STATISTICS_BITS) if live and card.statistics else base.clips.bits
     return Quantization(

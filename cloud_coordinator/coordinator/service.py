@@ -22,8 +22,8 @@ from fleetfed.cloud_coordinator.audit import AuditLog
 from fleetfed.cloud_coordinator.coordinator import events, releases
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.control import report
-from fleetfed.cloud_coordinator.coordinator.events import DesiredState, Run
-from fleetfed.cloud_coordinator.coordinator.fleet import Fleet
+from fleetfed.cloud_coordinator.coordinator.events import DesiredState, RunRequest
+from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.modes import PlainUpdates
 from fleetfed.cloud_coordinator.coordinator.monitoring import CoordinatorCounters
 from fleetfed.cloud_coordinator.coordinator.publish import MANIFEST, PLAN, REVOCATIONS, Outgoing, Publisher
@@ -55,7 +55,7 @@ from fleetfed.shared.wire.topics import CLOUD_SITE, Broadcast, MemberKind, SiteT
 _log = logging.getLogger(__name__)
 
 RUN: Final = "run"
-"""Name of the stored document with the operator's request (`events.Run`)."""
+"""Name of the stored document with the operator's request (`events.RunRequest`)."""
 _WATCHED: Final = 12
 """Number of rounds in the published status, which every subscriber gets at every change."""
 _GATHER: Final = 30_000
@@ -101,7 +101,7 @@ class Coordinator:
         self.store = store
         self.blobs = blobs
         self.audit = AuditLog(config.state, identity.key)
-        self.fleet = Fleet()
+        self.fleet = KnownFleet()
         self._cohorts = ShortSiteFinder()
         self.verifier = identity.verifier()
         self.topics = SiteTopics(identity.certificate.fleet, CLOUD_SITE)
@@ -483,10 +483,10 @@ class Coordinator:
         stored = self.store.document(REVOCATIONS)
         if stored is not None:
             self.verifier.revoke(own_message(stored, Revocations)[0])
-        run = self.store.decoded_document(RUN, Run, what="run") or Run(settings=self.config.rounds)
+        run = self.store.decoded_document(RUN, RunRequest, what="run") or RunRequest(settings=self.config.rounds)
         if run.wish is DesiredState.NOTHING and not run.evaluation:
             # Only an evaluation round has stored these settings; no operator has chosen them.
-            run = Run(settings=self.config.rounds)
+            run = RunRequest(settings=self.config.rounds)
         rounds, newest = self.store.rounds(limit=report.HISTORY), self.newest()
         last = rounds[0] if rounds else None
         self.store.drop_seals(but=0 if last is None or last.outcome else last.number)

@@ -15,8 +15,8 @@ finished                the rounds, or the target, that were asked for are reach
 
 An evaluation round passes the same states from waiting to stepping, and then leaves the run as it found it.
 
-The operator's request (`Run`) is durable, and so is everything in `Round`; the state follows from both. A restart
-therefore needs only the database: create `CoordinatorMachine` from it, then handle `Started`.
+The operator's request (`RunRequest`) is durable, and so is everything in `Round`; the state follows from both. A
+restart therefore needs only the database: create `CoordinatorMachine` from it, then handle `Started`.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ from fleetfed.cloud_coordinator.coordinator.events import (
     ResumeRequested,
     RevealVerified,
     RoundOpened,
-    Run,
+    RunRequest,
     SendCommit,
     SendRejection,
     SendRevealReceipt,
@@ -408,7 +408,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def __init__(
         self,
         *,
-        run: Run,
+        run: RunRequest,
         has_model: bool,
         last_round: int = 0,
         made: int = 0,
@@ -702,7 +702,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         ):
             # A gateway that was too slow for other settings may be fast enough for these.
             self._attendance.await_everyone()
-        self.run = Run(
+        self.run = RunRequest(
             wish=DesiredState.ROUNDS,
             settings=settings,
             first_round=self.last_round + 1,

@@ -33,7 +33,7 @@ ONLY_IN = {
         "cloud_coordinator/models/zoo",
     },
     "sklearn": {"cloud_coordinator/demo"},
-    "matplotlib": {"cloud_coordinator/demo"},
+    "matplotlib": {"cloud_coordinator/demo", "cloud_coordinator/api"},
 }
 
 
@@ -56,6 +56,8 @@ def test_a_role_imports_only_what_it_may() -> None:
     wrong = []
     for path in sources():
         allowed = ALLOWED[name(path).split("/")[0]]
+        if name(path).startswith("cloud_coordinator/api/"):
+            allowed = allowed | {"device"}
         for module in imports(path):
             top, _, rest = module.partition(".")
             if top == "fleetfed" and rest.split(".")[0] not in allowed:

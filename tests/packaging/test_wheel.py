@@ -36,7 +36,9 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
 def test_every_module_and_data_file_is_in_the_wheel_and_nothing_else(wheel: zipfile.ZipFile) -> None:
     tracked = run("git", "ls-files", *PACKAGES, cwd=ROOT).split() if (ROOT / ".git").exists() else []
     held = {name for name in wheel.namelist() if ".dist-info/" not in name}
-    assert {f"fleetfed/{name}" for name in tracked} <= held
+    moved = {"cloud_coordinator/api/exports.py": "__init__.py", "cloud_coordinator/api/py.typed": "py.typed"}
+    assert {f"fleetfed/{moved.get(name, name)}" for name in (*tracked, *moved)} <= held
+    held -= {f"fleetfed/{name}" for name in moved.values()}
     assert all(name.split("/")[:2][0] == "fleetfed" and name.split("/")[1] in PACKAGES for name in held), held
     for package in PACKAGES:
         assert f"fleetfed/{package}/py.typed" in held

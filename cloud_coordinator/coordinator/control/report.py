@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.control import aborts
 from fleetfed.cloud_coordinator.coordinator.events import DesiredState
-from fleetfed.cloud_coordinator.coordinator.fleet import Fleet
+from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine, State
 from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY, RoundRecord, VersionRecord
 from fleetfed.shared.monitoring.failures import OTHER
@@ -41,7 +41,7 @@ def how_to_continue(machine: CoordinatorMachine) -> str:
     return "`fleetfed round resume` continues with the same settings, `fleetfed round start` with others"
 
 
-def what_is_missing(machine: CoordinatorMachine, fleet: Fleet) -> str:
+def what_is_missing(machine: CoordinatorMachine, fleet: KnownFleet) -> str:
     """Return which members or which command the next round needs before it opens; empty for none."""
     if machine.state is State.PAUSED:
         return f"an operator: {how_to_continue(machine)}"

@@ -22,6 +22,7 @@ from fleetfed.cloud_coordinator.coordinator.training.step import ClipState
 from fleetfed.shared.blobstore import BlobStore
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.privacy.mechanism import coordinator_sigma
+from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.secure.kdf import Label, derive
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import Plan
@@ -29,7 +30,6 @@ from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 if TYPE_CHECKING:
     from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
-    from fleetfed.cloud_coordinator.coordinator.modes import PlainUpdates
 
 ACCOUNT: Final = "privacy"
 """Name of the stored document with the `Account`."""
@@ -128,13 +128,12 @@ class PrivacyBudget:
         self._store.put_document(ACCOUNT, codec.encode(after))
         return accounting.statement(privacy, after, number=plan.round)
 
-    def sums(self, updates: PlainUpdates, settings: RoundSettings) -> PrivateSums:
+    def sums(self, plan: Plan, plan_hash: bytes, secret: SealSecret | None, settings: RoundSettings) -> PrivateSums:
         """Return the sums of an open private round, whose noise is drawn from the round's secret.
 
         Raises:
             StorageError: the noise state is missing or damaged.
         """
-        plan, secret = updates.plan, updates.secret
         assert plan.privacy is not None
         assert settings.privacy is not None
         assert secret is not None
@@ -145,7 +144,7 @@ class PrivacyBudget:
             name = self._store.document(NOISE)
             state = None if name is None else MatrixState.decode(self._blobs.get(name))
         noise = Noise(
-            key=derive(secret.encode(), Label.NOISE, b"coordinator" + updates.hash),
+            key=derive(secret.encode(), Label.NOISE, b"coordinator" + plan_hash),
             round=plan.round,
             state=state,
             # Devices keep no minimum separation from rounds that another key planned, so noise of those rounds must not

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
-from fleetfed.cloud_coordinator.coordinator.fleet import Fleet
+from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.messages import Life, Mode, ShortSite
 
@@ -33,7 +33,7 @@ class ShortSiteFinder:
     def __init__(self) -> None:
         self._known: dict[str, tuple[_Inputs, list[ShortSite]]] = {}
 
-    def find(self, fleet: Fleet, settings: RoundSettings, *, quarantined: frozenset[str]) -> tuple[ShortSite, ...]:
+    def find(self, fleet: KnownFleet, settings: RoundSettings, *, quarantined: frozenset[str]) -> tuple[ShortSite, ...]:
         """Return the sites of which probably no update will count; those with quarantined devices come first.
 
         Sites of a gateway with more devices than it can list are not checked.

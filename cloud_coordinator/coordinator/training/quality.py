@@ -98,12 +98,14 @@ class Evaluator:
 
     Args:
         config: the validation set.
+        arrays: its examples in memory, as for `dataset.load`.
 
     Raises:
         ConfigError: it cannot be read.
     """
 
-    def __init__(self, config: DataConfig) -> None:
+    def __init__(self, config: DataConfig, *, arrays: object = None) -> None:
+        self._arrays = arrays
         self._config = config
         self._data = self._load(None)
         self._card: ModelCard | None = None
@@ -146,7 +148,7 @@ class Evaluator:
 
     def _load(self, card: ModelCard | None) -> Dataset:
         try:
-            data = dataset.load(self._config, card)
+            data = dataset.load(self._config, card, arrays=self._arrays)
         except DataError as error:
             raise DataError(error.problem, f"validation data: {error}") from error
         for note in data.notes:

@@ -223,7 +223,8 @@ def import_(file: Path, out: Path, name: str, classes: int | None, class_names: 
 def publish(file: Path, card: Path | None, config: Path, timeout: float, as_json: bool) -> None:
     """Make a model file the next version.
 
-    FILE is read by the coordinator, so it must be a path on its machine.
+    FILE is read by the coordinator, so it must be a path on its machine. `fleetfed.Fleet().publish(FILE)` in Python
+    sends it from another one.
     """
     arguments: dict[str, Any] = {"file": str(file.absolute())}
     if card is not None:

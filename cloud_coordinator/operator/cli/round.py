@@ -119,11 +119,12 @@ def start(
     if seconds is not None:
         arguments["training"] = {"seconds": seconds}
     for text in settings:
-        _set(arguments, text)
+        add_setting(arguments, text)
     _show(ask(config, Command.ROUND_START, arguments, timeout=timeout), as_json)
 
 
-def _set(arguments: dict[str, Any], text: str) -> None:
+def add_setting(arguments: dict[str, Any], text: str) -> None:
+    """Add the ``KEY=VALUE`` of an option ``--set`` to a table."""
     key, equals, value = text.partition("=")
     if not equals or not key:
         raise click.UsageError(f"--set {text}: give KEY=VALUE")

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from fleetfed_testing.round_events import FLEET
 
-from fleetfed.cloud_coordinator.coordinator.fleet import MAX_GATEWAYS, Fleet
+from fleetfed.cloud_coordinator.coordinator.fleet import MAX_GATEWAYS, KnownFleet
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import Census, Life, MissingAnswer, Presence
@@ -36,7 +36,7 @@ def census(site: str) -> Census:
 
 @pytest.mark.parametrize("order", list(itertools.permutations(("presence", "refused", "other"))))
 def test_a_revoked_gateway_is_not_there_in_whatever_order_its_words_come(order: tuple[str, ...]) -> None:
-    fleet = Fleet()
+    fleet = KnownFleet()
     fleet.update_census("g-good", census("south"), 2)
     said: dict[str, Callable[[], object]] = {
         "presence": lambda: fleet.update_presence("g-bad", READY),
@@ -51,7 +51,7 @@ def test_a_revoked_gateway_is_not_there_in_whatever_order_its_words_come(order: 
 
 
 def test_one_that_got_another_certificate_is_back() -> None:
-    fleet = Fleet()
+    fleet = KnownFleet()
     fleet.expel("g-north")
     fleet.update_presence("g-north", READY)
     assert fleet.update_census("g-north", census("north"), 7)
@@ -61,7 +61,7 @@ def test_one_that_got_another_certificate_is_back() -> None:
 
 
 def test_only_so_many_that_nobody_knows_are_remembered() -> None:
-    fleet = Fleet()
+    fleet = KnownFleet()
     for number in range(MAX_GATEWAYS + 10):
         fleet.expel(f"g-{number}")
     assert len(fleet._expelled) == MAX_GATEWAYS
@@ -69,13 +69,13 @@ def test_only_so_many_that_nobody_knows_are_remembered() -> None:
     assert fleet.expel("g-north"), "one that is known is always put out"
 
 
-def with_devices(*, ready: int, asleep: int = 0, absent: int = 0, unnamed: int = 0) -> Fleet:
+def with_devices(*, ready: int, asleep: int = 0, absent: int = 0, unnamed: int = 0) -> KnownFleet:
     """A fleet of one site; the absent devices are among the ready ones."""
     lives = [Life.READY] * ready + [Life.SLEEPING] * asleep
     members = tuple(DeviceSummary(id=f"d-{number}", site="north", life=life) for number, life in enumerate(lives))
     missing = tuple(MissingAnswer(member=member.id, site="north") for member in members[:absent])
     counts: dict[str, Any] = {"devices": len(lives) + unnamed, "ready": ready + unnamed, "sleeping": asleep}
-    fleet = Fleet()
+    fleet = KnownFleet()
     fleet.update_presence("g", READY)
     fleet.update_census("g", replace(census("north"), missing=missing, **counts))
     fleet.update_devices("g", DeviceList(devices=members))
@@ -91,7 +91,7 @@ def with_devices(*, ready: int, asleep: int = 0, absent: int = 0, unnamed: int =
         (with_devices(ready=400, unnamed=600), 1000),
     ],
 )
-def test_who_is_likely_to_answer_a_plan(fleet: Fleet, selected: int) -> None:
+def test_who_is_likely_to_answer_a_plan(fleet: KnownFleet, selected: int) -> None:
     plan, message = FLEET.plan(1)
     assert fleet.selects(plan, message.head.hash) == selected
 
@@ -109,14 +109,14 @@ def test_a_site_with_too_few_selected_devices_for_a_sum_counts_nothing() -> None
     [((OFF, OFF), False), ((OFF, OFF, OFF), True), ((OFF, OFF + 2_000, 0), True), ((OFF, 0, 0), False)],
 )
 def test_most_members_outvote_the_coordinators_clock(offsets: tuple[int, ...], doubted: bool) -> None:
-    fleet = Fleet()
+    fleet = KnownFleet()
     for number, offset in enumerate(offsets):
         fleet.update_presence(f"g-{number}", replace(READY, clock_offset=offset))
     assert bool(fleet.clock_doubt(1_800_000_000_000)) is doubted
 
 
 def test_a_database_that_is_older_than_the_fleet_is_noticed() -> None:
-    fleet = Fleet()
+    fleet = KnownFleet()
     for number, version in enumerate((10, 10, 99)):
         fleet.update_presence(f"g-{number}", READY)
         fleet.update_census(f"g-{number}", replace(census("north"), model_version=version))
@@ -126,7 +126,7 @@ def test_a_database_that_is_older_than_the_fleet_is_noticed() -> None:
 
 
 def test_two_gateways_that_take_turns_with_one_identity_are_noticed() -> None:
-    fleet = Fleet()
+    fleet = KnownFleet()
     for now, session in enumerate((1, 2, 1, 2)):
         fleet.update_presence("g", replace(READY, session=session), now=now)
     assert not fleet.contested_at("g")

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from fleetfed.cloud_coordinator.coordinator import events
 from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
-from fleetfed.cloud_coordinator.coordinator.events import DesiredState, Event, Run
+from fleetfed.cloud_coordinator.coordinator.events import DesiredState, Event, RunRequest
 from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine, Round, SiteRules, State
 from fleetfed.shared.errors import IllegalTransitionError, RejectReason
 from fleetfed.shared.machine import TimerFired
@@ -25,7 +25,7 @@ PLAN = Digest(b"p" * 32)
 
 
 def machine(*, model: bool = True, wish: DesiredState = DesiredState.ROUNDS, **settings: Any) -> CoordinatorMachine:
-    return CoordinatorMachine(run=Run(wish=wish, settings=RoundSettings(**settings)), has_model=model)
+    return CoordinatorMachine(run=RunRequest(wish=wish, settings=RoundSettings(**settings)), has_model=model)
 
 
 def fleet(

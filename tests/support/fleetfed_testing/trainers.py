@@ -1,21 +1,24 @@
 """Trainers for whole-fleet tests, named in ``device.toml`` as ``fleetfed_testing.trainers:one_hot`` and so on.
 
-They do not learn. They make each device's contribution visible in the model, and tests can hold them back: a device
+Most do not learn. They make each device's contribution visible in the model, and tests can hold them back: a device
 does not finish its training while there is a file ``hold`` in its folder or in the fleet's.
 """
 
 from __future__ import annotations
 
 import hashlib
+import itertools
 import random
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from fleetfed.device.config import DeviceConfig
+from fleetfed.device.tflite import TfliteTrainer
 from fleetfed.device.trainer import Scores, Trained, TrainingCancelledError, TrainingTask
 from fleetfed.shared.dataset import Dataset
 from fleetfed.shared.model.card import ModelCard
@@ -123,6 +126,27 @@ _BEHAVIOURS: dict[str, Callable[[Delta], Delta]] = {
     "runs away": lambda delta: np.float32(1e6) * np.sign(delta),
     "stands out": lambda delta: 100 * delta,
 }
+
+
+class Hurried(TfliteTrainer):
+    """Trains for real, but the time of device ``d-01`` is up after three batches if a plan has a time."""
+
+    def train(self, task: TrainingTask) -> Trained:
+        batches = itertools.count(1)
+        slow = self._settings.identity.name == "d-01" and task.training.seconds > 0
+        return super().train(replace(task, time_is_up=lambda _: slow and next(batches) >= 3))
+
+
+class HeavyBall:
+    """A server optimizer with a state."""
+
+    def __init__(self) -> None:
+        self.velocity: Any = 0.0
+
+    def step(self, mean: Any) -> Any:
+        self.velocity = 0.5 * self.velocity + mean
+        return self.velocity
+
 
 one_hot = OneHot
 slow = Slow

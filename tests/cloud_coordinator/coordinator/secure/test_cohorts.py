@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
-from fleetfed.cloud_coordinator.coordinator.fleet import Fleet
+from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.secure.cohorts import ShortSiteFinder
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import Census, Life, MissingAnswer, Mode, Presence, ShortSite
@@ -18,8 +18,8 @@ NORTH = tuple(DeviceSummary(id=f"d-{number}", site="north", life=Life.READY) for
 CENSUS = Census(site="north", level=0, devices=5, ready=5, sleeping=0, lost=0)
 
 
-def fleet_of(*devices: DeviceSummary, life: Life = Life.READY, truncated: bool = False, absent: str = "") -> Fleet:
-    fleet = Fleet()
+def fleet_of(*devices: DeviceSummary, life: Life = Life.READY, truncated: bool = False, absent: str = "") -> KnownFleet:
+    fleet = KnownFleet()
     fleet.update_presence("g", Presence(life=life, session=1))
     missing = (MissingAnswer(member=absent, site="north"),) if absent else ()
     fleet.update_census("g", replace(CENSUS, missing=missing))
@@ -27,7 +27,7 @@ def fleet_of(*devices: DeviceSummary, life: Life = Life.READY, truncated: bool =
     return fleet
 
 
-def find(fleet: Fleet, *quarantined: str, **settings: Any) -> tuple[ShortSite, ...]:
+def find(fleet: KnownFleet, *quarantined: str, **settings: Any) -> tuple[ShortSite, ...]:
     return ShortSiteFinder().find(fleet, replace(SPLIT, **settings), quarantined=frozenset(quarantined))
 
 

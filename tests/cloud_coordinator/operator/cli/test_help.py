@@ -37,6 +37,7 @@ def test_the_commands_are_those_of_the_manual() -> None:
         "model",
         "release",
         "report",
+        "simulate",
         "fleet",
         "privacy",
         "keys",

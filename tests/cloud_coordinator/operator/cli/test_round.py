@@ -77,8 +77,8 @@ def test_equal_aborts_are_told_once(capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.parametrize("text", ["labels.floor=3", 'labels.floor="3"', "labels.floor='3'"])
 def test_a_label_is_text_although_it_looks_like_a_number(text: str) -> None:
     arguments: dict[str, Any] = {}
-    round._set(arguments, text)
-    round._set(arguments, "training.epochs=3")
+    round.add_setting(arguments, text)
+    round.add_setting(arguments, "training.epochs=3")
     assert arguments == {"labels": {"floor": "3"}, "training": {"epochs": 3}}
 
 

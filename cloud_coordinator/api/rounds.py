@@ -1,0 +1,156 @@
+"""One simulated round from top to bottom: choose devices, let workers train them, add the sums, step the model."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import Executor
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+
+from fleetfed.cloud_coordinator.api.run import make_row
+from fleetfed.cloud_coordinator.api.server import SimulatedServer
+from fleetfed.cloud_coordinator.api.worker import RoundWork, SimulatedDevice, TaskResult, TrainerFactory, run_task
+from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
+from fleetfed.cloud_coordinator.coordinator.control.aborts import tally
+from fleetfed.cloud_coordinator.coordinator.rounds import RoundSum, holdout_metrics
+from fleetfed.cloud_coordinator.coordinator.training.quality import Evaluator
+from fleetfed.cloud_coordinator.coordinator.training.robust import Robust, RobustRule
+from fleetfed.cloud_coordinator.coordinator.training.step import MeanRule, Vector, ring_of
+from fleetfed.device.modes import SignedPlan
+from fleetfed.shared.aggregate.accumulator import Ring, decode_words
+from fleetfed.shared.aggregate.quantize import Grid, mean_delta
+from fleetfed.shared.secure.split import body_size
+from fleetfed.shared.wire.envelope import digest
+from fleetfed.shared.wire.messages import DeclineReason, Mode, Outcome
+from fleetfed.shared.wire.selection import is_invited
+
+Combine = Callable[[dict[str, tuple[int, Vector]]], Any]
+"""Returns the fleet's delta, shape (parameters,), from the weight and the delta of each device by its id."""
+Pace = Callable[[str, int], float | None]
+"""Returns the seconds that a batch takes a device in a round; None if the device is away."""
+
+
+@dataclass(slots=True, kw_only=True)
+class SimulatedRounds:
+    """The rounds of one simulation; `simulate` describes the attributes.
+
+    Attributes:
+        times: seconds that each device of the last round trained.
+    """
+
+    server: SimulatedServer
+    settings: RoundSettings
+    devices: Sequence[SimulatedDevice]
+    executor: Executor
+    tasks: int
+    seed: int
+    evaluator: Evaluator | None
+    trainer: TrainerFactory | None
+    combine: Combine | None
+    pace: Pace | None
+    times: list[float] = field(default_factory=list)
+
+    def run(self, signed: SignedPlan, only: Collection[str] | None = None) -> dict[str, Any]:
+        """Run the round of a plan, with all devices that it selects or ``only`` these, and return its row."""
+        began, settings, masked = time.perf_counter(), self.settings, self.settings.mode is Mode.SPLIT
+        ring = ring_of(signed.plan, self.server.run.card)
+        chosen, missing = self._choose(signed, only)
+        results = self._train(signed, chosen)
+        missing.update(reason for each in results for reason in each.declined.values())
+        seconds = {name: took for each in results for name, took in each.seconds.items()}
+        self.times = list(seconds.values())
+        row = {
+            "round": signed.plan.round,
+            "missing": dict(missing),
+            "bytes_up": len(seconds) * body_size(ring.layout.n_words) if masked else sum(each.size for each in results),
+            "epsilon": self.server.epsilon,
+            "fleet_seconds": max(self.times, default=0.0) if self.pace else None,
+        }
+        needed = max(settings.quorum_minimum, settings.minimum_cohort * masked)
+        if len(seconds) < needed:
+            reason = "; ".join(filter(None, (f"{len(seconds)} of at least {needed} contributors", tally(missing))))
+            row |= {"outcome": Outcome.ABORTED.value, "reason": reason, "contributors": 0, "bytes_down": 0}
+        else:
+            row |= self._step(signed, ring, results) | {"participants": tuple(sorted(seconds))}
+        return make_row({"participants": (), **row, "seconds": time.perf_counter() - began})
+
+    def _choose(self, signed: SignedPlan, only: Collection[str] | None) -> tuple[list[SimulatedDevice], Counter[str]]:
+        """Return the devices that train, and how many selected ones do not, by reason."""
+        plan, chosen, missing = signed.plan, list[SimulatedDevice](), Counter[str]()
+        for device in self.devices:
+            if not (is_invited(signed.hash, device.id, plan.eligibility) if only is None else device.id in only):
+                continue
+            pace = self.pace(device.id, plan.round) if self.pace else 0.0
+            if pace is None:
+                missing["silent"] += 1
+            elif not plan.eligibility.labels.items() <= device.labels.items():
+                missing[str(DeclineReason.LABELS)] += 1
+            elif len(chosen) >= plan.quorum.cohort_cap:
+                missing["cohort_full"] += 1
+            elif reason := self.server.debit(device.id, signed):
+                missing[reason] += 1
+            else:
+                chosen.append(replace(device, pace=pace))
+        return chosen, missing
+
+    def _train(self, signed: SignedPlan, chosen: list[SimulatedDevice]) -> list[TaskResult]:
+        """Divide the devices among tasks, which are the buckets of a robust rule, and wait for all of them."""
+        run, tasks = self.server.run, self.tasks
+        work = RoundWork(
+            plan=signed.plan,
+            card=run.card,
+            model=run.model,
+            seed=self.seed,
+            trainer=self.trainer,
+            single=self.combine is not None,
+        )
+        if self.settings.robust is not Robust.NONE:
+            chosen.sort(key=lambda device: digest(signed.hash + device.id.encode()))
+            tasks = max(1, len(chosen) // self.settings.bucket)
+        futures = [self.executor.submit(run_task, work, chosen[at::tasks]) for at in range(min(tasks, len(chosen)))]
+        try:
+            return [future.result() for future in futures]
+        finally:
+            for future in futures:
+                future.cancel()
+
+    def _step(self, signed: SignedPlan, ring: Ring, results: Sequence[TaskResult]) -> dict[str, Any]:
+        """Make and evaluate the next version; return its part of the row."""
+        settings, robust = self.settings, self.settings.robust is not Robust.NONE
+        summed = RoundSum(ring, capacity=signed.plan.quorum.cohort_cap)
+        for each in (each for each in results if each.seconds):
+            summed.add(min(each.seconds), (decode_words(each.words, ring, count=len(each.seconds)),), apart=robust)
+        total, parts = summed.report()
+        rule: MeanRule | None = None
+        if robust:
+            rule = RobustRule(rule=settings.robust, trim=settings.trim, iterations=settings.iterations, parts=parts)
+        elif self.combine is not None:
+            rule = _OwnRule(self.combine, ring, {name: body for each in results for name, body in each.bodies.items()})
+        step, run = self.server.step(signed, total, rule), self.server.run
+        return {
+            "outcome": Outcome.COMMITTED.value,
+            "contributors": step.meta.count,
+            "training_loss": step.meta.training_loss,
+            "bytes_down": len(step.patched.patch) * len(self.devices),
+            **holdout_metrics(step.meta, run.card.metric),
+            **(self.evaluator.evaluate(run.model, run.card) if self.evaluator else {}),
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class _OwnRule:
+    combine: Combine
+    ring: Ring
+    bodies: Mapping[str, bytes]
+
+    def mean(self, grid: Grid) -> Vector:
+        updates = {}
+        for name, body in sorted(self.bodies.items()):
+            update = decode_words(body, self.ring, count=1)
+            weight = update.meta().weight
+            updates[name] = weight, mean_delta(update.values(), grid, weight=weight)
+        return np.array(self.combine(updates), dtype=np.float64)

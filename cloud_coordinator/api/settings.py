@@ -1,0 +1,44 @@
+"""Turn keyword arguments into the ``[rounds]`` table of ``coordinator.toml``."""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Mapping
+from dataclasses import fields
+from typing import Any, Final
+
+import numpy as np
+
+from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.wire.messages import Training
+
+_TRAINING: Final = frozenset(each.name for each in fields(Training))
+_KNOWN: Final = sorted(_TRAINING | {each.name for each in fields(RoundSettings)})
+
+
+def rounds_table(rounds: int, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the table for so many rounds; settings of ``[rounds.training]`` need no table of their own.
+
+    Raises:
+        ConfigError: a name is unknown, or there is no round.
+    """
+    if rounds < 1:
+        raise ConfigError(f"rounds = {rounds}: give at least 1")
+    for name in settings:
+        if name not in _KNOWN:
+            close = difflib.get_close_matches(name, _KNOWN, n=1)
+            hint = f"did you mean {close[0]}?" if close else f"there are: {', '.join(_KNOWN)}"
+            raise ConfigError(f"there is no setting {name}; {hint}")
+    table: dict[str, Any] = as_toml({"rounds": rounds, **settings})
+    training = {name: table.pop(name) for name in _TRAINING & table.keys()}
+    return table | {"training": table.get("training", {}) | training}
+
+
+def as_toml(value: Any) -> Any:
+    """Return a value in the types that a TOML file has: lists for tuples, and Python's numbers for NumPy's."""
+    if isinstance(value, Mapping):
+        return {name: as_toml(each) for name, each in value.items() if each is not None}
+    if isinstance(value, list | tuple):
+        return [as_toml(each) for each in value]
+    return value.item() if isinstance(value, np.generic) else value

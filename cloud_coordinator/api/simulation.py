@@ -1,0 +1,195 @@
+"""`simulate`: train a model in a fleet of simulated devices, and get the very file that real ones would make."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import tempfile
+import warnings
+from collections.abc import Callable, Collection, Iterator, Mapping
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+from typing import Any, Final
+
+from fleetfed.cloud_coordinator.api.data import Data, DataSource, FleetData, by_device
+from fleetfed.cloud_coordinator.api.models import as_run
+from fleetfed.cloud_coordinator.api.rounds import Combine, Pace, SimulatedRounds
+from fleetfed.cloud_coordinator.api.run import Run, progress_line
+from fleetfed.cloud_coordinator.api.server import SimulatedServer, recorded_rounds
+from fleetfed.cloud_coordinator.api.settings import as_toml, rounds_table
+from fleetfed.cloud_coordinator.api.worker import SimulatedDevice, TrainerFactory
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, RoundSettings
+from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudgetError
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.cloud_coordinator.coordinator.training.own_optimizer import Strategy
+from fleetfed.cloud_coordinator.coordinator.training.quality import Evaluator
+from fleetfed.cloud_coordinator.coordinator.training.robust import Robust
+from fleetfed.device.modes import SignedPlan
+from fleetfed.shared import config
+from fleetfed.shared.blobstore import BlobStore
+from fleetfed.shared.datasource import DataConfig
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.metric import Score
+from fleetfed.shared.wire.privacy import Mechanism
+
+_TASKS_PER_WORKER: Final = 4
+_MOST_ABORTS: Final = 10
+
+
+def simulate(
+    model: Any,
+    data: FleetData,
+    rounds: int,
+    *,
+    validation: Data | None = None,
+    holdout: float = DataConfig().holdout,
+    device_labels: Mapping[str, Mapping[str, str]] | None = None,
+    server: str | Mapping[str, Any] | Strategy = "fedavg",
+    clips: Mapping[str, Any] | None = None,
+    patch: Mapping[str, Any] | None = None,
+    combine: Combine | None = None,
+    trainer: TrainerFactory | None = None,
+    pace: Pace | None = None,
+    replay: str | Path | None = None,
+    stop: Callable[[dict[str, Any]], object] | None = None,
+    seed: int = 1,
+    executor: Executor | None = None,
+    workers: int = 0,
+    progress: bool = True,
+    **settings: Any,
+) -> Run:
+    """Train a model in a fleet of simulated devices; docs/python.md has examples.
+
+    Args:
+        model: a Keras model or its file, the name of a ready model, the path of a .tflite, or a `Run` to go on from.
+        data: for each device ``(x, y)``, a path or a ``[data]`` table; in a list, or by device id. Or a folder.
+        rounds: versions to make. The run ends earlier at its ``target``, and with a warning after ten aborted rounds
+            in a row or when the privacy budget is spent.
+        validation: examples that every version is evaluated on.
+        holdout: part of each device's examples that it measures on and never trains on.
+        device_labels: labels by device id, for ``labels`` and ``training_for``.
+        server: the server optimizer: a name, ``module:factory``, the ``[optimizer]`` table, or an object with
+            ``step(mean)``. It sees only the mean, so that a masked fleet can run it too.
+        clips, patch: these tables of ``coordinator.toml``.
+        combine: makes the mean of single updates, ``{id: (weight, delta)}``. Only a simulation can do that, since a
+            coordinator never has them. It takes 8 bytes per weight and device.
+        trainer: returns another trainer than TFLite for a device's id and its `TrainingData`.
+        pace: returns the seconds per batch for a device's id and a round's number, or None if it is away. Its work is
+            then cut to fit the training time.
+        replay: a coordinator's state folder; its plans and contributors are used in place of new ones.
+        stop: called with each round's row; a true result ends the run.
+        seed: of a ready model's weights, of the selection, and as ``run.seed`` of each device; at least 1.
+        executor: runs the tasks; threads by default. It changes no bit of the result.
+        workers: how many the executor has; the number of processors by default.
+        progress: whether to print a line for each round.
+        settings: any setting of ``[rounds]`` and ``[rounds.training]``, with the same defaults.
+
+    Raises:
+        ConfigError: a setting is wrong or cannot be simulated, or the data do not fit the model.
+        StepError: ``server`` or ``combine`` failed.
+    """
+    if seed < 1 or workers < 0:
+        raise ConfigError("seed must be at least 1, and workers at least 0")
+    defaults = config.build(DataConfig, as_toml({"holdout": holdout}), where="simulate")
+    devices = _devices(data, device_labels or {}, defaults)
+    if isinstance(server, str):
+        server = {"factory" if ":" in server else "name": server}
+    strategy, optimizer = (None, server) if isinstance(server, Mapping) else (server, None)
+    table = {"cohort_cap": max(RoundSettings().cohort_cap, len(devices))} | rounds_table(rounds, settings)
+    tables = as_toml({"rounds": table, "optimizer": optimizer, "clips": clips, "patch": patch})
+    unused = {"identity": ".", "state": ".", "broker": {"host": "none"}}
+    configured = config.build(CoordinatorConfig, unused | tables, where="simulate")
+    start, evaluator = as_run(model, seed=seed), None
+    _check_possible(configured.rounds, start, combines=combine is not None)
+    if validation is not None:
+        source = DataSource.of(validation, defaults, name="validation")
+        evaluator = Evaluator(source.settings, arrays=source.arrays)
+        evaluator.evaluate(start.model, start.card)
+    workers = workers or os.cpu_count() or 1
+    with ExitStack() as stack:
+        blobs = BlobStore(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fleetfed-"))))
+        store = stack.enter_context(closing(CoordinatorStore("sqlite://", blobs)))
+        simulated = SimulatedRounds(
+            server=SimulatedServer(start, configured, store, blobs, strategy),
+            settings=configured.rounds,
+            devices=devices,
+            executor=executor or stack.enter_context(ThreadPoolExecutor(workers)),
+            tasks=_TASKS_PER_WORKER * workers,
+            seed=seed,
+            evaluator=evaluator,
+            trainer=trainer,
+            combine=combine,
+            pace=pace,
+        )
+        for row in _rows(simulated, replay):
+            simulated.server.run.history.append(row)
+            if progress:
+                print(progress_line(row), flush=True)
+            if stop is not None and stop(row):
+                break
+        return simulated.server.run
+
+
+def _devices(data: FleetData, labels: Mapping[str, Mapping[str, str]], defaults: DataConfig) -> list[SimulatedDevice]:
+    named = by_device(data)
+    if unknown := labels.keys() - named.keys():
+        raise ConfigError(f"device_labels: there is no device {min(unknown)}; the first one is {min(named)}")
+    return [
+        SimulatedDevice(id=name, data=DataSource.of(each, defaults, name=name), labels=labels.get(name, {}))
+        for name, each in named.items()
+    ]
+
+
+def _check_possible(settings: RoundSettings, start: Run, *, combines: bool) -> None:
+    """Reject what a simulation would otherwise ignore, although it changes the model or its guarantee."""
+    privacy = settings.privacy
+    for given, what in (
+        (settings.error_feedback, "error_feedback"),
+        (settings.training.keep_state, "keep_state"),
+        (settings.defence is not None, "defence"),
+        (privacy and privacy.mechanism not in (Mechanism.CENTRAL, Mechanism.MATRIX), "noise of gateways or devices"),
+    ):
+        if given:
+            raise ConfigError(f"{what} cannot be simulated; `fleetfed quickstart` runs a real fleet on this machine")
+    if combines and (privacy or settings.robust is not Robust.NONE):
+        raise ConfigError("combine replaces the mean, so it goes neither with privacy nor with robust")
+    if privacy and any(row["epsilon"] for row in start.history):
+        raise ConfigError("a private run cannot go on, since its ledgers are gone: simulate all rounds in one call")
+
+
+def _rows(simulated: SimulatedRounds, replay: str | Path | None) -> Iterator[dict[str, Any]]:
+    """Run rounds until the run is over, and yield their rows."""
+    made = aborts = 0
+    try:
+        for row in itertools.starmap(simulated.run, _replayed(simulated, Path(replay)) if replay else _new(simulated)):
+            yield row
+            made, aborts = (made, aborts + 1) if row["reason"] else (made + 1, 0)
+            score = Score.of(row)
+            if made == simulated.settings.rounds or (score and score.reaches(simulated.settings.target)):
+                return
+            if aborts == _MOST_ABORTS:
+                warnings.warn(f"the run ends after {aborts} aborted rounds in a row: {row['reason']}", stacklevel=3)
+                return
+    except PrivacyBudgetError as error:
+        warnings.warn(f"the run ends after {made} versions: {error}", stacklevel=3)
+
+
+def _new(simulated: SimulatedRounds) -> Iterator[tuple[SignedPlan, Collection[str] | None]]:
+    while True:
+        yield simulated.server.plan(seed=simulated.seed, times=simulated.times), None
+
+
+def _replayed(simulated: SimulatedRounds, state: Path) -> Iterator[tuple[SignedPlan, Collection[str] | None]]:
+    for signed, members in recorded_rounds(state):
+        plan = signed.plan
+        if plan.quantization.error_feedback or plan.training.keep_state or plan.defence is not None:
+            raise ConfigError(f"replay: round {plan.round} has error_feedback, keep_state or defence")
+        if unknown := members - {device.id for device in simulated.devices}:
+            raise ConfigError(f"replay: there are no data of {min(unknown)}, which took part in round {plan.round}")
+        if plan.model_sha256.hex() != simulated.server.run.sha256:
+            raise ConfigError(
+                f"replay: the fleet began round {plan.round} with another file; model, data, seed, server, clips and "
+                "patch must be the fleet's"
+            )
+        yield signed, members

@@ -1,0 +1,64 @@
+"""`Fleet` drives real processes, and they make the same file as a simulation."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from fleetfed_testing.local_fleet import prepared
+
+from fleetfed import Fleet, deal, federated_learning, simulate
+from fleetfed.cloud_coordinator.coordinator.control.errors import RefusedError
+from fleetfed.cloud_coordinator.demo import layout
+from fleetfed.shared.errors import ConfigError
+from tests.cloud_coordinator.api.test_simulation import X, Y
+
+SERVER = "fleetfed_testing.trainers:HeavyBall"
+
+
+async def test_a_fleet_and_a_simulation_make_the_same_file(tmp_path: Path) -> None:
+    parts = deal(X, Y, devices=3)
+    async with prepared(tmp_path, devices=3, trainer="Hurried", seed=1) as local:
+        for name, (x, y) in parts.items():
+            np.savez(tmp_path / f"{name}.npz", x=x, y=y)
+        local.settings = replace(
+            local.settings,
+            data={name: {"path": str(tmp_path / f"{name}.npz")} for name in parts},
+            rounds={"start_when": 3, "quorum_fraction": 1.0, "patience": 0},
+            tables={"autostart": False, "optimizer": {"factory": SERVER}},
+        )
+        await local.start(without=parts)
+        config, identity = tmp_path / "watcher.toml", local.folder.keys / "identities" / layout.WATCHER
+        config.write_text(layout.toml({"identity": str(identity), "broker": {"host": layout.HOST, "port": local.port}}))
+        # These calls are made while an event loop runs, as in a notebook.
+        fleet = Fleet(config, timeout=60)
+        with pytest.raises(RefusedError, match="incomplete"):
+            fleet.request("model.publish", upload="00")
+        with pytest.raises(RefusedError, match="a model or a card"):
+            fleet.request("model.upload", name="../coordinator.db", size=1, offset=0, data=b"x")
+        assert fleet.publish("digits") == 2
+        for name in parts:
+            await local.start_again(name)
+
+        def pace(device: str, number: int) -> float:
+            return 20 if device == "d-01" else 0
+
+        simulated: Any = "digits"
+        kinds: list[dict[str, Any]] = [{}, {"mode": "split", "minimum_cohort": 3}, {"seconds": 60, "epochs": 4}]
+        for settings in kinds:
+            real = fleet.fit(1, **settings)
+            simulated = simulate(simulated, parts, 1, server=SERVER, pace=pace, **settings)
+            assert real.sha256 == simulated.sha256, settings
+            (row,) = real.history
+            # In plain rounds a gateway limits the weight of each device's held-out score.
+            for name in ("round", "contributors", "training_loss", *["holdout_accuracy"] * ("mode" in settings)):
+                assert row[name] == simulated.history[-1][name]
+        real = federated_learning(fleet=config, loops=1000, fraction=0.5, stop=lambda row: row["round"] > 4)
+        assert fleet.status()["state"] == "paused"
+    state = local.folder.role(layout.COORDINATOR) / "state"
+    assert simulate("digits", parts, 1000, server=SERVER, pace=pace, replay=state).sha256 == real.sha256
+    with pytest.raises(ConfigError, match="began round 4 with another file"):
+        simulate("digits", parts, 1000, server=SERVER, replay=state)
