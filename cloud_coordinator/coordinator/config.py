@@ -243,7 +243,7 @@ class OptimizerConfig:
 
     Attributes:
         name: of the optimizer.
-        learning_rate: lr; 1 with FedAvg takes the mean as it is. Adam, Yogi and Adagrad need about 0.01.
+        learning_rate: lr; 1 with FedAvg takes the mean as it is. Adam and Yogi need about 0.01, Adagrad more.
         beta1: decay of the first moment, or momentum.
         beta2: decay of the second moment.
         tau: the degree of adaptivity; larger is closer to plain momentum.

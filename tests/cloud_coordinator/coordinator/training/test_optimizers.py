@@ -115,7 +115,8 @@ def test_the_mean_is_not_changed_and_the_step_is_the_callers(name: OptimizerName
 
 @pytest.mark.parametrize("name", ALL)
 def test_every_optimizer_descends_a_badly_scaled_bowl(name: OptimizerName) -> None:
-    rate = {OptimizerName.FEDAVG: 1.0, OptimizerName.MOMENTUM: 0.1}.get(name, 0.05)
+    # The steps of Adagrad shrink with the root of their number.
+    rate = {OptimizerName.FEDAVG: 1.0, OptimizerName.MOMENTUM: 0.1, OptimizerName.ADAGRAD: 0.5}.get(name, 0.05)
     optimizer = ServerOptimizer(config(name, learning_rate=rate), 3)
     curvature, x = np.array([1.0, 0.3, 0.1]), np.array([3.0, -2.0, 1.0])
     start = float((curvature * x * x).sum())
