@@ -296,7 +296,8 @@ class PatchConfig:
     """The settings of patches, by which new versions are sent to the devices.
 
     Attributes:
-        bits: of one weight's difference; the rounding error goes into the next patch.
+        bits: of one weight's difference; the rounding error goes into the next patch. A model with up to 1,024 weights
+            gets at least 8.
         clip: largest difference in units of the tensor's rms.
         level: zstd level; 0 for the settings that fit quantized differences best.
     """

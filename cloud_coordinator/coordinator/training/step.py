@@ -360,6 +360,10 @@ class ExactSums:
 
 
 _EXACT: Final = ExactSums()
+_TINY: Final = 1024
+_TINY_BITS: Final = 8
+"""Fewest bits in the patches of a model with up to `_TINY` weights. At 4 bits a single weight moves by twice its step
+or not at all, and with few weights that does not average out: a linear regression diverges."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -452,7 +456,7 @@ def take_step(
             step,
             card.table,
             residual=state.residual,
-            bits=config.patch.bits,
+            bits=max(config.patch.bits, _TINY_BITS) if plan.dimension <= _TINY else config.patch.bits,
             clip=config.patch.clip,
             level=config.patch.level or None,
             kinds=card.kinds,
