@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Sized
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -13,12 +13,10 @@ from numpy.typing import ArrayLike
 
 from fleetfed.cloud_coordinator.api.settings import as_toml
 from fleetfed.cloud_coordinator.demo import partition, sources
-from fleetfed.shared import config, dataset
+from fleetfed.shared import config
 from fleetfed.shared.arrays import Array
-from fleetfed.shared.dataset import Dataset
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.card import ModelCard
 
 Data = tuple[Any, Any] | Array | str | Path | Mapping[str, Any]
 """Examples: arrays ``(x, y)``, ``x`` alone for an autoencoder, the path of a file, or a ``[data]`` table."""
@@ -48,14 +46,6 @@ class DataSource:
         # Workers may have another working directory.
         return cls(config.build(DataConfig, table, where=f"data of {name}", base=Path.cwd()))
 
-    def load(self, card: ModelCard | None) -> Dataset:
-        """Return the examples as a model takes them.
-
-        Raises:
-            DataError: they cannot be read, or do not fit.
-        """
-        return dataset.load(self.settings, card, arrays=self.arrays)
-
 
 def by_device(data: FleetData) -> dict[str, Data]:
     """Return the data by device id; those of a list get the ids of `fleetfed demo`, ``d-01`` and so on.
@@ -67,7 +57,11 @@ def by_device(data: FleetData) -> dict[str, Data]:
         if not Path(data).is_dir():
             raise ConfigError(f"{data} is no folder with a file for each device; `deal` divides one set of examples")
         return dict(sources.files(Path(data)))
-    if not len(data) or (isinstance(data, tuple | np.ndarray) and isinstance(data[0], np.ndarray)):
+    if (
+        not isinstance(data, Sized)
+        or not len(data)
+        or (isinstance(data, tuple | np.ndarray) and isinstance(data[0], np.ndarray))
+    ):
         raise ConfigError("data must be a list with the examples of each device; `deal(x, y, devices=10)` makes one")
     if isinstance(data, Mapping):
         return {str(name): each for name, each in data.items()}
@@ -111,6 +105,8 @@ def deal(
         column = np.asarray(by)
         if column.shape != (len(xs),):
             raise ConfigError(f"by has the shape {column.shape}; give one value for each of the {len(xs)} examples")
+        if any(each is None or (isinstance(each, float) and np.isnan(each)) for each in column.tolist()):
+            raise ConfigError("by names no device for some examples; fill these in, or drop the examples")
         names = np.unique(column)
         if devices not in (0, len(names)):
             raise ConfigError(f"by names {len(names)} devices, not {devices}; leave devices out")

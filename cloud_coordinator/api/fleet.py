@@ -18,10 +18,12 @@ from fleetfed.cloud_coordinator.coordinator.control.errors import NoAnswerError
 from fleetfed.cloud_coordinator.operator.client import DEFAULT_TIMEOUT, ControlClient, OperatorConfig
 from fleetfed.cloud_coordinator.operator.model_client import fetch_model, upload_model
 from fleetfed.shared import console
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.messages import Command, Outcome
 
 T = TypeVar("T")
+_ASK_EVERY: Final = 0.5
 _FOR_MODELS: Final = 300.0
 """Least seconds to wait for the download of a model, or for the coordinator to evaluate a new one."""
 
@@ -44,6 +46,8 @@ class Fleet:
 
     def request(self, command: str, **arguments: Any) -> dict[str, Any]:
         """Send a command of docs/protocol.md, such as ``round.pause``; return what ``--json`` prints of it."""
+        if command not in set(Command):
+            raise ConfigError(f"there is no command {command!r}; there are: {', '.join(Command)}")
         return self._connected(lambda client: client.request(Command(command), as_toml(arguments)))
 
     def status(self) -> dict[str, Any]:
@@ -114,14 +118,17 @@ async def _follow(
     """Start rounds, and return their rows when no further one follows."""
     started = await client.request(Command.ROUND_START, table)
     seen, history, told, pausing = started["round"] - (started["state"] == "collecting"), [], "", False
-    async for _ in client.watch():
+    while True:
+        # The coordinator is asked, since its published status stays the same when it dies.
+        await asyncio.sleep(_ASK_EVERY)
         try:
-            # The published status may be older than the start, and has the last few rounds only.
             status = await client.request(Command.ROUND_STATUS)
             number = status["history"][-1]["round"] if status["history"] else 0
             entries = await client.newest(Command.ROUND_LIST, name="round", limit=number - seen, below=number + 1)
         except NoAnswerError as error:
-            show(f"the coordinator is away: {error}")
+            if told != str(error):
+                told = str(error)
+                show(f"the coordinator is away: {error}")
             continue
         seen, over = number, status["state"] in ("idle", "finished", "paused")
         for entry in reversed(entries):
@@ -134,8 +141,7 @@ async def _follow(
             told = status["waiting_for"]
             show(f"the rounds wait for {told}")
         if over:
-            break
-    return history
+            return history
 
 
 def _row(entry: Mapping[str, Any], *, devices: int) -> dict[str, Any]:

@@ -15,6 +15,7 @@ from fleetfed.cloud_coordinator.api.run import Run
 from fleetfed.cloud_coordinator.api.settings import rounds_table
 from fleetfed.cloud_coordinator.api.simulation import simulate
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.wire.messages import Command
 
 PerDevice = int | Sequence[int] | None
 
@@ -60,10 +61,13 @@ def federated_learning(
         ):
             if given is not None:
                 raise ConfigError(f"a running fleet takes no {instead}")
-        # A misspelt setting must be noticed before the fleet's model is replaced.
-        rounds_table(loops, {name: value for name, value in settings.items() if name not in ("stop", "progress")})
         running = fleet if isinstance(fleet, Fleet) else Fleet(fleet)
         if model is not None:
+            # A wrong setting must be noticed before the fleet's model is replaced.
+            table = rounds_table(
+                loops, {name: each for name, each in settings.items() if name not in ("stop", "progress")}
+            )
+            running.request(Command.ROUND_CHECK, **table)
             running.publish(model)
         return running.fit(loops, **settings)
     if fleet is not None or devices is None:

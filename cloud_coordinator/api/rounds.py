@@ -23,6 +23,7 @@ from fleetfed.cloud_coordinator.coordinator.training.step import MeanRule, Vecto
 from fleetfed.device.modes import SignedPlan
 from fleetfed.shared.aggregate.accumulator import Ring, decode_words
 from fleetfed.shared.aggregate.quantize import Grid, mean_delta
+from fleetfed.shared.errors import ConfigError, RejectReason
 from fleetfed.shared.secure.split import body_size
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import DeclineReason, Mode, Outcome
@@ -63,12 +64,13 @@ class SimulatedRounds:
         missing.update(reason for each in results for reason in each.declined.values())
         seconds = {name: took for each in results for name, took in each.seconds.items()}
         self.times = list(seconds.values())
+        longest = settings.deadline if missing[RejectReason.LATE] else max(self.times, default=0.0)
         row = {
             "round": signed.plan.round,
             "missing": dict(missing),
             "bytes_up": len(seconds) * body_size(ring.layout.n_words) if masked else sum(each.size for each in results),
             "epsilon": self.server.epsilon,
-            "fleet_seconds": max(self.times, default=0.0) if self.pace else None,
+            "fleet_seconds": longest if self.pace else None,
         }
         needed = max(settings.quorum_minimum, settings.minimum_cohort * masked)
         if len(seconds) < needed:
@@ -87,6 +89,8 @@ class SimulatedRounds:
             pace = self.pace(device.id, plan.round) if self.pace else 0.0
             if pace is None:
                 missing["silent"] += 1
+            elif not pace >= 0:
+                raise ConfigError(f"pace returned {pace} for {device.id}; give seconds per batch, or None")
             elif not plan.eligibility.labels.items() <= device.labels.items():
                 missing[str(DeclineReason.LABELS)] += 1
             elif len(chosen) >= plan.quorum.cohort_cap:

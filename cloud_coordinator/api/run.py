@@ -77,7 +77,7 @@ class Run:
 
     def __repr__(self) -> str:
         score = next(filter(None, map(Score.of, reversed(self.history))), None)
-        measured = "" if score is None else f", {score.metric} {score}"
+        measured = "" if score is None else f", {'held-out ' * score.held_out}{score.metric} {score}"
         return f"<Run of {self.card.name}: {len(self.history)} rounds{measured}, file {self.sha256[:16]}>"
 
     @property

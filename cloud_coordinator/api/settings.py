@@ -15,6 +15,12 @@ from fleetfed.shared.wire.messages import Training
 
 _TRAINING: Final = frozenset(each.name for each in fields(Training))
 _KNOWN: Final = sorted(_TRAINING | {each.name for each in fields(RoundSettings)})
+_BUILT_IN: Final = "it is part of the model: compile a Keras model with its loss, or see `fleetfed model build --help`"
+_ELSEWHERE: Final = {
+    "epsilon": "give privacy={'epsilon': …} for differential privacy, or training={'epsilon': …} for Adam",
+    **dict.fromkeys(("loss", "batch", "batch_size", "class_names"), _BUILT_IN),
+    **dict.fromkeys(("validation", "server", "clips", "patch"), "a running fleet has it in coordinator.toml"),
+}
 
 
 def rounds_table(rounds: int, settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -26,6 +32,8 @@ def rounds_table(rounds: int, settings: Mapping[str, Any]) -> dict[str, Any]:
     if rounds < 1:
         raise ConfigError(f"rounds = {rounds}: give at least 1")
     for name in settings:
+        if name in _ELSEWHERE:
+            raise ConfigError(f"{name} is no setting here; {_ELSEWHERE[name]}")
         if name not in _KNOWN:
             close = difflib.get_close_matches(name, _KNOWN, n=1)
             hint = f"did you mean {close[0]}?" if close else f"there are: {', '.join(_KNOWN)}"

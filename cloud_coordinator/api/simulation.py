@@ -91,10 +91,16 @@ def simulate(
     """
     if seed < 1 or workers < 0:
         raise ConfigError("seed must be at least 1, and workers at least 0")
+    if not all(each is None or callable(each) for each in (combine, trainer, pace, stop)):
+        raise ConfigError("combine, trainer, pace and stop must be functions, which only Python can give")
     defaults = config.build(DataConfig, as_toml({"holdout": holdout}), where="simulate")
     devices = _devices(data, device_labels or {}, defaults)
     if isinstance(server, str):
+        if server in ("adam", "yogi", "adagrad"):
+            raise ConfigError(f"server: {server} needs a rate; give {{'name': {server!r}, 'learning_rate': 0.01}}")
         server = {"factory" if ":" in server else "name": server}
+    if isinstance(server, type):
+        raise ConfigError(f"server: give an object, {server.__name__}(), or 'module:{server.__name__}'")
     strategy, optimizer = (None, server) if isinstance(server, Mapping) else (server, None)
     table = {"cohort_cap": max(RoundSettings().cohort_cap, len(devices))} | rounds_table(rounds, settings)
     tables = as_toml({"rounds": table, "optimizer": optimizer, "clips": clips, "patch": patch})

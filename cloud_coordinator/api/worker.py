@@ -24,6 +24,7 @@ from fleetfed.device.update import PreparedUpdate, TrainingJob, make_update, see
 from fleetfed.shared.aggregate.accumulator import Accumulator, encode_words
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
+from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.table import read_weights
@@ -99,12 +100,16 @@ def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
                 error.add_note(f"This happened on device {device.id} in round {work.plan.round}.")
                 raise
             else:
+                took = update.training.steps * device.pace
+                if work.plan.opened + 1000 * took > work.plan.deadline:
+                    result.declined[device.id] = str(RejectReason.LATE)
+                    continue
                 body = bytes(update.body)
                 values, meta = decode_body(
                     body, dimension=update.dimension, limit=ring.own_limit, meta_words=update.meta_words
                 )
                 total.accumulate(values, meta, checked=True)
-                result.seconds[device.id] = update.training.steps * device.pace
+                result.seconds[device.id] = took
                 result.size += len(body)
                 if work.single:
                     result.bodies[device.id] = body

@@ -629,6 +629,7 @@ class Command(StrEnum):
     """Command of an operator to the coordinator."""
 
     ROUND_START = "round.start"
+    ROUND_CHECK = "round.check"
     ROUND_EVALUATE = "round.evaluate"
     ROUND_PAUSE = "round.pause"
     ROUND_RESUME = "round.resume"

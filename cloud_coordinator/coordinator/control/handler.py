@@ -65,6 +65,7 @@ T = TypeVar("T")
 _READS: Final = frozenset(
     {
         Command.ROUND_STATUS,
+        Command.ROUND_CHECK,
         Command.ROUND_LIST,
         Command.ROUND_COSTS,
         Command.MODEL_LIST,
@@ -239,9 +240,9 @@ class CommandHandler:
                 return self._trust(bundle)
         raise CommandError(UNKNOWN_COMMAND, f"{request.command} is not known here; update the coordinator")
 
-    async def _start(self, arguments: Arguments) -> Callable[[], dict[str, Any]]:
+    def _settings(self, arguments: Arguments) -> RoundSettings:
+        """Return the configured settings of rounds, with the arguments in place of their own."""
         coordinator = self._coordinator
-        self._check_no_round("round start")
         table = {name: value for name, value in _plain(coordinator.config.rounds).items() if value is not None}
         given = arguments.rest()
         config.refuse_constants(RoundSettings, given, where="round start")
@@ -250,7 +251,11 @@ class CommandHandler:
                 table[name] = table.get(name, {}) | value
             else:
                 table[name] = value
-        settings = config.build(RoundSettings, table, where="round start")
+        return config.build(RoundSettings, table, where="round start")
+
+    async def _start(self, arguments: Arguments) -> Callable[[], dict[str, Any]]:
+        self._check_no_round("round start")
+        settings = self._settings(arguments)
         await self._check(settings)
         # A round may have opened during the check.
         self._check_no_round("round start")
@@ -401,6 +406,8 @@ class CommandHandler:
             case Command.ROUND_STATUS:
                 arguments.end()
                 return self._status()
+            case Command.ROUND_CHECK:
+                return _plain(self._settings(arguments))
             case Command.ROUND_LIST:
                 return self._rounds(*_page(arguments))
             case Command.ROUND_COSTS:

@@ -24,7 +24,7 @@ from fleetfed.shared import extras, plugins
 @click.option("--devices", type=click.IntRange(1), default=10, show_default=True, help="Devices to deal one file to.")
 @click.option("--by", type=click.Choice(["dirichlet", "shards", "iid"]), default="dirichlet", help="How to deal it.")
 @click.option("--seed", type=click.IntRange(1), default=1, show_default=True, help="The same seed makes the same file.")
-@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="Any setting of docs/python.md.")
+@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="A setting of [rounds], or server.")
 @click.option("--out", type=click.Path(path_type=Path, dir_okay=False), help="Where to write the trained model.")
 @output.json_option
 def simulate(

@@ -39,6 +39,8 @@ async def test_a_fleet_and_a_simulation_make_the_same_file(tmp_path: Path) -> No
             fleet.request("model.publish", upload="00")
         with pytest.raises(RefusedError, match="a model or a card"):
             fleet.request("model.upload", name="../coordinator.db", size=1, offset=0, data=b"x")
+        with pytest.raises(RefusedError, match="fraction"):
+            federated_learning("digits", fleet=fleet, fraction=20)
         assert fleet.publish("digits") == 2
         for name in parts:
             await local.start_again(name)

@@ -16,7 +16,9 @@ from fleetfed.cloud_coordinator.api.models import as_run
 from fleetfed.cloud_coordinator.api.run import COLUMNS
 from fleetfed.cloud_coordinator.coordinator.training.step import StepError
 from fleetfed.cloud_coordinator.demo import sources
+from fleetfed.cloud_coordinator.models.builder.tensors import build_from_tensors
 from fleetfed.cloud_coordinator.operator.cli import app
+from fleetfed.device.trainer import Trained
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.table import read_weights
 
@@ -97,6 +99,23 @@ def test_an_aborted_round_has_all_columns_and_its_reason() -> None:
         run(labels={"ward": "3"})
 
 
+def test_an_update_after_the_deadline_does_not_count() -> None:
+    (row,) = run(1, pace=lambda device, _: 1000 if device == "d-01" else 1).history
+    assert (row["contributors"], row["missing"], row["fleet_seconds"]) == (5, {"late": 1}, 600)
+
+
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_a_model_of_four_weights_converges(seed: int) -> None:
+    file, card = build_from_tensors({"w": np.array([0.5, -0.7, 0.9]), "b": np.zeros(1)}, name="line", classes=0)
+
+    class Solving(Fixed):
+        def train(self, task: Any) -> Trained:
+            return Trained.from_tensors(task, {"w": [1, 2, 3], "b": [0.5]}, examples=80, training_loss=0.0)
+
+    result = run(20, Run(model=file, card=card), trainer=lambda *_: Solving(None), seed=seed)
+    np.testing.assert_allclose(read_weights(result.model, card.table), [0.5, 1, 2, 3], atol=0.01)
+
+
 def test_private_rounds_cost_epsilon_and_devices_keep_their_ledgers() -> None:
     privacy = {"noise_multiplier": 5.0, "participations": 2, "clip": 0.1, "epsilon": 8.0}
     with pytest.warns(UserWarning, match="privacy_budget"):
@@ -110,6 +129,8 @@ def test_private_rounds_cost_epsilon_and_devices_keep_their_ledgers() -> None:
     ("given", "words"),
     [
         ({"epoch": 2}, "did you mean epochs"),
+        ({"epsilon": 1.0}, "privacy="),
+        ({"server": "adam"}, "needs a rate"),
         ({"error_feedback": True}, "cannot be simulated"),
         ({"data": (X, Y)}, "deal"),
         ({"data": [(X, Y), (X[:, :3], Y)]}, "on device d-02 in round 1"),
