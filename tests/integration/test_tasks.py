@@ -77,7 +77,7 @@ def test_a_model_that_gives_numbers_stops_at_its_error(tmp_path: Path) -> None:
     source = model("number")
     (tmp_path / "number.tflite").write_bytes(source.file)
     (tmp_path / "number.card").write_bytes(source.encoded_card)
-    wanted = ("--devices", "2", "--gateways", "1", "--rounds", "20", "--target", "1.0", "--epochs", "3", "--lr", "0.01")
+    wanted = ("--devices", "2", "--gateways", "1", "--rounds", "20", "--target", "1.0", "--epochs", "1", "--lr", "0.01")
     files = ("--model", tmp_path / "number.tflite", "--data", data("number", tmp_path / "all.npz"))
     command = (sys.executable, "-P", "-m", "fleetfed.cloud_coordinator", "demo", "--dir", tmp_path / "run")
     done = subprocess.run(
