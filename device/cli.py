@@ -8,16 +8,14 @@ from __future__ import annotations
 
 import argparse
 import json
-import signal
 import sys
-import threading
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from fleetfed.shared import console, memory
 from fleetfed.shared.errors import ConfigError, FleetFedError, StorageError
-from fleetfed.shared.logs import FORMATS, LEVELS, configure_logging, set_log_identity
+from fleetfed.shared.logs import FORMATS, LEVELS, LogFormat, LogLevel, configure_logging, set_log_identity
 from fleetfed.shared.on_demand import WAIT, WAIT_HELP
 
 if TYPE_CHECKING:
@@ -98,7 +96,8 @@ def _parser() -> argparse.ArgumentParser:
         _run,
         "connect and take part in rounds until SIGTERM",
         "example: fleetfed-device run --config device.toml\n"
-        "         fleetfed-device run --config device.toml --once    # from cron or a systemd timer",
+        "         fleetfed-device run --config device.toml --once    # from cron or a systemd timer\n"
+        "         fleetfed-device run --config devices/*/device.toml",
     )
     run.add_argument(
         "--once",
@@ -130,7 +129,16 @@ def _parser() -> argparse.ArgumentParser:
     )
     status.add_argument("--json", action="store_true", help="the whole status as JSON")
     status.add_argument("--healthy", action="store_true", help="exit 0 if it runs and is connected, else 1 and why")
-    for command in (run, check, status):
+    run.add_argument(
+        "--config",
+        type=Path,
+        required=True,
+        nargs="+",
+        action="extend",
+        metavar="FILE",
+        help="device.toml; several run in one process, for devices that train in functions",
+    )
+    for command in (check, status):
         command.add_argument("--config", type=Path, required=True, metavar="FILE", help="device.toml")
     enroll = add("enroll", _enroll, "make keys and have them certified, for a one-time token", _ENROLL)
     enroll.add_argument("--token", help="as it was given to the owner; - reads it from standard input")
@@ -159,14 +167,14 @@ def _renew(options: argparse.Namespace) -> int:
     return renew_device(options)
 
 
-def _load_settings(options: argparse.Namespace, *, for_data: bool = False) -> DeviceConfig:
+def _load_settings(path: Path, *, for_data: bool = False) -> DeviceConfig:
     memory.configure_allocator()
     from fleetfed.device import config
     from fleetfed.shared import plugins
 
     # Sensors, processing functions and trainers may lie beside the settings.
-    plugins.search_in(options.config.parent)
-    return config.load(options.config, for_data=for_data)
+    plugins.search_in(path.parent)
+    return config.load(path, for_data=for_data)
 
 
 def _load_identity(settings: DeviceConfig) -> Identity:
@@ -177,38 +185,35 @@ def _load_identity(settings: DeviceConfig) -> Identity:
 
 
 def _run(options: argparse.Namespace) -> int:
-    settings = _load_settings(options)
+    if len(options.config) > 1:
+        return _run_several(options)
+    settings = _load_settings(options.config[0])
     identity = _load_identity(settings)
     log_format = options.log_format or settings.run.log_format
     configure_logging("device", options.log_level or settings.run.log_level, log_format=log_format)
     set_log_identity(identity.certificate.id, identity.certificate.site)
-    from fleetfed.device.runtime import DeviceRuntime
-    from fleetfed.device.store import DeviceStore
+    from fleetfed.device.process import DeviceProcess
     from fleetfed.device.trainer import make_trainer
-    from fleetfed.shared.fatal import single_error
-    from fleetfed.shared.version import software_version
 
     trainer = make_trainer(settings)
-    # The signals are blocked before any thread starts, so that all threads leave them to the one that waits for them.
-    signals = {signal.SIGTERM, signal.SIGINT}
-    signal.pthread_sigmask(signal.SIG_BLOCK, signals)
-    with single_error(settings.state):
-        runtime = DeviceRuntime(
-            settings, identity, DeviceStore(settings.state), trainer, software=software_version("device")
-        )
-
-        def wait_for_signal() -> None:
-            signal.sigwait(signals)
-            runtime.request_stop()
-
-        threading.Thread(target=wait_for_signal, name="signals", daemon=True).start()
-        runtime.run(once=options.once, wait=options.wait)
+    DeviceProcess(once=options.once, wait=options.wait).run(settings, identity, trainer)
     return 0
+
+
+def _run_several(options: argparse.Namespace) -> int:
+    memory.configure_allocator()
+    configure_logging("device", options.log_level or LogLevel.INFO, log_format=options.log_format or LogFormat.TEXT)
+    from fleetfed.device.process import DeviceProcess
+
+    failed = DeviceProcess(once=options.once, wait=options.wait).run_several(options.config)
+    if failed:
+        console.print_error("fleetfed-device", f"these devices failed, see the log: {', '.join(map(str, failed))}")
+    return 1 if failed else 0
 
 
 def _check(options: argparse.Namespace) -> int:
     configure_logging("device", "error")
-    settings = _load_settings(options, for_data=options.model is not None)
+    settings = _load_settings(options.config, for_data=options.model is not None)
     # Imported late, after the settings found the folder of the user's own modules.
     from fleetfed.device.check import check, check_model
 

@@ -28,12 +28,12 @@ import contextlib
 import itertools
 import logging
 import queue
-import threading
 from collections import deque
 from collections.abc import Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
+from fleetfed.shared.logs import make_thread
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.connection import check_topic
 from fleetfed.shared.mqtt.errors import PublishRefusedError, SessionLostError, SubscribeRefusedError
@@ -132,7 +132,7 @@ class DeviceSession:
         self._runner = asyncio.Runner()
         self._loop: asyncio.AbstractEventLoop
         self._running: asyncio.Task[None] | None = None
-        self._thread = threading.Thread(target=self._run, name=f"mqtt-{config.client_id}", daemon=True)
+        self._thread = make_thread(self._run, name=f"mqtt-{config.client_id}")
 
     def start(self) -> None:
         """Start the session's thread, which connects. Call this once, and before all other methods."""

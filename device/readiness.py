@@ -22,6 +22,7 @@ from typing import Final
 from fleetfed.device.config import PowerSource, ReadyConfig
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.files import write_atomic
+from fleetfed.shared.logs import make_thread
 
 _log = logging.getLogger(__name__)
 
@@ -312,7 +313,7 @@ class Watcher:
     def start(self) -> Readiness:
         """Check once, which counts at once, then go on in the thread."""
         self._current = self._last = self._check()
-        threading.Thread(target=self._run, name="readiness", daemon=True).start()
+        make_thread(self._run, name="readiness").start()
         return self._current
 
     def assume(self, known: Readiness) -> None:

@@ -54,6 +54,7 @@ from fleetfed.device.trainer import (
 from fleetfed.shared import memory
 from fleetfed.shared.errors import ConfigError, HeldBack
 from fleetfed.shared.files import Disk
+from fleetfed.shared.logs import make_thread
 from fleetfed.shared.metric import Metric, worse_by
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.tensors import iterate_weights
@@ -592,7 +593,7 @@ class ModelCommand:
             self._next = variables, done
             if not self._running:
                 self._running = True
-                threading.Thread(target=self._work, name="on_model", daemon=True).start()
+                make_thread(self._work, name="on_model").start()
 
     def _work(self) -> None:
         while True:

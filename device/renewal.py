@@ -19,6 +19,7 @@ from typing import Final
 
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.files import write_atomic
+from fleetfed.shared.logs import make_thread
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.trust.identity import Identity
 
@@ -115,7 +116,7 @@ class Renewal:
     def start(self) -> None:
         """Start the thread."""
         if EnrolmentConfig.load(self._directory).url:
-            threading.Thread(target=self._run, name="renewal", daemon=True).start()
+            make_thread(self._run, name="renewal").start()
 
     def stop(self) -> None:
         """End the thread after a request in progress; if its answer is lost, the next start sends the request again."""

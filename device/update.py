@@ -38,6 +38,7 @@ from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem, LocalProtocolError, StorageError
+from fleetfed.shared.logs import make_thread
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust.signer import SignedMessage, Signer
 from fleetfed.shared.wire.envelope import MessageKind, digest
@@ -251,7 +252,7 @@ class TrainingWorker:
 
     def _start_thread(self) -> None:
         if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="training", daemon=True)
+            self._thread = make_thread(self._run, name="training")
             self._thread.start()
 
     def cancel(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextvars import ContextVar
 from datetime import UTC, datetime
 from typing import Final
 
@@ -21,9 +22,13 @@ def steady_ms() -> int:
     return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
 
 
+SHARING: Final = ContextVar("sharing", default=1)
+"""Number of members that this process runs; each counts an equal part of its processor time."""
+
+
 def processor_ms() -> int:
-    """Return the milliseconds of processor time that this process has used."""
-    return time.process_time_ns() // 1_000_000
+    """Return the milliseconds of processor time that this process has used for one member."""
+    return time.process_time_ns() // 1_000_000 // SHARING.get()
 
 
 class ProcessorMeter:

@@ -11,10 +11,12 @@ gives as ``extra``. A failure has its traceback as ``exception``. Keys, tokens a
 
 from __future__ import annotations
 
+import contextvars
 import logging
 import sys
 import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Any, Final
@@ -46,6 +48,13 @@ class LogFormat(StrEnum):
 
 LEVELS: Final = tuple(str(each) for each in LogLevel)
 FORMATS: Final = tuple(str(each) for each in LogFormat)
+MEMBER: Final = contextvars.ContextVar("member", default=("", ""))
+"""Id and site of the member that this thread works for, in a process that runs several; its log lines name it."""
+
+
+def make_thread(target: Callable[..., object], *arguments: object, name: str) -> threading.Thread:
+    """Return a daemon thread, not yet started, that works for the same `MEMBER` as this one."""
+    return threading.Thread(target=contextvars.copy_context().run, args=(target, *arguments), name=name, daemon=True)
 
 
 class JsonFormatter(logging.Formatter):
@@ -67,12 +76,13 @@ class JsonFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Return the line; control characters of a message cannot break it."""
         seconds, milliseconds = divmod(int(record.created * 1000), 1000)
+        member, site = MEMBER.get()
         line: dict[str, Any] = {
             "ts": f"{time.strftime('%Y-%m-%dT%H:%M:%S', time.gmtime(seconds))}.{milliseconds:03d}Z",
             "level": record.levelname.lower(),
             "role": self._role,
-            "id": self.id,
-            "site": self.site,
+            "id": member or self.id,
+            "site": site or self.site,
             "logger": record.name,
             "message": record.getMessage(),
         }
@@ -90,7 +100,8 @@ class TextFormatter(logging.Formatter):
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
         """Return the line."""
-        record.message = printable(record.message)
+        member, _ = MEMBER.get()
+        record.message = printable(f"{member}: {record.message}" if member else record.message)
         return super().formatMessage(record)
 
     def formatException(self, ei: Any) -> str:  # noqa: N802

@@ -1,0 +1,87 @@
+"""The process of ``fleetfed-device run``: one device, or several in threads, until a signal stops them."""
+
+from __future__ import annotations
+
+import logging
+import signal
+import threading
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from fleetfed.device import config
+from fleetfed.device.config import DeviceConfig
+from fleetfed.device.runtime import DeviceRuntime
+from fleetfed.device.store import DeviceStore
+from fleetfed.device.trainer import Trainer, make_trainer
+from fleetfed.shared import plugins
+from fleetfed.shared.clock import SHARING
+from fleetfed.shared.errors import FleetFedError
+from fleetfed.shared.fatal import single_error
+from fleetfed.shared.logs import MEMBER, make_thread
+from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.version import software_version
+
+_log = logging.getLogger(__name__)
+
+_SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
+
+
+class DeviceProcess:
+    """Runs devices until SIGTERM or SIGINT. Make it in the main thread, before any other thread starts.
+
+    Args:
+        once, wait: as for `DeviceRuntime.run`.
+    """
+
+    def __init__(self, *, once: bool, wait: float) -> None:
+        self._once, self._wait = once, wait
+        self._runtimes: list[DeviceRuntime] = []
+        self._stopping = threading.Event()
+        # Threads inherit the mask, so all of them leave the signals to the one that waits for them.
+        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+        make_thread(self._stop_at_signal, name="signals").start()
+
+    def run(self, settings: DeviceConfig, identity: Identity, trainer: Trainer) -> None:
+        """Run one device in this thread.
+
+        Raises:
+            FleetFedError, OSError: as `DeviceRuntime.run`.
+        """
+        with single_error(settings.state):
+            store = DeviceStore(settings.state)
+            runtime = DeviceRuntime(settings, identity, store, trainer, software=software_version("device"))
+            self._runtimes.append(runtime)
+            if self._stopping.is_set():
+                runtime.request_stop()
+            runtime.run(once=self._once, wait=self._wait)
+
+    def run_several(self, paths: Sequence[Path]) -> list[Path]:
+        """Run a device for each ``device.toml``; return those that failed, which does not stop the others."""
+        failed: list[Path] = []
+        threads = [make_thread(self._run_one_of, path, len(paths), failed, name=str(path)) for path in paths]
+        for thread in threads:
+            thread.start()
+        for thread in threads:
+            thread.join()
+        return sorted(failed)
+
+    def _run_one_of(self, path: Path, devices: int, failed: list[Path]) -> None:
+        try:
+            plugins.search_in(path.parent)
+            settings = config.load(path)
+            identity = Identity.load(settings.identity, role=Role.DEVICE)
+            MEMBER.set((identity.certificate.id, identity.certificate.site))
+            SHARING.set(devices)
+            self.run(settings, identity, make_trainer(settings))
+        except Exception as error:  # noqa: BLE001 - the other devices go on
+            expected = isinstance(error, FleetFedError | OSError)
+            _log.error("the device of %s has stopped: %s", path, error, exc_info=not expected)
+            failed.append(path)
+
+    def _stop_at_signal(self) -> None:
+        signal.sigwait(_SIGNALS)
+        self._stopping.set()
+        for runtime in self._runtimes:
+            runtime.request_stop()
