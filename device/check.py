@@ -148,7 +148,7 @@ def _test_training(settings: DeviceConfig, trainer: Trainer, card: ModelCard, fi
 
 def _without_model(settings: DeviceConfig) -> str:
     none = "model      none yet; it comes with the first connection (--model FILE compares the data with one before)"
-    return none if settings.trainer else f"data       {TrainingData(settings.data).describe(None)}\n{none}"
+    return f"data       {TrainingData(settings.data).describe(None)}\n{none}" if settings.reads_data else none
 
 
 def _describe_update(trained: Trained, card: ModelCard) -> str:

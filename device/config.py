@@ -8,12 +8,13 @@ from datetime import time
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any, Final
+from urllib.parse import urlsplit
 
 from fleetfed.shared import config
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.logs import LogFormat, LogLevel
-from fleetfed.shared.mqtt.config import ConnectionConfig, Endpoint
+from fleetfed.shared.mqtt.config import ConnectionConfig, Endpoint, is_loopback
 from fleetfed.shared.schema import Length, Range
 
 
@@ -176,6 +177,35 @@ def _split_command(name: str, text: str) -> tuple[str, ...]:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class FaasConfig:
+    """The ``[faas]`` table: the function that has this device's data and trains on them (docs/functions.md).
+
+    Attributes:
+        url: of the function; ``https``, unless it is on this machine.
+        secret: a file with the secret that the function asks for.
+        headers: a file with further HTTP headers, one in each line, such as the platform's ``Authorization``.
+        attempts: most calls for one training.
+        timeout: seconds that a call may take; the function trains for 80 % of them at most.
+    """
+
+    url: Annotated[str, Length(1, 2000)]
+    secret: Path
+    headers: Path | None = None
+    attempts: Annotated[int, Range(1, 100)] = 5
+    timeout: Annotated[float, Range(0.1, 86400.0)] = 60.0
+
+    def __post_init__(self) -> None:
+        try:
+            parts = urlsplit(self.url)
+            _ = parts.port
+        except ValueError as error:
+            raise ConfigError(f"url: {error}") from error
+        host = parts.hostname or ""
+        if not host or not (parts.scheme == "https" or (parts.scheme == "http" and is_loopback(host))):
+            raise ConfigError("url must begin with https://, since updates and the secret travel there unmasked")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceConfig:
     """The settings in ``device.toml``.
 
@@ -190,6 +220,7 @@ class DeviceConfig:
         ready: when the device may take part in rounds.
         labels: properties of this device; a plan may select devices by them.
         trainer: ``module:factory`` of another trainer (`fleetfed.device.trainer.Trainer`) in place of TFLite.
+        faas: a function that trains in place of this device (``[faas]``); none without it.
     """
 
     identity: Path
@@ -202,12 +233,20 @@ class DeviceConfig:
     ready: ReadyConfig = field(default_factory=ReadyConfig)
     labels: Annotated[dict[str, Annotated[str, Length(0, 100)]], Length(0, 32)] = field(default_factory=dict)
     trainer: Annotated[str, Length(0, 200)] = ""
+    faas: FaasConfig | None = None
 
     def __post_init__(self) -> None:
+        if self.faas is not None and (self.trainer or self.personal or self.data != DataConfig()):
+            raise ConfigError("with [faas], the function has the data and trains: remove [data], [personal], trainer")
         if self.ready.new_examples and self.data.path is None:
             raise ConfigError(
                 "ready.new_examples counts the examples of data.path, which is not set; use ready.command"
             )
+
+    @property
+    def reads_data(self) -> bool:
+        """Whether the device reads ``data`` itself, and can check them before it has a model."""
+        return not self.trainer and self.faas is None
 
 
 def load(path: Path, *, for_data: bool = False) -> DeviceConfig:

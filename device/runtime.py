@@ -156,7 +156,7 @@ class DeviceRuntime:
             bound=lambda: step_bound(verifier.policy),
             on_rejection=self._count_rejection,
         )
-        source = None if settings.trainer else settings.data
+        source = settings.data if settings.reads_data else None
         self._worker = TrainingWorker(trainer, self._queue.put, source=source)
         self._releases = Releases(
             settings.release, store.directory / "release", trainer, self._queue.put, personal=settings.personal

@@ -7,6 +7,7 @@ The default is `TfliteTrainer` (`fleetfed.device.tflite`). To use another `Train
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,6 +23,7 @@ from fleetfed.shared.errors import ConfigError, FleetFedError, HeldBack
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.tensors import flat_weights, read_tensors
 from fleetfed.shared.plugins import load_function
+from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
 from fleetfed.shared.wire.projection import Projection
 
@@ -83,6 +85,7 @@ class TrainingTask:
             invalid.
         projection: the part of the delta that is sent; a trainer may train only that part. None for all of it.
         cancelled: returns whether to stop without a result; call it often.
+        until: when the plan's training time ends, by ``time.monotonic``.
         time_is_up: returns whether to stop training and return what is done; call it after each batch with the seconds
             that the trainer needs after training.
     """
@@ -95,6 +98,8 @@ class TrainingTask:
     cancelled: Callable[[], bool]
     since: int = 0
     projection: Projection | None = None
+    correction: Floats | None = None
+    until: float = math.inf
     time_is_up: Callable[[float], bool] = lambda _: False
 
     def tensors(self) -> dict[str, Floats]:
@@ -230,6 +235,10 @@ def make_trainer(settings: DeviceConfig) -> Trainer:
     Raises:
         ConfigError: the factory cannot be imported, fails, or returns no trainer.
     """
+    if settings.faas is not None:
+        from fleetfed.device.faas.trainer import FunctionTrainer
+
+        return FunctionTrainer(settings.faas, Identity.load(settings.identity).certificate.id)
     if not settings.trainer:
         from fleetfed.device.tflite import TfliteTrainer
 

@@ -377,6 +377,7 @@ def make_update(trainer: Trainer, job: TrainingJob, cancelled: Callable[[], bool
         cancelled=cancelled,
         since=plan.since,
         projection=plan.projection,
+        until=job.until,
         time_is_up=lambda needed: job.finish.is_set() or time.monotonic() + needed >= job.until,
     )
     comparison = None
@@ -384,7 +385,7 @@ def make_update(trainer: Trainer, job: TrainingJob, cancelled: Callable[[], bool
         # This comes before the training, which takes all the time that is left.
         reserved = 0.0 if plan.evaluation else (1 - _FOR_COMPARING) * plan.training.seconds
         comparison = compare_versions(trainer, job.card, job.compared, lambda: cancelled() or task.time_is_up(reserved))
-    trained = _evaluate(trainer, task) if plan.evaluation else trainer.train(task)
+    trained = evaluate_model(trainer, task) if plan.evaluation else trainer.train(task)
     # A device without held-out examples has compared the versions on examples that they were trained on.
     if comparison is not None and trained.holdout_examples:
         trained = replace(trained, comparison=comparison)
@@ -397,7 +398,7 @@ def make_update(trainer: Trainer, job: TrainingJob, cancelled: Callable[[], bool
     return update
 
 
-def _evaluate(trainer: Trainer, task: TrainingTask) -> Trained:
+def evaluate_model(trainer: Trainer, task: TrainingTask) -> Trained:
     """Measure the plan's model; return that as a training without steps, with a zero for each tensor as its delta."""
     if not isinstance(trainer, EvaluatingTrainer):
         detail = f"{type(trainer).__name__} has no method evaluate; see docs/trainers.md"

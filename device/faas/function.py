@@ -1,0 +1,145 @@
+"""The function's side: train for a call, on Google Cloud Functions, OpenFaaS or OpenWhisk."""
+
+from __future__ import annotations
+
+import base64
+import hmac
+import logging
+import tempfile
+import time
+from collections.abc import Mapping
+from dataclasses import fields, replace
+from http import HTTPStatus
+from pathlib import Path
+from typing import Any, Final
+
+from fleetfed.device.config import DeviceConfig, DeviceEndpoint
+from fleetfed.device.faas.messages import (
+    CONTENT_TYPE,
+    MOST_TEXT,
+    SECRET_HEADER,
+    Action,
+    Call,
+    Figures,
+    Reply,
+    check_secret,
+    unpack_rng,
+)
+from fleetfed.device.trainer import TrainingDeclinedError, TrainingTask, make_trainer
+from fleetfed.device.update import evaluate_model
+from fleetfed.shared import config
+from fleetfed.shared.datasource import DataConfig
+from fleetfed.shared.errors import ConfigError, DataError, DataProblem, LocalProtocolError, RemoteProtocolError
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire.topics import check_id
+
+_log = logging.getLogger(__name__)
+
+_MOST_CALL: Final = limits.MAX_BLOB + limits.MIB
+_TEXT: Final = "text/plain"
+
+
+class TrainingFunction:
+    """Answers the calls of devices that have a ``[faas]`` table. It keeps no state between calls.
+
+    Args:
+        data: a ``[data]`` table; ``{device}`` in a path stands for the id of the device that calls.
+        secret: the content of the devices' ``faas.secret``. Whoever has it can read what the model learns of the data.
+        trainer: ``module:factory`` of another trainer than TFLite.
+
+    Raises:
+        ConfigError: a setting is wrong.
+    """
+
+    def __init__(self, data: Mapping[str, Any], *, secret: str, trainer: str = "") -> None:
+        self._data = config.build(DataConfig, dict(data), where="TrainingFunction: data")
+        self._secret = check_secret(secret, where="TrainingFunction").encode()
+        self._trainer = trainer
+
+    def flask(self, request: Any) -> tuple[bytes, int, dict[str, str]]:
+        """Answer a request of Flask, as Google Cloud Functions and ``functions-framework`` pass it."""
+        status, kind, body = self.answer(request.headers.get(SECRET_HEADER, ""), request.get_data())
+        return body, status, {"Content-Type": kind}
+
+    def openfaas(self, event: Any) -> dict[str, Any]:
+        """Answer an event of OpenFaaS's template ``python3-http-debian``."""
+        status, kind, body = self.answer(event.headers.get(SECRET_HEADER, ""), event.body)
+        # The template leaves a body as bytes only if the header has exactly this spelling.
+        headers = {"Content-type": kind}
+        return {"statusCode": status, "headers": headers, "body": body.decode() if kind == _TEXT else body}
+
+    def openwhisk(self, arguments: Mapping[str, Any]) -> dict[str, Any]:
+        """Answer the arguments of a raw web action of OpenWhisk, which has binary bodies in base64."""
+        try:
+            call = base64.b64decode(arguments.get("__ow_body", ""))
+        except ValueError:
+            call = b""
+        status, kind, body = self.answer(arguments.get("__ow_headers", {}).get(SECRET_HEADER, ""), call)
+        text = (body if kind == _TEXT else base64.b64encode(body)).decode()
+        return {"statusCode": status, "headers": {"Content-Type": kind}, "body": text}
+
+    def answer(self, secret: str, body: bytes) -> tuple[int, str, bytes]:
+        """Answer a POST on any platform; return the HTTP status, the content type and the body.
+
+        Args:
+            secret: the value of the header ``X-FleetFed-Secret``.
+            body: of the request.
+        """
+        began = time.monotonic()
+        if not hmac.compare_digest(secret.encode(errors="replace"), self._secret):
+            return int(HTTPStatus.UNAUTHORIZED), _TEXT, b"the secret is missing or wrong"
+        try:
+            call = codec.decode(Call, body, limit=_MOST_CALL)
+            card = ModelCard.decode(call.card)
+            # The id becomes a part of a path.
+            check_id(call.device)
+        except (RemoteProtocolError, LocalProtocolError) as error:
+            return int(HTTPStatus.BAD_REQUEST), _TEXT, f"this is no call of a device: {error}".encode()
+        try:
+            with tempfile.TemporaryDirectory(prefix="fleetfed-") as folder:
+                reply = self._reply(call, card, Path(folder), until=began + call.seconds)
+        except TrainingDeclinedError as error:
+            reply = Reply(figures=Figures(), declined=error.reason, text=error.detail)
+        except ConfigError as error:
+            _log.warning("%s: %s", call.device, error)
+            problem = error.problem if isinstance(error, DataError) else DataProblem.UNREADABLE
+            reply = Reply(figures=Figures(), problem=problem, text=str(error))
+        return int(HTTPStatus.OK), CONTENT_TYPE, codec.encode(replace(reply, text=reply.text[:MOST_TEXT]))
+
+    def _reply(self, call: Call, card: ModelCard, folder: Path, *, until: float) -> Reply:
+        path, labels = (
+            each and Path(str(each).replace("{device}", call.device)) for each in (self._data.path, self._data.labels)
+        )
+        settings = DeviceConfig(
+            identity=folder / call.device,
+            state=folder,
+            broker=DeviceEndpoint(host="none"),
+            data=replace(self._data, path=path, labels=labels),
+            trainer=self._trainer,
+        )
+        trainer = make_trainer(settings)
+        if call.action is Action.PREPARE:
+            return Reply(figures=Figures(), text=trainer.prepare(card))
+        model = folder / f"model{card.suffix}"
+        model.write_bytes(call.model)
+        task = TrainingTask(
+            training=call.training,
+            eligibility=call.eligibility,
+            card=card,
+            model=model,
+            rng=unpack_rng(call.rng),
+            cancelled=lambda: False,
+            since=call.since,
+            projection=call.projection,
+            until=until,
+            time_is_up=lambda needed: time.monotonic() + needed >= until,
+        )
+        trained = trainer.train(task) if call.action is Action.TRAIN else evaluate_model(trainer, task)
+        numbers: dict[str, Any] = {each.name: _plain(getattr(trained, each.name)) for each in fields(Figures)}
+        return Reply(figures=Figures(**numbers), delta=trained.delta.astype("<f4").tobytes())
+
+
+def _plain(number: Any) -> Any:
+    """Return Python's number for one of NumPy's, which msgpack does not take."""
+    return number.item() if hasattr(number, "item") else number

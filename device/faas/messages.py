@@ -1,0 +1,120 @@
+"""What a device and its function send each other: a `Call` as the body of a POST, and a `Reply` to it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Annotated, Final
+
+import numpy as np
+
+from fleetfed.shared.errors import ConfigError, DataProblem
+from fleetfed.shared.schema import Length, Range
+from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.fields import Count, Id
+from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
+from fleetfed.shared.wire.projection import Projection
+
+CONTENT_TYPE: Final = "application/octet-stream"
+SECRET_HEADER: Final = "x-fleetfed-secret"  # noqa: S105 - the name of a header
+MOST_TEXT: Final = 4000
+_LEAST_SECRET: Final = 16
+_NonNegative = Annotated[float, Range(0.0, float("inf"))]
+
+
+def check_secret(secret: str, *, where: str) -> str:
+    """Return the secret that device and function share, without white space around it.
+
+    Raises:
+        ConfigError: it is too short, or cannot stand in a header.
+    """
+    secret = secret.strip()
+    if len(secret) < _LEAST_SECRET or not (secret.isascii() and secret.isprintable()):
+        raise ConfigError(
+            f"{where}: the secret must be one line of at least {_LEAST_SECRET} ASCII characters; "
+            "`openssl rand -hex 32` makes one"
+        )
+    return secret
+
+
+class Action(StrEnum):
+    """The method of the function's trainer that a call is for."""
+
+    PREPARE = "prepare"
+    TRAIN = "train"
+    EVALUATE = "evaluate"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Call:
+    """All that the function needs, so that any instance can answer, and gives the same answer again.
+
+    Attributes:
+        action: what to do; `Action.PREPARE` needs only ``device`` and ``card``.
+        device: whose data to use.
+        card, model: the content of these files.
+        training, eligibility, since, projection: as in `TrainingTask`.
+        rng: the state of its generator, as `pack_rng` returns it.
+        seconds: after which to stop training and return what is done.
+    """
+
+    action: Action
+    device: Id
+    card: bytes
+    model: Annotated[bytes, Length(0, limits.MAX_BLOB)] = b""
+    training: Training = field(default_factory=Training)
+    eligibility: Eligibility = field(default_factory=Eligibility)
+    since: Count = 0
+    projection: Projection | None = None
+    rng: Annotated[bytes, Length(32, 32)] = bytes(32)
+    seconds: _NonNegative = 0.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Figures:
+    """The numbers of `Trained`, under the same names."""
+
+    examples: Count = 0
+    seen: Count = 0
+    steps: Count = 0
+    planned: Count = 0
+    training_loss: _NonNegative = 0.0
+    holdout_examples: Count = 0
+    holdout_score: _NonNegative = 0.0
+    holdout_loss: _NonNegative = 0.0
+    before_score: _NonNegative = 0.0
+    before_loss: _NonNegative | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Reply:
+    """The result of a call, or why there is none.
+
+    Attributes:
+        figures: of a training; an evaluation has only those of the held-out examples.
+        delta: of a training, as little-endian float32.
+        declined: as in `TrainingDeclinedError`.
+        problem: as in `DataError`.
+        text: the description of the data, or the details of ``declined`` or ``problem``.
+    """
+
+    figures: Figures
+    delta: bytes = b""
+    declined: DeclineReason | None = None
+    problem: DataProblem | None = None
+    text: Annotated[str, Length(0, MOST_TEXT)] = ""
+
+
+def pack_rng(rng: np.random.Generator) -> bytes:
+    """Return the state of an unused PCG64, whose two numbers are too large for msgpack."""
+    state = rng.bit_generator.state["state"]
+    return b"".join(state[name].to_bytes(16) for name in ("state", "inc"))
+
+
+def unpack_rng(packed: bytes) -> np.random.Generator:
+    """Return a generator that makes the same numbers as the one that was packed."""
+    bits = np.random.PCG64()
+    # Every real increment is odd. With 0 the generator would return only zeros, and a shuffle would never end.
+    state, increment = int.from_bytes(packed[:16]), int.from_bytes(packed[16:]) | 1
+    bits.state = {"bit_generator": "PCG64", "state": {"state": state, "inc": increment}, "has_uint32": 0, "uinteger": 0}
+    return np.random.Generator(bits)

@@ -1,0 +1,62 @@
+"""The function as OpenFaaS and OpenWhisk call it, by their documents; `test_trainer` has Google's runtime."""
+
+from __future__ import annotations
+
+import base64
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import pytest
+from fleetfed_testing.functions import SECRET
+
+from fleetfed.cloud_coordinator.demo import sources
+from fleetfed.device.faas.function import TrainingFunction
+from fleetfed.device.faas.messages import SECRET_HEADER, Action, Call, Reply
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.wire import codec
+from tests.device.faas.test_trainer import MODEL
+
+
+def call(device: str = "d-01") -> bytes:
+    return codec.encode(
+        Call(action=Action.TRAIN, device=device, card=MODEL.card.encode(), model=MODEL.data, seconds=1000.0)
+    )
+
+
+@pytest.fixture
+def function(tmp_path: Path) -> TrainingFunction:
+    sources.digits().take(np.arange(20)).save(tmp_path / "d-01.npz")
+    return TrainingFunction({"path": str(tmp_path / "{device}.npz")}, secret=SECRET)
+
+
+def test_each_platform_gets_the_reply_in_its_own_form(function: TrainingFunction) -> None:
+    _, kind, body = function.answer(SECRET, call())
+    assert codec.decode(Reply, body, limit=len(body)).figures.seen == 16
+    headers = {SECRET_HEADER: SECRET}
+    assert function.openfaas(SimpleNamespace(headers=headers, body=call())) == {
+        "statusCode": 200,
+        "headers": {"Content-type": kind},
+        "body": body,
+    }
+    assert function.openwhisk({"__ow_headers": headers, "__ow_body": base64.b64encode(call()).decode()}) == {
+        "statusCode": 200,
+        "headers": {"Content-Type": kind},
+        "body": base64.b64encode(body).decode(),
+    }
+
+
+@pytest.mark.parametrize(
+    ("secret", "body", "status"),
+    [("", call(), 401), ("ü" * 20, call(), 401), (SECRET, b"\xc1garbage", 400), (SECRET, call("../d-01"), 400)],
+    ids=["no secret", "wrong secret", "garbage", "a path as the id"],
+)
+def test_strangers_and_garbage_are_refused(function: TrainingFunction, secret: str, body: bytes, status: int) -> None:
+    arguments: dict[str, Any] = {"__ow_headers": {SECRET_HEADER: secret}, "__ow_body": base64.b64encode(body)}
+    assert function.openwhisk(arguments)["statusCode"] == status
+
+
+def test_there_is_no_function_without_a_secret() -> None:
+    with pytest.raises(ConfigError, match="openssl rand"):
+        TrainingFunction({"path": "data.npz"}, secret="")
