@@ -17,6 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.control import aborts
 from fleetfed.cloud_coordinator.coordinator.control.errors import NoAnswerError
 from fleetfed.cloud_coordinator.operator.client import DEFAULT_TIMEOUT, ControlClient, OperatorConfig
 from fleetfed.cloud_coordinator.operator.model_client import fetch_model, upload_model
+from fleetfed.cloud_coordinator.operator.pages import ask_contributors
 from fleetfed.shared import console
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
@@ -125,6 +126,8 @@ async def _follow(
             status = await client.request(Command.ROUND_STATUS)
             number = status["history"][-1]["round"] if status["history"] else 0
             entries = await client.newest(Command.ROUND_LIST, name="round", limit=number - seen, below=number + 1)
+            for entry in entries:
+                entry["participants"] = await ask_contributors(client, entry["round"]) if entry["version"] else ()
         except NoAnswerError as error:
             if told != str(error):
                 told = str(error)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from fleetfed.cloud_coordinator.coordinator.control.errors import RefusedError
 from fleetfed.cloud_coordinator.operator.client import ControlClient
 from fleetfed.shared.wire.messages import Command
 
@@ -27,6 +28,23 @@ async def ask_devices(client: ControlClient, arguments: Mapping[str, Any], *, li
         page = await client.request(Command.FLEET_DEVICES, {**arguments, **wanted})
         found = page | {"devices": found["devices"] + page["devices"]}
     return found
+
+
+async def ask_contributors(client: ControlClient, number: int) -> tuple[str, ...] | None:
+    """Return the ids of the devices whose updates count in a round; None if the coordinator does not know them.
+
+    Raises:
+        NoAnswerError: the broker or the coordinator did not answer.
+    """
+    found: list[str] = []
+    while True:
+        try:
+            page = await client.request(Command.ROUND_CONTRIBUTORS, {"round": number, "skip": len(found)})
+        except RefusedError:
+            return None
+        found += page["devices"]
+        if len(found) >= page["total"]:
+            return tuple(found)
 
 
 async def ask_gateways(client: ControlClient) -> dict[str, Any]:

@@ -636,6 +636,7 @@ class Command(StrEnum):
     ROUND_ABORT = "round.abort"
     ROUND_STATUS = "round.status"
     ROUND_LIST = "round.list"
+    ROUND_CONTRIBUTORS = "round.contributors"
     ROUND_COSTS = "round.costs"
     MODEL_UPLOAD = "model.upload"
     MODEL_PUBLISH = "model.publish"

@@ -58,6 +58,8 @@ _log = logging.getLogger(__name__)
 
 _LONGEST: Final = 24 * 3600 * 1000
 _MAX_ROWS: Final = 500
+_MAX_IDS: Final = 1000
+"""Ids of the greatest length that fit one answer."""
 _MAX_MEMBERS: Final = 100
 """Most devices that are shown with their gateway; `Command.FLEET_DEVICES` returns all."""
 T = TypeVar("T")
@@ -67,6 +69,7 @@ _READS: Final = frozenset(
         Command.ROUND_STATUS,
         Command.ROUND_CHECK,
         Command.ROUND_LIST,
+        Command.ROUND_CONTRIBUTORS,
         Command.ROUND_COSTS,
         Command.MODEL_LIST,
         Command.MODEL_SHOW,
@@ -410,6 +413,10 @@ class CommandHandler:
                 return _plain(self._settings(arguments))
             case Command.ROUND_LIST:
                 return self._rounds(*_page(arguments))
+            case Command.ROUND_CONTRIBUTORS:
+                number, skip = arguments.integer("round", low=1), arguments.integer("skip", low=0, default=0)
+                arguments.end()
+                return self._contributors(number, skip)
             case Command.ROUND_COSTS:
                 return costs.rows(self._coordinator, arguments)
             case Command.MODEL_LIST:
@@ -493,6 +500,14 @@ class CommandHandler:
             below = open_.number if below is None else min(below, open_.number)
         records = self._coordinator.store.rounds(limit=limit, below=below)
         return {"rounds": [report.history_row(record) for record in records]}
+
+    def _contributors(self, number: int, skip: int) -> dict[str, Any]:
+        store = self._coordinator.store
+        record = store.round(number)
+        if record is None or not record.plan or not record.version:
+            raise CommandError("no_such_round", f"round {number} made no version, or is older than storage.keep_rounds")
+        devices = sorted(member.device for each in store.exchanges(number) for member in each.contributors)
+        return {"devices": devices[skip : skip + _MAX_IDS], "total": len(devices)}
 
     def _model(self, number: int) -> dict[str, Any]:
         store = self._coordinator.store
