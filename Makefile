@@ -14,7 +14,7 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 
 .PHONY: help
 help: ## Show this help
-	@awk 'BEGIN {FS = ":.*## "} /^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk 'BEGIN {FS = ":.*## "} /^[a-z-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 $(VENV)/.demo: pyproject.toml hatch_build.py
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "FleetFed needs Python 3.11 or newer; set PYTHON=python3.11")'
@@ -59,7 +59,7 @@ brokers: ## Unpack RabbitMQ and NATS, which slow tests need, into .brokers; SUIT
 .PHONY: test-all
 test-all: $(VENV)/.dev ## Run the default, the slow and the container tests
 	$(BIN)/python -m pytest $(PARALLEL) -m "not tensorflow and not docker and not emulated"
-	$(MAKE) test-docker
+	$(MAKE) test-executors test-docker
 
 # In one process: they share one engine, one set of images and one fleet.
 .PHONY: test-docker
@@ -98,6 +98,17 @@ test-models: .venv-tf/.ready .venv-tflite/.ready ## Prove the model builder agai
 		tests/cloud_coordinator/models/builder/rules/test_runtimes.py \
 		tests/shared/model/test_card.py tests/shared/model/test_cases.py tests/shared/model/test_interpreter.py \
 		tests/shared/model/test_table.py
+
+# In an environment of its own: these engines pin versions of other libraries.
+.venv-executors/.ready: pyproject.toml hatch_build.py
+	$(PYTHON) -m venv .venv-executors
+	.venv-executors/bin/python -m pip install --quiet --editable '.[demo,executors]' \
+		'hypothesis>=6.100' 'pytest>=8.3' 'pytest-asyncio>=0.25' 'pytest-timeout>=2.3'
+	@touch $@
+
+.PHONY: test-executors
+test-executors: .venv-executors/.ready ## Simulate on Dask, on Ray and through Globus Compute's SDK
+	PYTHONPATH=tests/support:. .venv-executors/bin/python -m pytest --noconftest -m slow -rs tests/cloud_coordinator/api/test_worker.py
 
 .PHONY: lint
 lint: $(VENV)/.dev ## Check style

@@ -18,7 +18,7 @@ import struct
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -191,6 +191,10 @@ class TfliteTrainer:
             from fleetfed.device.subspace import SubspaceTraining
 
             subspace_training = SubspaceTraining(model, task.projection, optimizer)
+        elif task.correction is not None:
+            assert isinstance(optimizer, Sgd)
+            optimizer = replace(optimizer, corrected=True)
+            model.set_slots(optimizer, task.correction, 0)
         elif task.training.keep_state:
             kept.restore(model, optimizer, since=task.since)
         batch = task.card.batch

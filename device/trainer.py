@@ -84,6 +84,7 @@ class TrainingTask:
         since: first version after which only rounds changed the model; state that a trainer kept from before is
             invalid.
         projection: the part of the delta that is sent; a trainer may train only that part. None for all of it.
+        correction: to add to every gradient, float32 of shape (parameters,); only a simulation of SCAFFOLD has one.
         cancelled: returns whether to stop without a result; call it often.
         until: when the plan's training time ends, by ``time.monotonic``.
         time_is_up: returns whether to stop training and return what is done; call it after each batch with the seconds

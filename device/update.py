@@ -42,7 +42,7 @@ from fleetfed.shared.logs import make_thread
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust.signer import SignedMessage, Signer
 from fleetfed.shared.wire.envelope import MessageKind, digest
-from fleetfed.shared.wire.messages import Decline, DeclineReason, Plan
+from fleetfed.shared.wire.messages import Decline, DeclineReason, Optimizer, Plan, Training
 from fleetfed.shared.wire.update import UpdateExtension, Usage
 
 _log = logging.getLogger(__name__)
@@ -391,7 +391,7 @@ def make_update(trainer: Trainer, job: TrainingJob, cancelled: Callable[[], bool
         trained = replace(trained, comparison=comparison)
     if plan.survey is not None and plan.survey.features:
         trained = replace(trained, profile=profile_data(trainer, job.card, plan.survey))
-    scale_up(trained, job.card)
+    scale_delta(trained, task.training, job.card)
     update = prepare(trained, job.plan, job.card, rng=rounding_rng, residual=job.residual())
     del trained
     memory.trim(job.card.parameters)
@@ -418,16 +418,32 @@ def evaluate_model(trainer: Trainer, task: TrainingTask) -> Trained:
     )
 
 
-def scale_up(trained: Trained, card: ModelCard) -> None:
-    """Scale the delta of a training whose time was up to the whole work, in place.
+def scale_delta(trained: Trained, training: Training, card: ModelCard) -> None:
+    """Scale a delta in place: to `Training.effective_steps`, or else to the whole work if the time was up.
 
     Moving statistics are not scaled: they are estimates that do not grow with the work.
     """
-    if trained.planned > trained.steps:
-        factor = np.float32(min(trained.planned / max(trained.steps, 1), MOST_SCALE))
-        for index, part in enumerate(card.table.splits()):
-            if index not in card.statistics:
-                trained.delta[part] *= factor
+    if training.effective_steps and trained.steps:
+        factor = _reach(training, training.effective_steps) / _reach(training, trained.steps)
+    elif trained.planned > trained.steps:
+        factor = min(trained.planned / max(trained.steps, 1), MOST_SCALE)
+    else:
+        return
+    for index, part in enumerate(card.table.splits()):
+        if index not in card.statistics:
+            trained.delta[part] *= np.float32(factor)
+
+
+def _reach(training: Training, steps: int) -> float:
+    """Return how far a constant gradient moves a weight, in steps of plain descent: FedNova's norm of ``a``."""
+    if training.optimizer is not Optimizer.SGD:
+        return steps
+    moved = velocity = 0.0
+    for _ in range(steps):
+        gradient = 1 - training.learning_rate * training.proximal * moved
+        velocity = training.momentum * velocity + gradient
+        moved += training.momentum * velocity + gradient if training.nesterov else velocity
+    return moved
 
 
 def check_plan(plan: Plan, card: ModelCard) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, field, replace
@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from fleetfed.cloud_coordinator.api.defence import defend
 from fleetfed.cloud_coordinator.api.run import make_row
 from fleetfed.cloud_coordinator.api.server import SimulatedServer
 from fleetfed.cloud_coordinator.api.worker import RoundWork, SimulatedDevice, TaskResult, TrainerFactory, run_task
@@ -40,18 +41,20 @@ class SimulatedRounds:
     """The rounds of one simulation; `simulate` describes the attributes.
 
     Attributes:
+        executors: by device id.
         times: seconds that each device of the last round trained.
     """
 
     server: SimulatedServer
     settings: RoundSettings
     devices: Sequence[SimulatedDevice]
-    executor: Executor
+    executors: Mapping[str, Executor]
     tasks: int
     seed: int
     evaluator: Evaluator | None
     trainer: TrainerFactory | None
     combine: Combine | None
+    scaffold: bool
     pace: Pace | None
     times: list[float] = field(default_factory=list)
 
@@ -61,11 +64,13 @@ class SimulatedRounds:
         ring = ring_of(signed.plan, self.server.run.card)
         chosen, missing = self._choose(signed, only)
         results = self._train(signed, chosen)
+        if signed.plan.defence is not None:
+            results = [defend(results, signed.plan, ring)]
         missing.update(reason for each in results for reason in each.declined.values())
         seconds = {name: took for each in results for name, took in each.seconds.items()}
         self.times = list(seconds.values())
         longest = settings.deadline if missing[RejectReason.LATE] else max(self.times, default=0.0)
-        row = {
+        row: dict[str, Any] = {
             "round": signed.plan.round,
             "missing": dict(missing),
             "bytes_up": len(seconds) * body_size(ring.layout.n_words) if masked else sum(each.size for each in results),
@@ -78,6 +83,10 @@ class SimulatedRounds:
             row |= {"outcome": Outcome.ABORTED.value, "reason": reason, "contributors": 0, "bytes_down": 0}
         else:
             row |= self._step(signed, ring, results) | {"participants": tuple(sorted(seconds))}
+        if self.scaffold:
+            # Control variates travel as float32: the fleet's to each device that trains, and a device's own back.
+            row["bytes_down"] += 4 * signed.plan.dimension * len(chosen)
+            row["bytes_up"] += 4 * signed.plan.dimension * len(seconds)
         return make_row({"participants": (), **row, "seconds": time.perf_counter() - began})
 
     def _choose(self, signed: SignedPlan, only: Collection[str] | None) -> tuple[list[SimulatedDevice], Counter[str]]:
@@ -98,7 +107,8 @@ class SimulatedRounds:
             elif reason := self.server.debit(device.id, signed):
                 missing[reason] += 1
             else:
-                chosen.append(replace(device, pace=pace))
+                correction = self.server.run.variates.correction(device.id, plan.dimension) if self.scaffold else None
+                chosen.append(replace(device, pace=pace, correction=correction))
         return chosen, missing
 
     def _train(self, signed: SignedPlan, chosen: list[SimulatedDevice]) -> list[TaskResult]:
@@ -110,12 +120,19 @@ class SimulatedRounds:
             model=run.model,
             seed=self.seed,
             trainer=self.trainer,
-            single=self.combine is not None,
+            single=self.combine is not None or signed.plan.defence is not None,
         )
         if self.settings.robust is not Robust.NONE:
             chosen.sort(key=lambda device: digest(signed.hash + device.id.encode()))
             tasks = max(1, len(chosen) // self.settings.bucket)
-        futures = [self.executor.submit(run_task, work, chosen[at::tasks]) for at in range(min(tasks, len(chosen)))]
+        places: defaultdict[Executor, list[SimulatedDevice]] = defaultdict(list)
+        for device in chosen:
+            places[self.executors[device.id]].append(device)
+        futures = [
+            executor.submit(run_task, work, devices[at::tasks])
+            for executor, devices in places.items()
+            for at in range(min(tasks, len(devices)))
+        ]
         try:
             return [future.result() for future in futures]
         finally:
@@ -135,9 +152,12 @@ class SimulatedRounds:
         elif self.combine is not None:
             rule = _OwnRule(self.combine, ring, {name: body for each in results for name, body in each.bodies.items()})
         step, run = self.server.step(signed, total, rule), self.server.run
+        if new := {name: variate for each in results for name, variate in each.variates.items()}:
+            self.server.run = replace(run, variates=run.variates.updated(new, devices=len(self.devices)))
         return {
             "outcome": Outcome.COMMITTED.value,
             "contributors": step.meta.count,
+            "examples": step.meta.examples or None,
             "training_loss": step.meta.training_loss,
             "bytes_down": len(step.patched.patch) * len(self.devices),
             **holdout_metrics(step.meta, run.card.metric),

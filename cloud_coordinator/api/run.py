@@ -9,6 +9,7 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Any, Final
 
+from fleetfed.cloud_coordinator.api.scaffold import ControlVariates
 from fleetfed.cloud_coordinator.coordinator.training.step import ClipState, ServerState
 from fleetfed.cloud_coordinator.models.export.keras_model import fill
 from fleetfed.cloud_coordinator.operator.cli.output import size
@@ -28,6 +29,7 @@ COLUMNS: Final = (
     "holdout_error",
     "holdout_loss",
     "training_loss",
+    "examples",
     "contributors",
     "participants",
     "missing",
@@ -66,7 +68,7 @@ class Run:
         model: content of the model file.
         card: its card.
         history: a row for each round, each with all of `COLUMNS`.
-        state, clips: what a simulation needs to go on as if it had not stopped; the first ones for other runs.
+        state, clips, variates: what a simulation needs to go on as if it had not stopped; else the first ones.
     """
 
     model: bytes
@@ -74,6 +76,7 @@ class Run:
     history: list[dict[str, Any]] = field(default_factory=list)
     state: ServerState = field(default_factory=ServerState)
     clips: ClipState | None = None
+    variates: ControlVariates = field(default_factory=ControlVariates)
 
     def __repr__(self) -> str:
         score = next(filter(None, map(Score.of, reversed(self.history))), None)

@@ -30,6 +30,7 @@ from fleetfed.shared.blobstore import BlobStore
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.secure.box import SealSecret
+from fleetfed.shared.wire.defence import Defence, Rule
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import Mode, Outcome, Plan
 
@@ -155,8 +156,15 @@ def recorded_rounds(state: Path) -> list[tuple[SignedPlan, frozenset[str]]]:
                 raise ConfigError(f"replay: round {record.number} was private, or is older than storage.keep_rounds")
             plan, head = own_message(record.plan, Plan)
             members = (member for exchange in store.exchanges(record.number) for member in exchange.contributors)
-            plain = replace(plan, mode=Mode.PLAIN, split=None, survey=None)
+            plain = replace(plan, mode=Mode.PLAIN, split=None, survey=None, defence=_rule_alone(plan.defence))
             found.append((SignedPlan(plain, head.hash), frozenset(member.device for member in members)))
     finally:
         store.close()
     return found
+
+
+def _rule_alone(defence: Defence | None) -> Defence | None:
+    """Return how a defence adds updates, without its search for outliers: those are no contributors."""
+    if defence is None or defence.rule in (Rule.SUM, Rule.KRUM):
+        return None
+    return replace(defence, outlier_score=0.0, proportion=0.0)

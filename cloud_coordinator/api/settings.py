@@ -19,6 +19,7 @@ _BUILT_IN: Final = "it is part of the model: compile a Keras model with its loss
 _ELSEWHERE: Final = {
     "epsilon": "give privacy={'epsilon': …} for differential privacy, or training={'epsilon': …} for Adam",
     **dict.fromkeys(("loss", "batch", "batch_size", "class_names"), _BUILT_IN),
+    **dict.fromkeys(("combine", "scaffold"), "only a simulation has the single updates that it needs"),
     **dict.fromkeys(("validation", "server", "clips", "patch"), "a running fleet has it in coordinator.toml"),
 }
 

@@ -16,6 +16,7 @@ from fleetfed.cloud_coordinator.api.data import Data, DataSource, FleetData, by_
 from fleetfed.cloud_coordinator.api.models import as_run
 from fleetfed.cloud_coordinator.api.rounds import Combine, Pace, SimulatedRounds
 from fleetfed.cloud_coordinator.api.run import Run, progress_line
+from fleetfed.cloud_coordinator.api.scaffold import check_scaffold
 from fleetfed.cloud_coordinator.api.server import SimulatedServer, recorded_rounds
 from fleetfed.cloud_coordinator.api.settings import as_toml, rounds_table
 from fleetfed.cloud_coordinator.api.worker import SimulatedDevice, TrainerFactory
@@ -49,12 +50,13 @@ def simulate(
     clips: Mapping[str, Any] | None = None,
     patch: Mapping[str, Any] | None = None,
     combine: Combine | None = None,
+    scaffold: bool = False,
     trainer: TrainerFactory | None = None,
     pace: Pace | None = None,
     replay: str | Path | None = None,
     stop: Callable[[dict[str, Any]], object] | None = None,
     seed: int = 1,
-    executor: Executor | None = None,
+    executor: Executor | Mapping[str, Executor] | None = None,
     workers: int = 0,
     progress: bool = True,
     **settings: Any,
@@ -74,13 +76,16 @@ def simulate(
         clips, patch: these tables of ``coordinator.toml``.
         combine: makes the mean of single updates, ``{id: (weight, delta)}``. Only a simulation can do that, since a
             coordinator never has them. It takes 8 bytes per weight and device.
+        scaffold: whether devices correct their gradients by SCAFFOLD's control variates. Only a simulation can do that
+            too. It needs ``momentum=0``, and takes up to 12 bytes per weight and device.
         trainer: returns another trainer than TFLite for a device's id and its `TrainingData`.
         pace: returns the seconds per batch for a device's id and a round's number, or None if it is away. Its work is
             then cut to fit the training time.
         replay: a coordinator's state folder; its plans and contributors are used in place of new ones.
         stop: called with each round's row; a true result ends the run.
         seed: of a ready model's weights, of the selection, and as ``run.seed`` of each device; at least 1.
-        executor: runs the tasks; threads by default. It changes no bit of the result.
+        executor: runs the tasks; threads by default. It changes no bit of the result. With one for each device id,
+            a device trains where its data are.
         workers: how many the executor has; the number of processors by default.
         progress: whether to print a line for each round.
         settings: any setting of ``[rounds]`` and ``[rounds.training]``, with the same defaults.
@@ -108,6 +113,10 @@ def simulate(
     configured = config.build(CoordinatorConfig, unused | tables, where="simulate")
     start, evaluator = as_run(model, seed=seed), None
     _check_possible(configured.rounds, start, combines=combine is not None)
+    if scaffold:
+        check_scaffold(configured.rounds)
+    if isinstance(executor, Mapping):
+        _check_executors(executor, devices, configured.rounds)
     if validation is not None:
         source = DataSource.of(validation, defaults, name="validation")
         evaluator = Evaluator(source.settings, arrays=source.arrays)
@@ -116,16 +125,20 @@ def simulate(
     with ExitStack() as stack:
         blobs = BlobStore(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fleetfed-"))))
         store = stack.enter_context(closing(CoordinatorStore("sqlite://", blobs)))
+        if not isinstance(executor, Mapping):
+            executor = executor or stack.enter_context(ThreadPoolExecutor(workers))
+            executor = dict.fromkeys((device.id for device in devices), executor)
         simulated = SimulatedRounds(
             server=SimulatedServer(start, configured, store, blobs, strategy),
             settings=configured.rounds,
             devices=devices,
-            executor=executor or stack.enter_context(ThreadPoolExecutor(workers)),
+            executors=executor,
             tasks=_TASKS_PER_WORKER * workers,
             seed=seed,
             evaluator=evaluator,
             trainer=trainer,
             combine=combine,
+            scaffold=scaffold,
             pace=pace,
         )
         for row in _rows(simulated, replay):
@@ -153,15 +166,21 @@ def _check_possible(settings: RoundSettings, start: Run, *, combines: bool) -> N
     for given, what in (
         (settings.error_feedback, "error_feedback"),
         (settings.training.keep_state, "keep_state"),
-        (settings.defence is not None, "defence"),
         (privacy and privacy.mechanism not in (Mechanism.CENTRAL, Mechanism.MATRIX), "noise of gateways or devices"),
     ):
         if given:
             raise ConfigError(f"{what} cannot be simulated; `fleetfed quickstart` runs a real fleet on this machine")
-    if combines and (privacy or settings.robust is not Robust.NONE):
-        raise ConfigError("combine replaces the mean, so it goes neither with privacy nor with robust")
+    if combines and (privacy or settings.defence or settings.robust is not Robust.NONE):
+        raise ConfigError("combine replaces the mean, so it does not go with privacy, defence or robust")
     if privacy and any(row["epsilon"] for row in start.history):
         raise ConfigError("a private run cannot go on, since its ledgers are gone: simulate all rounds in one call")
+
+
+def _check_executors(given: Mapping[str, Executor], devices: list[SimulatedDevice], settings: RoundSettings) -> None:
+    if without := {device.id for device in devices} - given.keys():
+        raise ConfigError(f"executor: there is none for the device {min(without)}")
+    if settings.robust is not Robust.NONE:
+        raise ConfigError("robust adds each bucket of random devices in one task, so it needs one executor for all")
 
 
 def _rows(simulated: SimulatedRounds, replay: str | Path | None) -> Iterator[dict[str, Any]]:
@@ -189,8 +208,8 @@ def _new(simulated: SimulatedRounds) -> Iterator[tuple[SignedPlan, Collection[st
 def _replayed(simulated: SimulatedRounds, state: Path) -> Iterator[tuple[SignedPlan, Collection[str] | None]]:
     for signed, members in recorded_rounds(state):
         plan = signed.plan
-        if plan.quantization.error_feedback or plan.training.keep_state or plan.defence is not None:
-            raise ConfigError(f"replay: round {plan.round} has error_feedback, keep_state or defence")
+        if plan.quantization.error_feedback or plan.training.keep_state:
+            raise ConfigError(f"replay: round {plan.round} has error_feedback or keep_state")
         if unknown := members - {device.id for device in simulated.devices}:
             raise ConfigError(f"replay: there are no data of {min(unknown)}, which took part in round {plan.round}")
         if plan.model_sha256.hex() != simulated.server.run.sha256:

@@ -15,6 +15,7 @@ from functools import cached_property
 from pathlib import Path
 
 from fleetfed.cloud_coordinator.api.data import DataSource
+from fleetfed.cloud_coordinator.api.scaffold import own_variate
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.device.modes import SignedPlan
@@ -37,12 +38,18 @@ TrainerFactory = Callable[[str, TrainingData], Trainer]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SimulatedDevice:
-    """One device; ``pace`` is the seconds that a batch takes it in this round, 0 for no time."""
+    """One device.
+
+    Attributes:
+        pace: seconds that a batch takes it in this round; 0 for no time.
+        correction: as `TrainingTask.correction`, in this round.
+    """
 
     id: str
     data: DataSource
     labels: Mapping[str, str]
     pace: float = 0.0
+    correction: Floats | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -74,6 +81,7 @@ class TaskResult:
         declined: the reason for each other device.
         size: bytes of all updates' bodies.
         bodies: each of them, if `RoundWork.single`.
+        variates: the new control variate of each device in the sum that had a correction.
     """
 
     words: bytes = b""
@@ -81,6 +89,7 @@ class TaskResult:
     declined: dict[str, str] = field(default_factory=dict)
     size: int = 0
     bodies: dict[str, bytes] = field(default_factory=dict)
+    variates: dict[str, Floats] = field(default_factory=dict)
 
 
 def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
@@ -91,7 +100,7 @@ def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
         workspace = _Workspace(work, Path(folder))
         for device in devices:
             try:
-                update = workspace.train(device)
+                update, variate = workspace.train(device)
             except TrainingDeclinedError as error:
                 result.declined[device.id] = str(error.reason)
             except NonFiniteDeltaError:
@@ -113,6 +122,8 @@ def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
                 result.size += len(body)
                 if work.single:
                     result.bodies[device.id] = body
+                if variate is not None:
+                    result.variates[device.id] = variate
     if total.count:
         result.words = encode_words(total.report())
     return result
@@ -128,7 +139,8 @@ class _Workspace:
         self._file = folder / f"model{work.card.suffix}"
         self._file.write_bytes(work.model)
 
-    def train(self, device: SimulatedDevice) -> PreparedUpdate:
+    def train(self, device: SimulatedDevice) -> tuple[PreparedUpdate, Floats | None]:
+        """Return a device's update, and its new control variate if it has a correction."""
         work, data = self._work, TrainingData(device.data.settings, arrays=device.data.arrays)
         trainer: Trainer = TfliteTrainer(self._settings, data=data, open_model=self._reset_model)
         if work.trainer is not None:
@@ -141,7 +153,8 @@ class _Workspace:
             seed=seed_of(work.seed, work.plan.round, device.id),
             labels=device.labels,
         )
-        return make_update(_Paced(trainer, device.pace), job, lambda: False)
+        simulated = _SimulatedTrainer(trainer, device)
+        return make_update(simulated, job, lambda: False), simulated.variate
 
     @cached_property
     def _opened(self) -> tuple[Model, Floats]:
@@ -153,16 +166,22 @@ class _Workspace:
         return model
 
 
-@dataclass(frozen=True, slots=True)
-class _Paced:
-    """A trainer on a virtual clock, on which each batch takes ``pace`` seconds."""
+@dataclass(slots=True)
+class _SimulatedTrainer:
+    """Runs a trainer at the device's pace on a virtual clock, and with the device's correction."""
 
     trainer: Trainer
-    pace: float
+    device: SimulatedDevice
+    variate: Floats | None = None
 
     def prepare(self, card: ModelCard) -> str:
         return self.trainer.prepare(card)
 
     def train(self, task: TrainingTask) -> Trained:
         done, limit = itertools.count(1), task.training.seconds or math.inf
-        return self.trainer.train(replace(task, time_is_up=lambda _: next(done) * self.pace >= limit))
+        task = replace(
+            task, time_is_up=lambda _: next(done) * self.device.pace >= limit, correction=self.device.correction
+        )
+        trained = self.trainer.train(task)
+        self.variate = own_variate(task, trained)
+        return trained

@@ -67,11 +67,13 @@ class Sgd(_Common):
         lr: learning rate.
         momentum: 0 is plain descent.
         nesterov: whether to look ahead: ``w += momentum * v - lr * g``.
+        corrected: whether the slot holds no velocity, but a constant that is added to every gradient (SCAFFOLD).
     """
 
     lr: float = 0.01
     momentum: float = 0.0
     nesterov: bool = False
+    corrected: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,6 +136,8 @@ def estimate_statistic(start: Floats, moved: Floats, steps: int) -> Floats:
 
 
 def _sgd(rule: Sgd, step: int) -> dict[str, float]:
+    if rule.corrected:
+        return {"keep": 1.0, "take": 0.0, "rate": rule.lr, "fresh": rule.lr}
     keep = rule.momentum if step else 0.0
     # The slot holds the velocity with its learning rate, so that a new rate changes new gradients alone.
     if rule.nesterov:

@@ -186,6 +186,9 @@ class Training:
         max_steps: stop after so many batches; 0 for no limit.
         seconds: from the plan's arrival until a device stops training; it then scales what it has done up to the whole
             work. 0 for no limit.
+        effective_steps: FedNova (Wang et al. 2020, "Tackling the Objective Inconsistency Problem", eq. 6): each device
+            scales its delta as if it had trained so many batches, so that more work buys no more influence. The paper
+            takes the devices' mean. 0 for none.
         keep_state: whether a device goes on with the optimizer's state of its last round; else that begins anew.
         live_statistics: whether batch normalization uses and learns the statistics of each batch; false uses the
             model's and leaves them as they are. The coordinator sets it for each round: see ``statistics_rounds``.
@@ -205,6 +208,7 @@ class Training:
     samples: Annotated[int, Range(0, 1e12)] = 0
     max_steps: Annotated[int, Range(0, 10_000_000)] = 0
     seconds: Annotated[float, Range(0.0, 30 * 86400.0)] = 0.0
+    effective_steps: Annotated[int, Range(0, 1_000_000)] = 0
     keep_state: bool = False
     live_statistics: bool = True
 

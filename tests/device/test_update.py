@@ -43,7 +43,7 @@ def test_an_unfinished_trainings_delta_is_scaled_to_the_whole_work(steps: int, p
     before = result.delta.copy()
     rest = (TensorKind.TRAINED,) * (len(CARD.table.splits()) - 1)
     card = dataclasses.replace(CARD, kinds=(TensorKind.VARIANCE, *rest))
-    update.scale_up(result, card)
+    update.scale_delta(result, Training(), card)
     statistics, *weights = card.table.splits()
     np.testing.assert_array_equal(result.delta[statistics], before[statistics])
     for part in weights:

@@ -33,7 +33,7 @@ ONLY_IN = {
         "cloud_coordinator/models/zoo",
     },
     "sklearn": {"cloud_coordinator/demo"},
-    "matplotlib": {"cloud_coordinator/demo", "cloud_coordinator/api"},
+    "matplotlib": {"cloud_coordinator/demo", "cloud_coordinator/api", "cloud_coordinator/benchmarks"},
 }
 
 
@@ -57,7 +57,7 @@ def test_a_role_imports_only_what_it_may() -> None:
     for path in sources():
         allowed = ALLOWED[name(path).split("/")[0]]
         if name(path).startswith("cloud_coordinator/api/"):
-            allowed = allowed | {"device"}
+            allowed = allowed | {"device", "gateway"}
         for module in imports(path):
             top, _, rest = module.partition(".")
             if top == "fleetfed" and rest.split(".")[0] not in allowed:

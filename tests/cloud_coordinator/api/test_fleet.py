@@ -50,15 +50,22 @@ async def test_a_fleet_and_a_simulation_make_the_same_file(tmp_path: Path) -> No
 
         simulated: Any = "digits"
         kinds: list[dict[str, Any]] = [{}, {"mode": "split", "minimum_cohort": 3}, {"seconds": 60, "epochs": 4}]
+        kinds += [{"effective_steps": 7, "defence": {"rule": "median", "minimum": 3}}]
         for settings in kinds:
             real = fleet.fit(1, **settings)
             simulated = simulate(simulated, parts, 1, server=SERVER, pace=pace, **settings)
             assert real.sha256 == simulated.sha256, settings
             (row,) = real.history
             # In plain rounds a gateway limits the weight of each device's held-out score.
-            for name in ("round", "contributors", "training_loss", *["holdout_accuracy"] * ("mode" in settings)):
+            for name in (
+                "round",
+                "contributors",
+                "participants",
+                "training_loss",
+                *["holdout_accuracy"] * ("mode" in settings),
+            ):
                 assert row[name] == simulated.history[-1][name]
-        real = federated_learning(fleet=config, loops=1000, fraction=0.5, stop=lambda row: row["round"] > 4)
+        real = federated_learning(fleet=config, loops=1000, fraction=0.5, stop=lambda row: row["round"] > 5)
         assert fleet.status()["state"] == "paused"
     state = local.folder.role(layout.COORDINATOR) / "state"
     assert simulate("digits", parts, 1000, server=SERVER, pace=pace, replay=state).sha256 == real.sha256

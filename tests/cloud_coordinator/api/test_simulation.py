@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -53,6 +55,18 @@ def test_only_the_seed_decides_and_neither_workers_nor_order_nor_a_pause(tmp_pat
     assert run(model=as_run("digits"), seed=2, **settings).sha256 != whole
 
 
+def test_a_device_trains_on_the_executor_that_has_its_data() -> None:
+    places = {}
+
+    def trainer(device: str, data: Any) -> Fixed:
+        places[device] = threading.current_thread().name
+        return Fixed(trained())
+
+    with ThreadPoolExecutor(1, "north") as north, ThreadPoolExecutor(1, "south") as south:
+        run(1, trainer=trainer, executor=dict.fromkeys(PARTS, north) | {"d-02": south})
+    assert places == dict.fromkeys(PARTS, "north_0") | {"d-02": "south_0"}
+
+
 def test_an_own_optimizer_keeps_its_state_as_an_object_and_as_a_factory() -> None:
     same = (HeavyBall(), "fleetfed_testing.trainers:HeavyBall", {"name": "momentum", "beta1": 0.5})
     (file,) = {run(server=each).sha256 for each in same}
@@ -79,6 +93,11 @@ def test_a_state_that_cannot_be_kept_is_not_lost_in_silence() -> None:
         ({}, -0.025),
         ({"combine": lambda updates: np.median([delta for _, delta in updates.values()], axis=0)}, 0.01),
         ({"mode": "split", "minimum_cohort": 2, "bucket": 2, "robust": "geometric_median"}, 0.01),
+        ({"defence": {"proportion": 0}}, -0.025),
+        ({"defence": {}}, 0.01),
+        ({"defence": {"rule": "krum", "proportion": 0}}, 0.01),
+        ({"defence": {"rule": "median", "proportion": 0}}, 0.01),
+        ({"defence": {"norm_bound": 1000, "proportion": 0}}, 0.01),
     ],
 )
 def test_robust_rules_withstand_a_device_that_turns_the_mean(rule: dict[str, Any], step: float) -> None:
@@ -132,6 +151,8 @@ def test_private_rounds_cost_epsilon_and_devices_keep_their_ledgers() -> None:
         ({"epsilon": 1.0}, "privacy="),
         ({"server": "adam"}, "needs a rate"),
         ({"error_feedback": True}, "cannot be simulated"),
+        ({"scaffold": True}, "momentum=0"),
+        ({"executor": {}}, "none for the device d-01"),
         ({"data": (X, Y)}, "deal"),
         ({"data": [(X, Y), (X[:, :3], Y)]}, "on device d-02 in round 1"),
         ({"device_labels": {"d-1": {}}}, "no device d-1"),

@@ -1,4 +1,4 @@
-"""Tasks run on any executor and make the same file, also when a worker dies. Dask and Ray skip unless installed."""
+"""Tasks run on any executor and make the same file, also when a worker dies. `make test-executors` has the engines."""
 
 from __future__ import annotations
 
@@ -6,13 +6,15 @@ import contextlib
 import multiprocessing
 import os
 import signal
-from concurrent.futures import Executor, ProcessPoolExecutor
+import subprocess
+import sys
+from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.cloud_coordinator.api.test_simulation import run
+from tests.cloud_coordinator.api.test_simulation import PARTS, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
@@ -39,6 +41,35 @@ class Killing(Executor):
 def test_processes() -> None:
     with ProcessPoolExecutor(2, multiprocessing.get_context("spawn")) as executor:
         assert run(executor=executor).sha256 == run().sha256
+
+
+_ENDPOINT = """
+import sys
+from globus_compute_sdk.serialize import ComputeSerializer
+
+serializer = ComputeSerializer()
+function, arguments, named = serializer.unpack_and_deserialize(sys.stdin.read())
+print(serializer.serialize(function(*arguments, **named)), end="")
+"""
+
+
+def test_tasks_and_results_travel_as_globus_compute_sends_them() -> None:
+    """The service cannot be run without an account; its SDK turns a call into text, which another process runs."""
+    serializer = pytest.importorskip("globus_compute_sdk.serialize").ComputeSerializer()
+
+    def call_endpoint(function: Any, *arguments: Any) -> Any:
+        task = serializer.pack_buffers([serializer.serialize(each) for each in (function, arguments, dict[str, Any]())])
+        done = subprocess.run([sys.executable, "-P", "-c", _ENDPOINT], input=task, capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr
+        return serializer.deserialize(done.stdout)
+
+    class Endpoint(ThreadPoolExecutor):
+        def submit(self, fn: Any, /, *arguments: Any, **_: Any) -> Any:
+            return super().submit(call_endpoint, fn, *arguments)
+
+    data = dict(list(PARTS.items())[:2])
+    with Endpoint() as one, Endpoint() as other:
+        assert run(data=data, executor={"d-01": one, "d-02": other}).sha256 == run(data=data).sha256
 
 
 def test_dask_goes_on_without_a_worker(tmp_path: Path) -> None:
