@@ -1,10 +1,13 @@
 """Speed and memory of `simulate` on one core, beside the work that no simulation can leave out.
 
+TensorFlow's own graph is measured too where it is installed (the extra ``model``).
+
 python bench/simulation.py
 """
 
 from __future__ import annotations
 
+import importlib.util
 import time
 from typing import Any, Final
 
@@ -61,6 +64,26 @@ def with_training() -> None:
     print(f"  the interpreter alone: {(time.perf_counter() - began) / 5:.2f} s")
 
 
+def with_tensorflow() -> None:
+    import keras
+    import tensorflow as tf
+
+    from fleetfed.cloud_coordinator.models.zoo.models import fedkeeper_cnn
+
+    tf.config.threading.set_intra_op_parallelism_threads(1)
+    tf.config.threading.set_inter_op_parallelism_threads(1)
+    x, y = RNG.random((600, 28, 28, 1), dtype=np.float32), RNG.integers(0, 10, 600)
+    model = fedkeeper_cnn()
+    model.compile(keras.optimizers.Adam(), "sparse_categorical_crossentropy", steps_per_execution=60)
+    batches = tf.data.Dataset.from_tensor_slices((x, y)).batch(10).cache()
+    model.fit(batches, shuffle=False, verbose=0)
+    began = time.perf_counter()
+    model.fit(batches, epochs=5, shuffle=False, verbose=0)
+    print(f"  TensorFlow's own graph: {(time.perf_counter() - began) / 5:.2f} s")
+
+
 if __name__ == "__main__":
     without_training()
     with_training()
+    if importlib.util.find_spec("tensorflow"):
+        with_tensorflow()
