@@ -129,7 +129,7 @@ def load(source: str, deal: Deal, card: ModelCard | None = None, reading: DataCo
         ConfigError: the source is missing, does not fit the model, or is too small for so many devices.
     """
     rng = np.random.default_rng(deal.seed)
-    path = _found(source)
+    path = find(source)
     reading = replace(reading or DataConfig(), max_mib=_MOST_MIB)
     if path.is_dir():
         return _folder(path, rng, card, reading)
@@ -152,7 +152,7 @@ def require(source: str) -> None:
     Raises:
         ConfigError: the source does not exist.
     """
-    if source != "digits" and not _found(source).exists():
+    if source != "digits" and not find(source).exists():
         raise ConfigError(f"{source}: there is no such file or folder with examples")
 
 
@@ -227,13 +227,14 @@ def _known(path: Path, deal: Deal, rng: np.random.Generator) -> Partition | None
                 most = deal.per_device or _MNIST_PER_DEVICE
                 return _deal(path.stem, training, validation, deal, rng, most=most)
             if {"samples", "lengths", "activity", "volunteer"} <= names:
-                return _volunteers({name: arrays[name] for name in names}, deal, rng)
+                return volunteers({name: arrays[name] for name in names}, deal, rng)
     except (OSError, ValueError, EOFError, zipfile.BadZipFile) as error:
         raise ConfigError(f"{path}: {error}; write the file again") from error
     return None
 
 
-def _found(source: str) -> Path:
+def find(source: str) -> Path:
+    """Return the path of a source; a bare name that is not here is looked for in ``../shared/data``."""
     path = Path(source)
     beside = Path("..") / "shared" / "data" / source
     return beside if path.name == source and not path.exists() and beside.exists() else path
@@ -281,8 +282,18 @@ def _deal(
     return Partition(source, tuple(training.take(part) for part in parts), validation, how)
 
 
-def _volunteers(arrays: dict[str, NDArray[Any]], deal: Deal, rng: np.random.Generator) -> Partition:
-    """Assign one volunteer to each device; a fifth of each one's recordings, whole ones, is for validation."""
+def volunteers(arrays: dict[str, NDArray[Any]], deal: Deal, rng: np.random.Generator) -> Partition:
+    """Assign one volunteer to each device; a fifth of each one's recordings, whole ones, is for validation.
+
+    Args:
+        arrays: HMP's ``samples`` (n, 3) end to end; ``lengths``, ``activity`` and ``volunteer`` of each recording; and
+            the names of the ``volunteers``.
+        deal: 0 devices takes every volunteer who has enough examples.
+        rng: chooses the recordings for validation.
+
+    Raises:
+        ConfigError: there are not enough volunteers or recordings.
+    """
     ends = np.cumsum(arrays["lengths"])
     starts = ends - arrays["lengths"]
     names = [str(name) for name in arrays.get("volunteers", np.arange(int(arrays["volunteer"].max()) + 1))]
@@ -300,12 +311,14 @@ def _volunteers(arrays: dict[str, NDArray[Any]], deal: Deal, rng: np.random.Gene
             training[int(arrays["volunteer"][recording])].append(entry)
     parts = {number: _join(entries) for number, entries in training.items() if entries}
     usable = sorted((number for number in parts if len(parts[number]) >= MINIMUM), key=lambda n: -len(parts[n]))
+    if not (usable and held):
+        raise ConfigError(f"{len(starts)} recordings are too few to train and to validate on")
     if deal.devices > len(usable):
         raise ConfigError(
             f"{deal.devices} devices, but only {len(usable)} volunteers have enough recordings; use --devices "
             f"{len(usable)} or fewer"
         )
-    chosen = sorted(usable[: deal.devices])
+    chosen = sorted(usable[: deal.devices or None])
     devices = tuple(parts[number] for number in chosen)
     if deal.per_device:
         most = max(deal.per_device, MINIMUM)

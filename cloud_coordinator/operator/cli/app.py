@@ -22,6 +22,7 @@ _COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "quickstart": (".quickstart:quickstart", "Train a model of yours on data of yours, in a fleet on this machine."),
     "demo": (".demo:demo", "Run a whole fleet on this machine and watch it learn."),
     "simulate": (".simulate:simulate", "Train a model in a fleet of simulated devices."),
+    "bench": (".bench:bench", "Repeat the experiments of a paper in a simulated fleet."),
     "coordinator": (".coordinator:coordinator", "Set up and run the coordinator."),
     "dashboard": (".dashboard:dashboard", "Show the fleet as a page in the browser."),
     "round": (".round:round_", "Start, stop and watch rounds."),

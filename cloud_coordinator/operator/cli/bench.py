@@ -1,0 +1,77 @@
+"""`fleetfed bench`: repeat the experiments of a paper in a simulated fleet."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import click
+
+from fleetfed.cloud_coordinator.operator.cli import output
+from fleetfed.cloud_coordinator.operator.cli.round import add_setting
+from fleetfed.shared import extras, plugins
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.files import write_atomic
+
+
+@click.command(
+    epilog=output.example(
+        "fleetfed bench wearables --data ADL_Dataset.zip",
+        "fleetfed bench fedkeeper --data mnist.npz --table optimizers --set epochs=5 --set rounds=50",
+    )
+)
+@click.argument("paper", type=click.Choice(["fedkeeper", "flox", "wearables"]))
+@click.option(
+    "--data", type=click.Path(path_type=Path), help="The downloaded data; without it, it says where they are."
+)
+@click.option("--table", "names", multiple=True, help="Only this table; by default all that take minutes.")
+@click.option("--model", help="Another model than the tables' own, of any kind that `simulate` takes.")
+@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="As for `simulate`, in every row.")
+@click.option("--seed", type=click.IntRange(1), default=1, show_default=True, help="Of data, weights and training.")
+@click.option("--out", type=click.Path(path_type=Path, file_okay=False), help="[default: runs/bench/PAPER]")
+@output.json_option
+def bench(
+    paper: str,
+    data: Path | None,
+    names: tuple[str, ...],
+    model: str | None,
+    settings: tuple[str, ...],
+    seed: int,
+    out: Path | None,
+    as_json: bool,
+) -> None:
+    """Repeat a paper's experiments: federated, central and each device alone, with the same work.
+
+    Each table is written as Markdown and as a plot. Finished rows are kept, so the same command goes on after an
+    interrupt. docs/benchmarks.md has the results.
+    """
+    # The image of the coordinator has no code of devices.
+    extras.require("demo", "fleetfed.device", "matplotlib", purpose="a benchmark")
+    from fleetfed.cloud_coordinator.benchmarks import measure, papers, report
+    from fleetfed.cloud_coordinator.demo import sources
+
+    chosen, out = papers.PAPERS[paper], out or Path("runs") / "bench" / paper
+    if unknown := set(names) - chosen.tables.keys():
+        raise click.UsageError(f"{paper} has no table {min(unknown)}; it has: {', '.join(chosen.tables)}")
+    changes: dict[str, Any] = {}
+    for text in settings:
+        add_setting(changes, text)
+    plugins.search_in(Path())
+    data = data or sources.find(chosen.file)
+    if not data.exists():
+        raise ConfigError(f"{data} is not there; name the data with --data. {chosen.download}")
+    measuring = measure.Bench(
+        chosen.load(data, seed), out / "rows", seed=seed, show=lambda line: click.echo(line, err=True)
+    )
+    results = {}
+    for name in names or [name for name, table in chosen.tables.items() if not table.on_request]:
+        table = replace(chosen.tables[name], model=model or chosen.tables[name].model)
+        results[name] = rows = measuring.measure(table, changes)
+        text = report.markdown(table, rows)
+        write_atomic(out / f"{name}.md", text.encode())
+        report.plot(table, rows, out / f"{name}.png")
+        if not as_json:
+            click.echo(f"\n{text}\nTable and plot: {out / name}.md, {out / name}.png\n")
+    if as_json:
+        output.print_json(results)
