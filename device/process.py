@@ -60,6 +60,7 @@ class DeviceProcess:
     def run_several(self, paths: Sequence[Path]) -> list[Path]:
         """Run a device for each ``device.toml``; return those that failed, which does not stop the others."""
         failed: list[Path] = []
+        paths = list({path.resolve(): path for path in paths}.values())
         threads = [make_thread(self._run_one_of, path, len(paths), failed, name=str(path)) for path in paths]
         for thread in threads:
             thread.start()

@@ -101,7 +101,8 @@ class TextFormatter(logging.Formatter):
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
         """Return the line."""
         member, _ = MEMBER.get()
-        record.message = printable(f"{member}: {record.message}" if member else record.message)
+        named = not member or record.message.startswith(member)
+        record.message = printable(record.message if named else f"{member}: {record.message}")
         return super().formatMessage(record)
 
     def formatException(self, ei: Any) -> str:  # noqa: N802

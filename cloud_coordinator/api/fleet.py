@@ -15,6 +15,7 @@ from fleetfed.cloud_coordinator.api.run import Run, make_row, progress_line
 from fleetfed.cloud_coordinator.api.settings import as_toml, rounds_table
 from fleetfed.cloud_coordinator.coordinator.control import aborts
 from fleetfed.cloud_coordinator.coordinator.control.errors import NoAnswerError
+from fleetfed.cloud_coordinator.operator.cli.output import cohort_warnings
 from fleetfed.cloud_coordinator.operator.client import DEFAULT_TIMEOUT, ControlClient, OperatorConfig
 from fleetfed.cloud_coordinator.operator.model_client import fetch_model, upload_model
 from fleetfed.cloud_coordinator.operator.pages import ask_contributors
@@ -140,9 +141,10 @@ async def _follow(
             if stop is not None and stop(row) and not (over or pausing):
                 pausing = True
                 await client.request(Command.ROUND_PAUSE)
-        if status["waiting_for"] not in ("", told) and not pausing:
-            told = status["waiting_for"]
-            show(f"the rounds wait for {told}")
+        waiting = [f"the rounds wait for {status['waiting_for']}"] * bool(status["waiting_for"])
+        if (news := "; ".join([*waiting, *cohort_warnings(status)])) not in ("", told) and not pausing:
+            told = news
+            show(news)
         if over:
             return history
 

@@ -39,6 +39,8 @@ def rounds_table(rounds: int, settings: Mapping[str, Any]) -> dict[str, Any]:
             close = difflib.get_close_matches(name, _KNOWN, n=1)
             hint = f"did you mean {close[0]}?" if close else f"there are: {', '.join(_KNOWN)}"
             raise ConfigError(f"there is no setting {name}; {hint}")
+    if isinstance(rule := settings.get("defence"), str):
+        raise ConfigError(f"defence is a table: give defence={{'rule': {rule!r}}}")
     table: dict[str, Any] = as_toml({"rounds": rounds, **settings})
     training = {name: table.pop(name) for name in _TRAINING & table.keys()}
     return table | {"training": table.get("training", {}) | training}

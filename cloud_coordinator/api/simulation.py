@@ -32,6 +32,7 @@ from fleetfed.shared.blobstore import BlobStore
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.metric import Score
+from fleetfed.shared.wire.messages import Mode
 from fleetfed.shared.wire.privacy import Mechanism
 
 _TASKS_PER_WORKER: Final = 4
@@ -98,6 +99,8 @@ def simulate(
         raise ConfigError("seed must be at least 1, and workers at least 0")
     if not all(each is None or callable(each) for each in (combine, trainer, pace, stop)):
         raise ConfigError("combine, trainer, pace and stop must be functions, which only Python can give")
+    if not isinstance(scaffold, bool):
+        raise ConfigError("scaffold must be True or False")
     defaults = config.build(DataConfig, as_toml({"holdout": holdout}), where="simulate")
     devices = _devices(data, device_labels or {}, defaults)
     if isinstance(server, str):
@@ -115,8 +118,8 @@ def simulate(
     _check_possible(configured.rounds, start, combines=combine is not None)
     if scaffold:
         check_scaffold(configured.rounds)
-    if isinstance(executor, Mapping):
-        _check_executors(executor, devices, configured.rounds)
+    _check_enough(configured.rounds, len(devices))
+    _check_executors(executor, devices, configured.rounds)
     if validation is not None:
         source = DataSource.of(validation, defaults, name="validation")
         evaluator = Evaluator(source.settings, arrays=source.arrays)
@@ -176,7 +179,26 @@ def _check_possible(settings: RoundSettings, start: Run, *, combines: bool) -> N
         raise ConfigError("a private run cannot go on, since its ledgers are gone: simulate all rounds in one call")
 
 
-def _check_executors(given: Mapping[str, Executor], devices: list[SimulatedDevice], settings: RoundSettings) -> None:
+def _check_enough(settings: RoundSettings, devices: int) -> None:
+    """Reject settings with which every round would be aborted, or a defence would do nothing."""
+    for name, needed in (
+        ("quorum_minimum", settings.quorum_minimum),
+        ("minimum_cohort", settings.minimum_cohort if settings.mode is Mode.SPLIT else 0),
+        ("the minimum of defence", settings.defence.minimum if settings.defence else 0),
+    ):
+        if devices < needed:
+            raise ConfigError(f"{name} is {needed}, and there are only {devices} devices; lower it, or add devices")
+
+
+def _check_executors(
+    given: Executor | Mapping[str, Executor] | None, devices: list[SimulatedDevice], settings: RoundSettings
+) -> None:
+    for each in given.values() if isinstance(given, Mapping) else filter(None, [given]):
+        if not hasattr(each, "submit"):
+            kind = type(each).__name__
+            raise ConfigError(f"executor: give a concurrent.futures.Executor, or one for each device id; not a {kind}")
+    if not isinstance(given, Mapping):
+        return
     if without := {device.id for device in devices} - given.keys():
         raise ConfigError(f"executor: there is none for the device {min(without)}")
     if settings.robust is not Robust.NONE:

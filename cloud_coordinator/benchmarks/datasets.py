@@ -59,6 +59,8 @@ def _images(path: Path, part: str, prefix: str) -> Examples:
         if not (images and labels):
             raise ConfigError(f"{path} lacks {prefix}-images-idx3-ubyte.gz or its labels; give {MNIST}")
         read = dataset.load(DataConfig(path=images[-1], labels=labels[-1]))
+    elif not zipfile.is_zipfile(path):
+        raise ConfigError(f"{path} is no .npz; give {MNIST}")
     else:
         read = dataset.load(DataConfig(path=path, x=f"x_{part}", y=f"y_{part}"))
     if read.x.shape[1:] != (28, 28) or read.x.dtype != np.uint8:
@@ -83,7 +85,7 @@ def hmp(path: Path, seed: int) -> FleetExamples:
         else:
             arrays = _recordings(path)
     except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile) as error:
-        raise ConfigError(f"{path}: {error}; give {HMP}") from error
+        raise ConfigError(f"{path} cannot be read as HMP ({error}); give {HMP}") from error
     dealt = sources.volunteers(arrays, sources.Deal(devices=0), np.random.default_rng(seed))
     devices = {name: (part.x, part.y) for name, part in zip(dealt.owners, dealt.devices, strict=True)}
     return FleetExamples(devices, (dealt.validation.x, dealt.validation.y))

@@ -142,15 +142,9 @@ WEARABLES: Final = Paper(
         "baselines": Table(
             title="14 activities from a wrist's accelerometer, one volunteer on each device",
             model="wrist",
-            settings={
-                "rounds": 80,
-                "optimizer": "adam",
-                "learning_rate": 0.003,
-                # One volunteer has half of all recordings, and would outweigh the others.
-                "weight_cap": 600,
-                "server": {"name": "momentum", "beta1": 0.8},
-            },
-            later={"rounds": 20, "learning_rate": 0.0006},
+            # With Adam on the devices, the fleet ends six points below central training.
+            settings={"rounds": 80, "learning_rate": 0.02, "server": {"name": "momentum", "beta1": 0.7}},
+            later={"rounds": 20, "learning_rate": 0.004},
             baselines=True,
         )
     },

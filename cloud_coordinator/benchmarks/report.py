@@ -31,7 +31,7 @@ def markdown(table: Table, rows: Mapping[str, Measured]) -> str:
 def _cells(table: Table, row: Measured) -> dict[str, str]:
     cells = {f"accuracy, last {_LAST} rounds": f"{100 * np.mean(row.accuracy[-_LAST:]):.1f} %"}
     if len(row.accuracy) > 1 or row.bytes_up:
-        cells |= {"best": f"{100 * max(row.accuracy):.2f} %", "rounds": str(len(row.accuracy))}
+        cells |= {"best": f"{100 * max(row.accuracy):.1f} %", "rounds": str(len(row.accuracy))}
         for mark in table.marks:
             first = next((number for number, score in enumerate(row.accuracy, start=1) if score >= mark), None)
             cells[f"{100 * mark:g} % in round"] = str(first or "none")

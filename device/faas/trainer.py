@@ -136,7 +136,8 @@ class FunctionTrainer:
                 return _checked(future.result())
             except _TemporaryError as error:
                 if attempt == attempts:
-                    raise ConfigError(f"the function failed {attempts} of {attempts} calls: {error}") from error
+                    failed = f"the function failed {attempts} times" if attempts > 1 else "the function failed"
+                    raise ConfigError(f"{failed}: {error}; check faas.url, and the function's own log") from error
                 _log.warning("the function failed, and is called again: %s", error)
             # The pauses differ, so that the devices of a platform that is overloaded do not return all at once.
             _wait(Future(), pause * random.uniform(0.5, 1.5), cancelled)  # noqa: S311
@@ -200,4 +201,4 @@ def _read(path: Path) -> str:
     try:
         return path.read_text(errors="replace")
     except OSError as error:
-        raise ConfigError(f"{path}: {error.strerror}") from error
+        raise ConfigError(f"{path}: {error.strerror}; [faas] names this file, see docs/functions.md") from error

@@ -26,8 +26,8 @@ from fleetfed.shared.files import write_atomic
     "--data", type=click.Path(path_type=Path), help="The downloaded data; without it, it says where they are."
 )
 @click.option("--table", "names", multiple=True, help="Only this table; by default all that take minutes.")
-@click.option("--model", help="Another model than the tables' own, of any kind that `simulate` takes.")
-@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="As for `simulate`, in every row.")
+@click.option("--model", help="Another model with the same input, as `simulate` takes it.")
+@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="As for `simulate`; for federated rows.")
 @click.option("--seed", type=click.IntRange(1), default=1, show_default=True, help="Of data, weights and training.")
 @click.option("--out", type=click.Path(path_type=Path, file_okay=False), help="[default: runs/bench/PAPER]")
 @output.json_option
@@ -57,6 +57,8 @@ def bench(
     changes: dict[str, Any] = {}
     for text in settings:
         add_setting(changes, text)
+    if "seed" in changes:
+        raise click.UsageError("give the seed with --seed, so that data and baselines have it too")
     plugins.search_in(Path())
     data = data or sources.find(chosen.file)
     if not data.exists():

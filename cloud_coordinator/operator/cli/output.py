@@ -88,11 +88,17 @@ def _plain(value: Any) -> Any:
     raise TypeError(f"{type(value).__name__} has no JSON form")
 
 
+def cohort_warnings(result: Mapping[str, Any]) -> list[str]:
+    """Return a line with a remedy for each site that the coordinator's answer lists as too small for masked sums."""
+    rows = result.get("below_cohort", ())
+    sites = (codec.decode(ShortSite, codec.encode(row), limit=limits.MAX_SMALL_MESSAGE) for row in rows)
+    return [f"{shortage(site)}: {remedy(site)}" for site in sites]
+
+
 def warn_below_cohort(result: Mapping[str, Any]) -> None:
-    """Warn on stderr about sites that are too small for masked sums, as listed in the coordinator's answer."""
-    for row in result.get("below_cohort", ()):
-        site = codec.decode(ShortSite, codec.encode(row), limit=limits.MAX_SMALL_MESSAGE)
-        click.secho(console.printable(f"  {shortage(site)}: {remedy(site)}"), fg="yellow", err=True)
+    """Print `cohort_warnings` on stderr."""
+    for line in cohort_warnings(result):
+        click.secho(console.printable(f"  {line}"), fg="yellow", err=True)
 
 
 def table(
