@@ -26,7 +26,7 @@ class Table:
         baselines: whether central training and each device alone follow, with the work of the first row.
         speeds: seconds per batch by class of device; devices get the classes in turn, as their label ``class``.
         marks: accuracies of which to report the first round.
-        on_request: whether it takes an hour, and runs only if it is named.
+        on_request: whether it takes long, and runs only if it is named.
     """
 
     title: str
@@ -89,7 +89,7 @@ FEDKEEPER: Final = Paper(
             model="fedkeeper_cnn",
             settings={"rounds": 11, "epochs": 5, "fraction": 0.3, "server": {"name": "momentum", "beta1": 0.7}, **_SGD},
             later={
-                "rounds": 31,
+                "rounds": 39,
                 "fraction": 1.0,
                 "epochs": 1,
                 "samples": 100,
