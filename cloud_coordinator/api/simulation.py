@@ -77,8 +77,8 @@ def simulate(
         clips, patch: these tables of ``coordinator.toml``.
         combine: makes the mean of single updates, ``{id: (weight, delta)}``. Only a simulation can do that, since a
             coordinator never has them. It takes 8 bytes per weight and device.
-        scaffold: whether devices correct their gradients by SCAFFOLD's control variates. Only a simulation can do that
-            too. It needs ``momentum=0``, and takes up to 12 bytes per weight and device.
+        scaffold: whether devices correct their gradients by SCAFFOLD's control variates. A real fleet cannot do
+            that. It needs ``momentum=0``, and takes up to 12 bytes per weight and device.
         trainer: returns another trainer than TFLite for a device's id and its `TrainingData`.
         pace: returns the seconds per batch for a device's id and a round's number, or None if it is away. Its work is
             then cut to fit the training time.
