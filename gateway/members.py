@@ -209,6 +209,7 @@ class Members:
             ready=_bounded(lives(Life.READY), (census.ready for census in ready)),
             sleeping=_bounded(lives(Life.SLEEPING), (census.sleeping for census in ready)),
             resting=_bounded(lives(Life.RESTING), (census.resting for census in ready)),
+            not_ready=_bounded(lives(Life.NOT_READY), (census.not_ready for census in ready)),
             lost=_bounded(lives(Life.LOST), (*(census.lost for census in ready), *(census.devices for census in away))),
             model_version=model_version,
             round=round,

@@ -416,7 +416,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         # the broker has queued arrives before their retained presence.
         if event.life in (Life.READY, Life.SLEEPING) and (kind is MemberKind.GATEWAY or self._selected(name)):
             self._participants[kind].join(name)
-        elif event.life in (None, Life.DISCONNECTED, Life.RESTING):
+        elif event.life in (None, Life.DISCONNECTED, Life.RESTING, Life.NOT_READY):
             self._participants[kind].leave(name)
         if event.life is Life.SLEEPING:
             self._sleeping.add(name)

@@ -49,7 +49,7 @@ class OwnPresence:
 
     def ready(self) -> bytes:
         """Return the presence of a connected member; a node whose clock differs answers this payload (`FleetClock`)."""
-        life = Life.DISCONNECTED if self.problem else Life.RESTING if self.resting else Life.READY
+        life = Life.NOT_READY if self.problem else Life.RESTING if self.resting else Life.READY
         payload = self._encode(life, since=self._clock(), problem=self.problem or self.resting)
         self._clock.presence_sent(payload)
         return payload

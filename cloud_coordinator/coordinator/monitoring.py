@@ -143,7 +143,7 @@ def _fleet(samples: Samples, coordinator: Coordinator) -> None:
         listed = index < _MOST_SITES
         site = census.site if listed else OTHER
         counts = {Life.READY: census.ready, Life.SLEEPING: census.sleeping, Life.LOST: census.lost}
-        counts[Life.RESTING] = census.resting
+        counts |= {Life.RESTING: census.resting, Life.NOT_READY: census.not_ready}
         counts[Life.DISCONNECTED] = max(0, census.devices - sum(counts.values()))
         for life, count in counts.items():
             samples.add("fleetfed_fleet_devices", count, site, life)

@@ -252,8 +252,9 @@ class Verdict:
         devices, reasons = 0, dict[str, int]()
         for device in (device for each in lists for device in each.devices):
             # A device that is away has not seen the release, and what it last said is about another one.
-            away = device.life in (Life.LOST, Life.DISCONNECTED)
-            if not away and is_for(release, device.id, site=device.site, labels=device.labels):
+            # One that is not ready cannot store or check it.
+            silent = device.life in (Life.LOST, Life.DISCONNECTED, Life.NOT_READY)
+            if not silent and is_for(release, device.id, site=device.site, labels=device.labels):
                 devices += 1
                 # A full disk says nothing about the model.
                 if device.held_back not in ("", HeldBack.NOT_STORED):

@@ -113,7 +113,7 @@ _TOPICS: Final[dict[str, tuple[_Row, ...]]] = {
     ),
     "Participation": (
         ("fleetfed_fleet_devices", _GAUGE, ("site", "life"), _C,
-         "Devices in each direct gateway's subtree as its census says: ready, sleeping, lost, disconnected."),
+         "Devices in each direct gateway's subtree: ready, sleeping, resting, not_ready, lost, disconnected."),
         ("fleetfed_site_connected", _GAUGE, ("site",), _C, "1 while the site's gateway is ready."),
         ("fleetfed_round_expected_devices", _GAUGE, (), _C,
          "Devices from which the open or last round expects an answer."),

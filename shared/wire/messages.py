@@ -504,10 +504,11 @@ class Life(StrEnum):
     SLEEPING = "sleeping"
     """Went offline on purpose and will be back: counted among those a round waits for."""
     RESTING = "resting"
-    """Connected, but not ready by its own conditions; `Presence.problem` says which. No round waits for it."""
+    """Connected, but one of its own conditions does not hold; `Presence.problem` says which. No round waits for it."""
+    NOT_READY = "not_ready"
+    """Connected, but its data or its disk are unusable; `Presence.problem` says how. No round waits for it."""
     DISCONNECTED = "disconnected"
-    """Takes no part until it says otherwise, and no round waits for it. `Presence.problem` says why, if there is a
-    reason."""
+    """Went offline on purpose, and no round waits for it."""
     LOST = "lost"
     """The broker's word (last will): the connection broke."""
 
@@ -590,7 +591,7 @@ class Census:
     Attributes:
         site: the site that the gateway serves.
         level: 0 for a gateway that serves devices alone, else one more than the highest below it.
-        devices, ready, sleeping, resting, lost: devices in the whole subtree.
+        devices, ready, sleeping, resting, not_ready, lost: devices in the whole subtree.
         model_version: what the gateway serves.
         round, answered, expected: progress of the round that is open in the subtree; zeros for none.
         missing: some of those that have not answered it; the awaited ones first.
@@ -603,6 +604,7 @@ class Census:
     sleeping: Tally
     lost: Tally
     resting: Tally = 0
+    not_ready: Tally = 0
     model_version: Count = 0
     round: Count = 0
     answered: Tally = 0
@@ -699,8 +701,8 @@ class ShortSite:
         devices: those that a round is likely to get an update of.
         needed: fewest devices in a sum.
         owners, owners_needed: the same for the owners of these devices.
-        reasons: how many of its other devices take no part, and why: ``quarantined``, ``lost``, ``disconnected``,
-            ``sleeping``, ``absent`` in the last rounds, other ``labels``, or ``not_selected`` by the plan's fraction.
+        reasons: how many of its other devices take no part, and why: a `Life`, ``quarantined``,
+            ``absent`` in the last rounds, other ``labels``, or ``not_selected`` by the plan's fraction.
         quarantined: some of its devices that an operator can release.
     """
 

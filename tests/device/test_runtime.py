@@ -358,7 +358,7 @@ def test_operators_learn_that_a_disk_is_full_and_no_round_waits_for_it(site: Sit
         device.run()
     site.gateway.wait(lambda: "d-1" in site.gateway.presence and site.gateway.presence["d-1"].problem)
     presence = site.gateway.presence["d-1"]
-    assert (presence.life, presence.problem) == (Life.DISCONNECTED, "disk_unwritable")
+    assert (presence.life, presence.problem) == (Life.NOT_READY, "disk_unwritable")
     assert "the disk is full: free space there" in site.status["obstacle"]
 
 
@@ -369,7 +369,7 @@ def test_a_device_without_data_is_not_ready_until_they_come(site: Site, monkeypa
     site.thread()
     site.gateway.wait(lambda: "d-1" in site.gateway.presence and site.gateway.presence["d-1"].problem)
     presence = site.gateway.presence["d-1"]
-    assert (presence.life, presence.problem) == (Life.DISCONNECTED, "data_missing")
+    assert (presence.life, presence.problem) == (Life.NOT_READY, "data_missing")
     status = site.wait_status(lambda s: s["not_ready"])
     assert f"{data}: No such file or directory" in status["not_ready"]
     site.publish_model()

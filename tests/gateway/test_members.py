@@ -69,12 +69,12 @@ def test_two_programs_with_one_identity_are_told_from_one_that_restarts() -> Non
 def test_a_device_with_a_problem_is_not_awaited_and_the_census_says_why() -> None:
     members = Members()
     members.take_presence(MemberKind.DEVICE, "d", ready(), now=0)
-    stuck = Presence(life=Life.DISCONNECTED, session=1, since=7, software="device 1", problem="data_missing")
+    stuck = Presence(life=Life.NOT_READY, session=1, since=7, software="device 1", problem="data_missing")
     assert members.take_presence(MemberKind.DEVICE, "d", stuck, now=9)
     assert members.take_presence(MemberKind.DEVICE, "d", replace(stuck, problem="data_unfit"), now=9)
     assert list(members.invited(MemberKind.DEVICE)) == []
     ((_, summary),) = members.devices()
-    assert (summary.life, summary.presence.problem) == (Life.DISCONNECTED, "data_unfit")
+    assert (summary.life, summary.presence.problem) == (Life.NOT_READY, "data_unfit")
     members.take_presence(MemberKind.DEVICE, "d", ready(), now=10)
     ((_, summary),) = members.devices()
     assert (summary.life, summary.presence.problem) == (Life.READY, "")
@@ -216,13 +216,14 @@ def test_the_census_counts_the_whole_subtree() -> None:
     assert (census.answered, census.expected) == (2, 4)
 
 
-def test_the_census_counts_resting_devices() -> None:
+def test_the_census_counts_devices_that_rest_or_are_not_ready() -> None:
     members = Members()
     members.take_presence(MemberKind.DEVICE, "d", Presence(life=Life.RESTING, session=1, problem="power"), now=0)
+    members.take_presence(MemberKind.DEVICE, "e", Presence(life=Life.NOT_READY, session=1, problem="data"), now=0)
     members.take_presence(MemberKind.GATEWAY, "g-1", ready(), now=0)
-    members.take_census("g-1", below(resting=2), now=0)
+    members.take_census("g-1", below(resting=2, not_ready=1), now=0)
     census = members.census("north", model_version=2, round=0, answered=0, expected=0)
-    assert (census.ready, census.resting) == (2, 3)
+    assert (census.ready, census.resting, census.not_ready) == (2, 3, 2)
 
 
 def test_devices_behind_a_gateway_that_is_away_are_lost_and_it_is_named() -> None:

@@ -178,13 +178,14 @@ def test_a_quorum_waits_for_devices_whose_timers_start_them_later(make: Make, se
     assert "MakeProposal" in kinds(machine.handle(update("b"), T0 + 5_000))
 
 
-def test_a_lost_device_stays_expected_and_a_disconnected_one_does_not(make: Make) -> None:
+@pytest.mark.parametrize("life", [Life.DISCONNECTED, Life.RESTING, Life.NOT_READY])
+def test_a_lost_device_stays_expected_and_one_that_withdraws_does_not(make: Make, life: Life) -> None:
     machine = make("a", "b", "c")
     machine.handle(update("a"), T0)
     machine.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="b", life=Life.LOST), T0)
-    machine.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="c", life=Life.DISCONNECTED), T0)
+    machine.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="c", life=life), T0)
     assert machine.state is RoundState.OPEN
-    instructions = machine.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="b", life=Life.DISCONNECTED), T0)
+    instructions = machine.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="b", life=life), T0)
     assert kinds(instructions) == ["MakeProposal"]
 
 

@@ -90,7 +90,7 @@ def _find_short_sites(now: _Inputs, owner_of: Mapping[str, str]) -> list[ShortSi
             state = _QUARANTINED
         elif now.is_away:
             state = Life.LOST.value
-        elif device.life in (Life.LOST, Life.DISCONNECTED, Life.RESTING):
+        elif device.life not in (Life.READY, Life.SLEEPING):
             state = device.life.value
         elif device.id in now.absent:
             state = "absent"

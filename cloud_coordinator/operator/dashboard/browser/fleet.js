@@ -3,7 +3,14 @@
 const MOST_SITES = 50;
 /** Sites above which there is a field to find one. */
 const MANY_SITES = 8;
-const LIVES = { ready: "ready", sleeping: "asleep", lost: "lost", disconnected: "stopped" };
+const LIVES = {
+  ready: "ready",
+  sleeping: "asleep",
+  resting: "resting",
+  not_ready: "not ready",
+  lost: "lost",
+  disconnected: "stopped",
+};
 /** Between the lines that tell of a device: screen readers pause at a comma. */
 const LINE_END = ",\n";
 const MISSED = {

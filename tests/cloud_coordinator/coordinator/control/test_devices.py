@@ -27,7 +27,7 @@ FLEET = {
             device("d-shared", contested=5),
             device("e-late-clock", clock_offset=-93_000),
             device("f-aside"),
-            device("g-no-data", life=Life.DISCONNECTED, problem="data_missing"),
+            device("g-no-data", life=Life.NOT_READY, problem="data_missing"),
             device("h-held-back", held_back="model_worse"),
         ),
     ),

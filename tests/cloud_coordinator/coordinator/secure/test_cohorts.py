@@ -49,7 +49,7 @@ def test_plain_rounds_need_no_cohort() -> None:
     ("changes", "reason"),
     [
         ({"life": Life.LOST}, "lost"),
-        ({"life": Life.DISCONNECTED, "problem": "data_unfit"}, "disconnected"),
+        ({"life": Life.NOT_READY, "problem": "data_unfit"}, "not_ready"),
         ({"life": Life.SLEEPING}, "sleeping"),
         ({"labels": {"ward": "4"}}, "labels"),
     ],
