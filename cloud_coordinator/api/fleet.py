@@ -119,7 +119,9 @@ async def _follow(
 ) -> list[dict[str, Any]]:
     """Start rounds, and return their rows when no further one follows."""
     started = await client.request(Command.ROUND_START, table)
-    seen, history, told, pausing = started["round"] - (started["state"] == "collecting"), [], "", False
+    seen, history, pausing = started["round"] - (started["state"] == "collecting"), [], False
+    if told := "; ".join(cohort_warnings(started)):
+        show(told)
     while True:
         # The coordinator is asked, since its published status stays the same when it dies.
         await asyncio.sleep(_ASK_EVERY)

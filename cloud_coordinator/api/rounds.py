@@ -79,7 +79,9 @@ class SimulatedRounds:
         }
         needed = max(settings.quorum_minimum, settings.minimum_cohort * masked)
         if len(seconds) < needed:
-            reason = "; ".join(filter(None, (f"{len(seconds)} of at least {needed} contributors", tally(missing))))
+            setting = "quorum_minimum" if needed == settings.quorum_minimum else "minimum_cohort"
+            shortage = f"{len(seconds)} of at least {needed} contributors ({setting})"
+            reason = "; ".join(filter(None, (shortage, tally(missing))))
             row |= {"outcome": Outcome.ABORTED.value, "reason": reason, "contributors": 0, "bytes_down": 0}
         else:
             row |= self._step(signed, ring, results) | {"participants": tuple(sorted(seconds))}

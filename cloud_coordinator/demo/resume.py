@@ -48,12 +48,14 @@ async def resume_run(path: Path, rounds: int, screen: Screen, *, keep: bool = Fa
             port = await fleet.start_embedded()
             await fleet.start_roles()
             screen.say(f"{len(fleet.topology.devices)} devices are running again; logs in {folder.logs}")
+            everybody = topology.of_members([each for each in keyring.members if not each.revoked])
+            if elsewhere := len(everybody.devices) - len(fleet.topology.devices):
+                screen.say(f"Devices that run elsewhere: {elsewhere}. The columns up and down leave out their traffic")
             # The coordinator starts together with all other processes, which takes a while on a small or busy machine.
             watcher = fleet.operator(layout.WATCHER, port)
             async with ControlClient(watcher, timeout=run.FIRST_ROUND_SECONDS) as client:
                 status = await anext(client.watch())
                 last = max((int(entry["round"]) for entry in status.history), default=0)
-                everybody = topology.of_members([each for each in keyring.members if not each.revoked])
                 private = privacy.choose("", everybody, fraction=1)
                 await client.request(Command.ROUND_START, {"rounds": rounds, **private.rounds(everybody)})
                 made = await run.watch(fleet, client, screen, rounds, card.metric, last=last)

@@ -41,6 +41,8 @@ async def test_devices_share_a_process_and_a_failing_function_and_make_the_simul
             server.fail(503)
             await fleet.begin(2, mode="split", minimum_cohort=3)
             real = await fleet.held_by_all(3)
+            await fleet.begin(1, weighting="uniform", privacy={"epsilon": 8.0, "participations": 5})
+            assert await fleet.held_by_all(4) != real
             await fleet.fleet.supervisor.stop(["devices"])
         assert server.failures == 1
     assert real == (await asyncio.to_thread(simulate, model, parts, 2, progress=False)).sha256

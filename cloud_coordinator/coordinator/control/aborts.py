@@ -19,6 +19,11 @@ _LASTING: Final = frozenset(
 )
 """Lasting reasons, for which the same devices decline the next round as well."""
 _WORDS: Final = {"declined": "declined", "rejected": "refused by gateways", "excluded": "left out"}
+_SHORTAGES: Final = {
+    RejectReason.BELOW_MINIMUM: "a site had fewer updates than minimum_cohort",
+    RejectReason.BELOW_OWNERS: "a site had updates of fewer owners than minimum_owners",
+}
+"""Reasons to leave out a whole site, with the setting behind each."""
 
 
 def explain(row: Mapping[str, Any]) -> str:
@@ -28,7 +33,8 @@ def explain(row: Mapping[str, Any]) -> str:
     '0 of at least 2 contributors; 8 declined: labels (8); 1 did not answer'
     """
     reason = str(row.get("reason", "")).removeprefix(f"{RejectReason.BELOW_MINIMUM}: ")
-    return "; ".join([reason or "no reason given", *absences(row)])
+    shortages = (words for label, words in _SHORTAGES.items() if label in row.get("excluded", {}))
+    return "; ".join([reason or "no reason given", *absences(row), *shortages])
 
 
 def absences(row: Mapping[str, Any]) -> list[str]:

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 from fleetfed_testing.local_fleet import prepared
+from fleetfed_testing.waiting import eventually
 
 from fleetfed import Fleet, deal, federated_learning, simulate
 from fleetfed.cloud_coordinator.coordinator.control.errors import RefusedError
@@ -19,7 +20,7 @@ from tests.cloud_coordinator.api.test_simulation import X, Y
 SERVER = "fleetfed_testing.trainers:HeavyBall"
 
 
-async def test_a_fleet_and_a_simulation_make_the_same_file(tmp_path: Path) -> None:
+async def test_a_fleet_and_a_simulation_make_the_same_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     parts = deal(X, Y, devices=3)
     async with prepared(tmp_path, devices=3, trainer="Hurried", seed=1) as local:
         for name, (x, y) in parts.items():
@@ -51,6 +52,7 @@ async def test_a_fleet_and_a_simulation_make_the_same_file(tmp_path: Path) -> No
         simulated: Any = "digits"
         kinds: list[dict[str, Any]] = [{}, {"mode": "split", "minimum_cohort": 3}, {"seconds": 60, "epochs": 4}]
         kinds += [{"effective_steps": 7, "defence": {"rule": "median", "minimum": 3}}]
+        kinds += [{"seconds": 60, "epochs": 4, "defence": {"outlier_score": 0.1, "minimum": 3}}]
         for settings in kinds:
             real = fleet.fit(1, **settings)
             simulated = simulate(simulated, parts, 1, server=SERVER, pace=pace, **settings)
@@ -65,7 +67,14 @@ async def test_a_fleet_and_a_simulation_make_the_same_file(tmp_path: Path) -> No
                 *["holdout_accuracy"] * ("mode" in settings),
             ):
                 assert row[name] == simulated.history[-1][name]
-        real = federated_learning(fleet=config, loops=1000, fraction=0.5, stop=lambda row: row["round"] > 5)
+        assert row["missing"] == simulated.history[-1]["missing"] == {"outlier": 1}
+        # The hint comes from the gateway's list of devices, which follows their presence with a delay.
+        await eventually(lambda: fleet.request("fleet.devices", state="ready")["matched"] == 3)
+        too_few = fleet.fit(1, mode="split", minimum_cohort=4, stop=bool).history[0]
+        assert "a site had fewer updates than minimum_cohort" in too_few["reason"]
+        assert "`fleetfed round start --minimum-cohort 3`" in capsys.readouterr().out
+        enough = too_few["round"] + 2
+        real = federated_learning(fleet=config, loops=1000, fraction=0.5, stop=lambda row: row["round"] > enough)
         assert fleet.status()["state"] == "paused"
     state = local.folder.role(layout.COORDINATOR) / "state"
     assert simulate("digits", parts, 1000, server=SERVER, pace=pace, replay=state).sha256 == real.sha256
