@@ -6,7 +6,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Executor
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -42,7 +42,6 @@ class SimulatedRounds:
 
     Attributes:
         executors: by device id.
-        times: seconds that each device of the last round trained.
     """
 
     server: SimulatedServer
@@ -56,7 +55,6 @@ class SimulatedRounds:
     combine: Combine | None
     scaffold: bool
     pace: Pace | None
-    times: list[float] = field(default_factory=list)
 
     def run(self, signed: SignedPlan, only: Collection[str] | None = None) -> dict[str, Any]:
         """Run the round of a plan, with all devices that it selects or ``only`` these, and return its row."""
@@ -68,8 +66,8 @@ class SimulatedRounds:
             results = [defend(results, signed.plan, ring)]
         missing.update(reason for each in results for reason in each.declined.values())
         seconds = {name: took for each in results for name, took in each.seconds.items()}
-        self.times = list(seconds.values())
-        longest = settings.deadline if missing[RejectReason.LATE] else max(self.times, default=0.0)
+        self.server.run = replace(self.server.run, times=tuple(seconds.values()))
+        longest = settings.deadline if missing[RejectReason.LATE] else max(seconds.values(), default=0.0)
         row: dict[str, Any] = {
             "round": signed.plan.round,
             "missing": dict(missing),

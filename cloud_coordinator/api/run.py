@@ -69,6 +69,7 @@ class Run:
         card: its card.
         history: a row for each round, each with all of `COLUMNS`.
         state, clips, variates: what a simulation needs to go on as if it had not stopped; else the first ones.
+        times: seconds that each device of the last simulated round trained; the next training time follows from them.
     """
 
     model: bytes
@@ -77,6 +78,7 @@ class Run:
     state: ServerState = field(default_factory=ServerState)
     clips: ClipState | None = None
     variates: ControlVariates = field(default_factory=ControlVariates)
+    times: tuple[float, ...] = ()
 
     def __repr__(self) -> str:
         score = next(filter(None, map(Score.of, reversed(self.history))), None)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import os
 from collections import defaultdict
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -70,18 +69,17 @@ class SimulatedServer:
         self._budget = PrivacyBudget(store, blobs, signer=b"")
         self._spending: defaultdict[str, PrivacySpending] = defaultdict(PrivacySpending)
 
-    def plan(self, *, seed: int, times: Sequence[float]) -> SignedPlan:
+    def plan(self, *, seed: int) -> SignedPlan:
         """Return the next plan. It is plain also for masked rounds, since masks cancel in the sum.
 
         Args:
             seed: of the simulation.
-            times: seconds that the devices of the last round trained.
 
         Raises:
             ConfigError: the settings do not fit the model.
             PrivacyBudgetError: one more round would exceed the budget.
         """
-        settings, history = self._config.rounds, self.run.history
+        settings, history, times = self._config.rounds, self.run.history, self.run.times
         number = history[-1]["round"] + 1 if history else 1
         made = sum(row["outcome"] == Outcome.COMMITTED for row in history)
         adapts = any(times) and settings.patience and not settings.training.seconds

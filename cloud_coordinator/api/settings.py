@@ -20,6 +20,7 @@ _ELSEWHERE: Final = {
     "epsilon": "give privacy={'epsilon': …} for differential privacy, or training={'epsilon': …} for Adam",
     **dict.fromkeys(("loss", "batch", "batch_size", "class_names"), _BUILT_IN),
     **dict.fromkeys(("combine", "scaffold"), "only a simulation has the single updates that it needs"),
+    "checkpoint": "a running fleet goes on by itself after a crash",
     **dict.fromkeys(("validation", "server", "clips", "patch"), "a running fleet has it in coordinator.toml"),
 }
 

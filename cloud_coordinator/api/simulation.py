@@ -12,6 +12,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any, Final
 
+from fleetfed.cloud_coordinator.api.checkpoint import Checkpoint, fingerprint
 from fleetfed.cloud_coordinator.api.data import Data, DataSource, FleetData, by_device
 from fleetfed.cloud_coordinator.api.models import as_run
 from fleetfed.cloud_coordinator.api.rounds import Combine, Pace, SimulatedRounds
@@ -37,6 +38,8 @@ from fleetfed.shared.wire.privacy import Mechanism
 
 _TASKS_PER_WORKER: Final = 4
 _MOST_ABORTS: Final = 10
+_Plans = Iterator[tuple[SignedPlan, Collection[str] | None]]
+"""The plan of each round, with its devices; None for those that the plan selects."""
 
 
 def simulate(
@@ -56,6 +59,7 @@ def simulate(
     pace: Pace | None = None,
     replay: str | Path | None = None,
     stop: Callable[[dict[str, Any]], object] | None = None,
+    checkpoint: str | Path | None = None,
     seed: int = 1,
     executor: Executor | Mapping[str, Executor] | None = None,
     workers: int = 0,
@@ -84,6 +88,8 @@ def simulate(
             then cut to fit the training time.
         replay: a coordinator's state folder; its plans and contributors are used in place of new ones.
         stop: called with each round's row; a true result ends the run.
+        checkpoint: a file that is written before each round and at the end; the same call goes on from it. It is
+            refused after a change of model, arrays or settings, but changes to functions and files are not noticed.
         seed: of a ready model's weights, of the selection, and as ``run.seed`` of each device; at least 1.
         executor: runs the tasks; threads by default. It changes no bit of the result. With one for each device id,
             a device trains where its data are.
@@ -114,16 +120,27 @@ def simulate(
     tables = as_toml({"rounds": table, "optimizer": optimizer, "clips": clips, "patch": patch})
     unused = {"identity": ".", "state": ".", "broker": {"host": "none"}}
     configured = config.build(CoordinatorConfig, unused | tables, where="simulate")
-    start, evaluator = as_run(model, seed=seed), None
+    start, evaluator, sources = as_run(model, seed=seed), None, [device.data for device in devices]
     _check_possible(configured.rounds, start, combines=combine is not None)
     if scaffold:
         check_scaffold(configured.rounds)
     _check_enough(configured.rounds, len(devices))
     _check_executors(executor, devices, configured.rounds)
     if validation is not None:
-        source = DataSource.of(validation, defaults, name="validation")
+        sources.append(source := DataSource.of(validation, defaults, name="validation"))
         evaluator = Evaluator(source.settings, arrays=source.arrays)
         evaluator.evaluate(start.model, start.card)
+    run, kept = start, None
+    if checkpoint is not None:
+        if configured.rounds.privacy or replay or strategy is not None:
+            raise ConfigError("checkpoint does not go with privacy, replay or an object as server")
+        call = [start.sha256, len(start.history), tables, seed, scaffold, [(each.id, each.labels) for each in devices]]
+        kept = Checkpoint(Path(checkpoint), fingerprint(call, sources))
+        run, finished = kept.load(start)
+        if progress and len(run.history) > len(start.history):
+            print(f"{checkpoint} has the rounds up to {run.history[-1]['round']}", flush=True)
+        if finished:
+            return run
     workers = workers or os.cpu_count() or 1
     with ExitStack() as stack:
         blobs = BlobStore(Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fleetfed-"))))
@@ -132,7 +149,7 @@ def simulate(
             executor = executor or stack.enter_context(ThreadPoolExecutor(workers))
             executor = dict.fromkeys((device.id for device in devices), executor)
         simulated = SimulatedRounds(
-            server=SimulatedServer(start, configured, store, blobs, strategy),
+            server=SimulatedServer(run, configured, store, blobs, strategy),
             settings=configured.rounds,
             devices=devices,
             executors=executor,
@@ -144,13 +161,16 @@ def simulate(
             scaffold=scaffold,
             pace=pace,
         )
-        for row in _rows(simulated, replay):
+        plans = _replayed(simulated, Path(replay)) if replay else _new(simulated, kept)
+        for row in _rows(simulated, plans, made=sum(not row["reason"] for row in run.history[len(start.history) :])):
             simulated.server.run.history.append(row)
             if progress:
                 print(progress_line(row), flush=True)
             if stop is not None and stop(row):
                 break
-        return simulated.server.run
+    if kept is not None:
+        kept.store(simulated.server.run, finished=True)
+    return simulated.server.run
 
 
 def _devices(data: FleetData, labels: Mapping[str, Mapping[str, str]], defaults: DataConfig) -> list[SimulatedDevice]:
@@ -205,11 +225,11 @@ def _check_executors(
         raise ConfigError("robust adds each bucket of random devices in one task, so it needs one executor for all")
 
 
-def _rows(simulated: SimulatedRounds, replay: str | Path | None) -> Iterator[dict[str, Any]]:
-    """Run rounds until the run is over, and yield their rows."""
-    made = aborts = 0
+def _rows(simulated: SimulatedRounds, plans: _Plans, *, made: int) -> Iterator[dict[str, Any]]:
+    """Run rounds until the run is over, and yield their rows; ``made`` versions are there from a checkpoint."""
+    aborts = 0
     try:
-        for row in itertools.starmap(simulated.run, _replayed(simulated, Path(replay)) if replay else _new(simulated)):
+        for row in itertools.starmap(simulated.run, plans):
             yield row
             made, aborts = (made, aborts + 1) if row["reason"] else (made + 1, 0)
             score = Score.of(row)
@@ -222,12 +242,14 @@ def _rows(simulated: SimulatedRounds, replay: str | Path | None) -> Iterator[dic
         warnings.warn(f"the run ends after {made} versions: {error}", stacklevel=3)
 
 
-def _new(simulated: SimulatedRounds) -> Iterator[tuple[SignedPlan, Collection[str] | None]]:
+def _new(simulated: SimulatedRounds, checkpoint: Checkpoint | None) -> _Plans:
     while True:
-        yield simulated.server.plan(seed=simulated.seed, times=simulated.times), None
+        if checkpoint is not None:
+            checkpoint.store(simulated.server.run, finished=False)
+        yield simulated.server.plan(seed=simulated.seed), None
 
 
-def _replayed(simulated: SimulatedRounds, state: Path) -> Iterator[tuple[SignedPlan, Collection[str] | None]]:
+def _replayed(simulated: SimulatedRounds, state: Path) -> _Plans:
     for signed, members in recorded_rounds(state):
         plan = signed.plan
         if plan.quantization.error_feedback or plan.training.keep_state:

@@ -52,11 +52,11 @@ class Measured:
 
 
 class Bench:
-    """Measures tables on one set of data, and keeps each finished row, so that a second call goes on from there.
+    """Measures tables on one set of data, and keeps finished rows and rounds, so that a second call goes on there.
 
     Args:
         data: of devices and test.
-        folder: for the finished rows.
+        folder: for finished rows, and the checkpoints of the others.
         seed: as for `simulate`.
         show: prints a line of progress.
     """
@@ -86,10 +86,13 @@ class Bench:
                     rows[baseline] = self._kept(baseline, [*key, baseline], work)
         return rows
 
-    def _kept(self, name: str, key: object, train: Callable[[], Measured]) -> Measured:
+    def _path(self, key: object, suffix: str) -> Path:
         digest = self._fingerprint.copy()
         digest.update(json.dumps(key, sort_keys=True, default=str).encode())
-        path = self._folder / f"{digest.hexdigest()[:16]}.json"
+        return self._folder / f"{digest.hexdigest()[:16]}{suffix}"
+
+    def _kept(self, name: str, key: object, train: Callable[[], Measured]) -> Measured:
+        path = self._path(key, ".json")
         try:
             kept = Measured(**json.loads(path.read_text()))
         except (FileNotFoundError, ValueError, TypeError):
@@ -111,8 +114,13 @@ class Bench:
             "progress": False,
             "stop": lambda row: self._show(f"  {progress_line(row)}"),
         }
+        checkpoints = []
         for settings in stages:
+            checkpoints.append(self._path([run.sha256, table.speeds, settings], ".checkpoint"))
+            common["checkpoint"] = None if "privacy" in settings else checkpoints[-1]
             run = simulate(run, self._data.devices, **common | dict(settings))
+        for path in checkpoints:
+            path.unlink(missing_ok=True)
         made = [row for row in run.history if not row["reason"]]
         if not made:
             raise ConfigError(f"no round made a version: {run.history[-1]['reason']}")

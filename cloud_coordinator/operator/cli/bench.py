@@ -43,8 +43,8 @@ def bench(
 ) -> None:
     """Repeat a paper's experiments: federated, central and each device alone, with the same work.
 
-    Each table is written as Markdown and as a plot. Finished rows are kept, so the same command goes on after an
-    interrupt. docs/benchmarks.md has the results.
+    Each table is written as Markdown and as a plot. Finished rounds are kept, so the same command goes on after
+    an interrupt. docs/benchmarks.md has the results.
     """
     # The image of the coordinator has no code of devices.
     extras.require("demo", "fleetfed.device", "matplotlib", purpose="a benchmark")

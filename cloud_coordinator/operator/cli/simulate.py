@@ -26,6 +26,11 @@ from fleetfed.shared import extras, plugins
 @click.option("--seed", type=click.IntRange(1), default=1, show_default=True, help="The same seed makes the same file.")
 @click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="A setting of [rounds], or server.")
 @click.option("--out", type=click.Path(path_type=Path, dir_okay=False), help="Where to write the trained model.")
+@click.option(
+    "--checkpoint",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="A file from which the same command goes on after an interrupt.",
+)
 @output.json_option
 def simulate(
     model: str,
@@ -36,6 +41,7 @@ def simulate(
     seed: int,
     settings: tuple[str, ...],
     out: Path | None,
+    checkpoint: Path | None,
     as_json: bool,
 ) -> None:
     """Train MODEL on DATA in a fleet of simulated devices, in one process.
@@ -61,6 +67,7 @@ def simulate(
     arguments: dict[str, Any] = {
         "rounds": rounds,
         "validation": validation,
+        "checkpoint": checkpoint,
         "seed": seed,
         "progress": not as_json,
     } | given

@@ -1,0 +1,97 @@
+"""Keep a simulation's state in a file, so that the same call goes on after an interrupt."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgpack
+import numpy as np
+
+from fleetfed.cloud_coordinator.api.data import DataSource
+from fleetfed.cloud_coordinator.api.run import Run
+from fleetfed.cloud_coordinator.api.scaffold import ControlVariates
+from fleetfed.cloud_coordinator.coordinator.training.step import ClipState, ServerState
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.files import write_atomic
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.version import VERSION
+from fleetfed.shared.wire import codec
+
+_DIGEST: Final = hashlib.sha256().digest_size
+
+
+def fingerprint(arguments: object, sources: Iterable[DataSource]) -> bytes:
+    """Return a hash of a call: of its arguments as JSON, its arrays, and the names of its files."""
+    digest = hashlib.sha256(json.dumps([VERSION, arguments], sort_keys=True, default=str).encode())
+    for source in sources:
+        digest.update(repr(source.settings).encode())
+        for array in map(np.asarray, source.arrays if isinstance(source.arrays, tuple) else [source.arrays]):
+            # An array of objects holds their addresses, which differ from process to process.
+            digest.update((array.astype(str) if array.dtype == object else array).tobytes())
+    return digest.digest()
+
+
+@dataclass(frozen=True, slots=True)
+class Checkpoint:
+    """The file of one call of `simulate`: a SHA-256, and the msgpack map that it covers.
+
+    Attributes:
+        path: of the file.
+        call: the `fingerprint` of the call.
+    """
+
+    path: Path
+    call: bytes
+
+    def store(self, run: Run, *, finished: bool) -> None:
+        """Replace the file; a crash leaves the old one.
+
+        Raises:
+            OSError: it cannot be written.
+        """
+        variates = {"": run.variates.fleet, **run.variates.devices} if run.variates.devices else {}
+        content = msgpack.packb(
+            {
+                "call": self.call,
+                "finished": finished,
+                "model": run.model,
+                "card": run.card.encode(),
+                "history": run.history,
+                "state": run.state.encode(),
+                "clips": run.clips and codec.encode(run.clips),
+                "variates": {name: np.asarray(each, dtype="<f4").tobytes() for name, each in variates.items()},
+                "times": run.times,
+            }
+        )
+        write_atomic(self.path, hashlib.sha256(content).digest(), content)
+
+    def load(self, start: Run) -> tuple[Run, bool]:
+        """Return the stored run, or ``start`` if there is no file; and whether the call has finished.
+
+        Raises:
+            ConfigError: the file is damaged, or belongs to another call.
+        """
+        if not self.path.exists():
+            return start, False
+        data, remedy = memoryview(self.path.read_bytes()), "delete it, or give another path"
+        if hashlib.sha256(data[_DIGEST:]).digest() != data[:_DIGEST]:
+            raise ConfigError(f"checkpoint: {self.path} is damaged, or is no checkpoint; {remedy}")
+        stored = msgpack.unpackb(data[_DIGEST:], use_list=False)
+        if stored["call"] != self.call:
+            raise ConfigError(f"checkpoint: {self.path} is of another model, other data or other settings; {remedy}")
+        variates = {name: np.frombuffer(each, dtype="<f4") for name, each in stored["variates"].items()}
+        run = Run(
+            model=stored["model"],
+            card=ModelCard.decode(stored["card"]),
+            history=list(stored["history"]),
+            state=ServerState.decode(stored["state"]),
+            clips=stored["clips"] and codec.decode(ClipState, stored["clips"], limit=len(data)),
+            variates=ControlVariates(variates.pop("", 0.0), variates),
+            times=stored["times"],
+        )
+        return run, stored["finished"]
