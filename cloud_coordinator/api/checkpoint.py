@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -25,9 +25,9 @@ from fleetfed.shared.wire import codec
 _DIGEST: Final = hashlib.sha256().digest_size
 
 
-def fingerprint(arguments: object, sources: Iterable[DataSource]) -> bytes:
-    """Return a hash of a call: of its arguments as JSON, its arrays, and the names of its files."""
-    digest = hashlib.sha256(json.dumps([VERSION, arguments], sort_keys=True, default=str).encode())
+def fingerprint(arguments: object, sources: Iterable[DataSource] = ()) -> bytes:
+    """Return a hash of arguments as JSON, and of data: their arrays, or the names of their files."""
+    digest = hashlib.sha256(json.dumps(arguments, sort_keys=True, default=str).encode())
     for source in sources:
         digest.update(repr(source.settings).encode())
         for array in map(np.asarray, source.arrays if isinstance(source.arrays, tuple) else [source.arrays]):
@@ -42,22 +42,29 @@ class Checkpoint:
 
     Attributes:
         path: of the file.
-        call: the `fingerprint` of the call.
+        call: the `fingerprint` of each part of the call, by the words for that part.
+        rounds: that the call asks for; the next call may ask for more.
     """
 
     path: Path
-    call: bytes
+    call: Mapping[str, bytes]
+    rounds: int
+
+    @property
+    def _parts(self) -> dict[str, bytes]:
+        return {"version of FleetFed": VERSION.encode(), **self.call}
 
     def store(self, run: Run, *, finished: bool) -> None:
         """Replace the file; a crash leaves the old one.
 
         Raises:
-            OSError: it cannot be written.
+            ConfigError: it cannot be written.
         """
         variates = {"": run.variates.fleet, **run.variates.devices} if run.variates.devices else {}
         content = msgpack.packb(
             {
-                "call": self.call,
+                "call": self._parts,
+                "rounds": self.rounds,
                 "finished": finished,
                 "model": run.model,
                 "card": run.card.encode(),
@@ -68,22 +75,30 @@ class Checkpoint:
                 "times": run.times,
             }
         )
-        write_atomic(self.path, hashlib.sha256(content).digest(), content)
+        try:
+            write_atomic(self.path, hashlib.sha256(content).digest(), content)
+        except OSError as error:
+            raise ConfigError(f"checkpoint: {self.path} cannot be written: {error.strerror}") from error
 
     def load(self, start: Run) -> tuple[Run, bool]:
-        """Return the stored run, or ``start`` if there is no file; and whether the call has finished.
+        """Return the stored run, or ``start`` if there is no file; and whether no round is left to run.
 
         Raises:
-            ConfigError: the file is damaged, or belongs to another call.
+            ConfigError: the file is unreadable or damaged, or belongs to another call.
         """
         if not self.path.exists():
             return start, False
-        data, remedy = memoryview(self.path.read_bytes()), "delete it, or give another path"
+        try:
+            data = memoryview(self.path.read_bytes())
+        except OSError as error:
+            raise ConfigError(f"checkpoint: {self.path} cannot be read: {error.strerror}") from error
         if hashlib.sha256(data[_DIGEST:]).digest() != data[:_DIGEST]:
-            raise ConfigError(f"checkpoint: {self.path} is damaged, or is no checkpoint; {remedy}")
+            raise ConfigError(f"checkpoint: {self.path} is damaged, or is no checkpoint; give another path")
         stored = msgpack.unpackb(data[_DIGEST:], use_list=False)
-        if stored["call"] != self.call:
-            raise ConfigError(f"checkpoint: {self.path} is of another model, other data or other settings; {remedy}")
+        changed = [name for name, value in self._parts.items() if stored["call"].get(name) != value]
+        if changed or self.rounds < stored["rounds"]:
+            what = f"differs in its {', '.join(changed)}" if changed else f"asked for {stored['rounds']} rounds"
+            raise ConfigError(f"checkpoint: {self.path} is of a call that {what}; repeat it, or give another path")
         variates = {name: np.frombuffer(each, dtype="<f4") for name, each in stored["variates"].items()}
         run = Run(
             model=stored["model"],
@@ -94,4 +109,4 @@ class Checkpoint:
             variates=ControlVariates(variates.pop("", 0.0), variates),
             times=stored["times"],
         )
-        return run, stored["finished"]
+        return run, stored["finished"] and self.rounds == stored["rounds"]

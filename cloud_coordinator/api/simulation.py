@@ -88,8 +88,9 @@ def simulate(
             then cut to fit the training time.
         replay: a coordinator's state folder; its plans and contributors are used in place of new ones.
         stop: called with each round's row; a true result ends the run.
-        checkpoint: a file that is written before each round and at the end; the same call goes on from it. It is
-            refused after a change of model, arrays or settings, but changes to functions and files are not noticed.
+        checkpoint: a file that is written before each round and at the end; the same call goes on from it, also
+            with more rounds. Changes of model, arrays or settings are refused; those within functions and files are
+            not noticed.
         seed: of a ready model's weights, of the selection, and as ``run.seed`` of each device; at least 1.
         executor: runs the tasks; threads by default. It changes no bit of the result. With one for each device id,
             a device trains where its data are.
@@ -134,8 +135,13 @@ def simulate(
     if checkpoint is not None:
         if configured.rounds.privacy or replay or strategy is not None:
             raise ConfigError("checkpoint does not go with privacy, replay or an object as server")
-        call = [start.sha256, len(start.history), tables, seed, scaffold, [(each.id, each.labels) for each in devices]]
-        kept = Checkpoint(Path(checkpoint), fingerprint(call, sources))
+        functions = [each is not None for each in (combine, trainer, pace)]
+        call = {
+            "first model": fingerprint([start.sha256, len(start.history)]),
+            "data": fingerprint([(device.id, device.labels) for device in devices], sources),
+            "settings": fingerprint([tables | {"rounds": table | {"rounds": 0}}, seed, scaffold, functions]),
+        }
+        kept = Checkpoint(Path(checkpoint).expanduser(), call, rounds)
         run, finished = kept.load(start)
         if progress and len(run.history) > len(start.history):
             print(f"{checkpoint} has the rounds up to {run.history[-1]['round']}", flush=True)

@@ -42,38 +42,43 @@ def test_only_the_interrupted_round_is_repeated(tmp_path: Path, settings: dict[s
     assert rows[0]["round"] == 3
 
 
-def test_a_call_that_has_ended_trains_no_further(tmp_path: Path) -> None:
+def test_a_call_that_has_ended_trains_on_only_for_more_rounds(tmp_path: Path) -> None:
     stopped = run(4, stop=bool, checkpoint=tmp_path / "kept")
     assert run(4, checkpoint=tmp_path / "kept").history == stopped.history
+    assert results(run(5, checkpoint=tmp_path / "kept")) == results(run(5))
 
 
 @pytest.mark.parametrize(
-    "changes",
+    ("changes", "words"),
     [
-        {"rounds": 2},
-        {"epochs": 2},
-        {"seed": 2},
-        {"holdout": 0.1},
-        {"validation": (X, Y)},
-        {"data": PARTS | {"d-01": PARTS["d-02"]}},
+        ({"rounds": 1}, "asked for 2 rounds"),
+        ({"epochs": 2}, "its settings"),
+        ({"pace": lambda *_: 1}, "its settings"),
+        ({"seed": 2}, "its first model, settings"),
+        ({"holdout": 0.1}, "its data"),
+        ({"validation": (X, Y)}, "its data"),
+        ({"data": PARTS | {"d-01": PARTS["d-02"]}}, "its data"),
     ],
 )
-def test_another_call_does_not_get_or_replace_the_checkpoint(tmp_path: Path, changes: dict[str, Any]) -> None:
+def test_another_call_is_told_what_differs(tmp_path: Path, changes: dict[str, Any], words: str) -> None:
     path = tmp_path / "kept"
-    run(1, checkpoint=path)
+    run(checkpoint=path)
     before = path.read_bytes()
-    with pytest.raises(ConfigError, match="other data or other settings; delete it"):
-        run(**{"rounds": 1, "checkpoint": path, **changes})
+    with pytest.raises(ConfigError, match=f"{words}; repeat it"):
+        run(checkpoint=path, **changes)
     assert path.read_bytes() == before
 
 
-def test_a_damaged_file_is_refused(tmp_path: Path) -> None:
+def test_a_damaged_file_and_an_unusable_path_are_refused(tmp_path: Path) -> None:
     path = tmp_path / "kept"
     run(1, checkpoint=path)
     for content in (path.read_bytes()[:-1], b""):
         path.write_bytes(content)
         with pytest.raises(ConfigError, match="damaged, or is no checkpoint"):
             run(1, checkpoint=path)
+    for unusable in (tmp_path, path / "below a file"):
+        with pytest.raises(ConfigError, match=r"checkpoint: .* cannot be"):
+            run(1, checkpoint=unusable)
 
 
 @pytest.mark.parametrize(
