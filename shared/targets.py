@@ -108,6 +108,9 @@ class Targets:
                 cure = "leave the targets out if they are the inputs, or build the model with --task regression"
                 raise DataError(DataProblem.UNFIT, f"{message}: {cure}")
             return np.empty((examples, 0), dtype=np.float32)
+        if y.dtype == object and all(isinstance(each, str) for each in y.flat):
+            # pandas keeps text as objects.
+            y = y.astype(str)
         return self._as_classes(y, where) if self.of_classes else self._as_numbers(y, where)
 
     def _as_classes(self, y: Array, where: str) -> Array:

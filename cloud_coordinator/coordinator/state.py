@@ -804,6 +804,8 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         if round_.enough:
             self.state = State.STEPPING
             return [StartStep(round_.number), PublishStatus()]
+        if not round_.exchanges:
+            return self._abort(f"{RejectReason.EXPIRED}: no gateway answered in time", now)
         have, need = round_.revealed, round_.minimum
         return self._abort(f"{RejectReason.BELOW_MINIMUM}: {have} of at least {need} contributors", now)
 

@@ -46,11 +46,15 @@ async def resume_run(path: Path, rounds: int, screen: Screen, *, keep: bool = Fa
         async with stop_on_exit(fleet):
             layout.write_access_list(folder, keyring)
             port = await fleet.start_embedded()
+            before = run.traffic(fleet)
             await fleet.start_roles()
             screen.say(f"{len(fleet.topology.devices)} devices are running again; logs in {folder.logs}")
             everybody = topology.of_members([each for each in keyring.members if not each.revoked])
-            if elsewhere := len(everybody.devices) - len(fleet.topology.devices):
-                screen.say(f"Devices that run elsewhere: {elsewhere}. The columns up and down leave out their traffic")
+            if elsewhere := {each.id for each in everybody.devices} - {each.id for each in fleet.topology.devices}:
+                screen.say(
+                    f"Not started, since no device.toml is here: {', '.join(sorted(elsewhere))}. Rounds wait for these "
+                    "devices, and the columns up and down leave out their traffic"
+                )
             # The coordinator starts together with all other processes, which takes a while on a small or busy machine.
             watcher = fleet.operator(layout.WATCHER, port)
             async with ControlClient(watcher, timeout=run.FIRST_ROUND_SECONDS) as client:
@@ -58,7 +62,7 @@ async def resume_run(path: Path, rounds: int, screen: Screen, *, keep: bool = Fa
                 last = max((int(entry["round"]) for entry in status.history), default=0)
                 private = privacy.choose("", everybody, fraction=1)
                 await client.request(Command.ROUND_START, {"rounds": rounds, **private.rounds(everybody)})
-                made = await run.watch(fleet, client, screen, rounds, card.metric, last=last)
+                made = await run.watch(fleet, client, screen, rounds, card.metric, last=last, before=before)
             await run.catch_up(fleet, max(each.version for each in made))
             screen.close()
             if keep:

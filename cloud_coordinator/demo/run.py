@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
+from fleetfed.cloud_coordinator.coordinator.control import aborts, cohorts
 from fleetfed.cloud_coordinator.coordinator.control.errors import CommandFailedError
 from fleetfed.cloud_coordinator.demo import keras_source, layout, privacy, report, sources, topology
 from fleetfed.cloud_coordinator.demo.display import Screen
@@ -35,7 +36,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.files import write_atomic
 from fleetfed.shared.metric import Metric
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.wire.messages import Status
+from fleetfed.shared.wire.messages import Outcome, Status
 
 _CATCH_UP: Final = 60.0
 """Seconds that every device has to download the last model."""
@@ -314,7 +315,14 @@ def _settings(options: Options, recipe: _Recipe, folder: Folder, tree: Topology,
 
 
 async def watch(
-    fleet: FleetProcesses, client: ControlClient, screen: Screen, wanted: int, metric: Metric, *, last: int = 0
+    fleet: FleetProcesses,
+    client: ControlClient,
+    screen: Screen,
+    wanted: int,
+    metric: Metric,
+    *,
+    last: int = 0,
+    before: tuple[int, int] = (0, 0),
 ) -> list[RoundFacts]:
     """Display the rounds until the last one is over; return them.
 
@@ -325,9 +333,10 @@ async def watch(
         wanted: number of rounds to wait for.
         metric: of the model.
         last: number of the last round before them.
+        before: the devices' `traffic` before them.
     """
     rounds: list[RoundFacts] = []
-    reported: dict[str, str] = {}
+    reported: set[str] = set()
     statuses = client.watch()
     while True:
         try:
@@ -340,19 +349,29 @@ async def watch(
         for entry in status.history:
             if int(entry["round"]) > last:
                 last = int(entry["round"])
-                up, down = _wire(fleet)
-                rounds.append(report.facts(entry, metric, wire_up=up, wire_down=down))
+                up, down = traffic(fleet)
+                rounds.append(report.facts(entry, metric, wire_up=up - before[0], wire_down=down - before[1]))
                 screen.round(rounds[-1])
-        for device, reason in fleet.not_ready().items():
-            if reported.get(device) != reason:
-                reported[device] = reason
-                screen.say(f"{device} is {reason}")
+        for problem in _problems(fleet, status, has_round=bool(rounds)):
+            if problem not in reported:
+                reported.add(problem)
+                screen.say(problem)
         screen.progress(_progress(status, wanted))
         if status.state in _RESTING and rounds:
             return rounds
 
 
-def _wire(fleet: FleetProcesses) -> tuple[int, int]:
+def _problems(fleet: FleetProcesses, status: Status, *, has_round: bool) -> list[str]:
+    """Return why devices are not ready, and why the last round of this run was aborted."""
+    found = [f"{device} is {reason}" for device, reason in fleet.not_ready().items()]
+    if has_round and status.history[-1]["outcome"] == Outcome.ABORTED:
+        found.append(f"A round was aborted: {aborts.explain(status.history[-1])}")
+        found += (f"{cohorts.shortage(site)}: {cohorts.remedy(site)}" for site in status.below_cohort)
+    return found
+
+
+def traffic(fleet: FleetProcesses) -> tuple[int, int]:
+    """Return the bytes that the local devices have sent and received, in all of their runs."""
     wires: list[Mapping[str, int]] = [status.get("wire", {}) for status in fleet.statuses("devices").values()]
     return sum(wire.get("sent", 0) for wire in wires), sum(wire.get("received", 0) for wire in wires)
 

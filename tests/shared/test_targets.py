@@ -36,6 +36,7 @@ PETS = card(Task.MULTI_LABEL, (3,), 3, ("cat", "dog", "fish"))
         (NUMBER, np.array([[0.5], [-2.5]]), [[0.5], [-2.5]]),
         (card(Task.REGRESSION, (2, 1)), np.array([[1, 2], [3, 4]]), [[[1.0], [2.0]], [[3.0], [4.0]]]),
         (SIGMOID, np.array([[1.0], [0.0]]), [1, 0]),
+        (card(Task.CLASSIFICATION, (2,), 2, ("cat", "dog")), np.array(["dog", "cat"], dtype=object), [1, 0]),
         (PIXELS, np.array([[[0, 1], [2, 0]]], np.uint8), [[[0, 1], [2, 0]]]),
         (PIXELS, np.array([[[0.0, 1.0], [2.0, 0.0]]])[..., None], [[[0, 1], [2, 0]]]),
         (PIXELS, np.eye(3)[[[[0, 1], [2, 0]]]], [[[0, 1], [2, 0]]]),

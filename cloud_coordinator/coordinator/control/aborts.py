@@ -81,7 +81,8 @@ def remedy(row: Mapping[str, Any], labels: Mapping[str, str]) -> str:
     """
     declined: Mapping[str, int] = row.get("declined", {})
     if not declined:
-        named = "`fleetfed fleet devices --outcome silent` names the devices"
+        # They are silent, or have become not ready during the round.
+        named = "`fleetfed fleet devices` lists these devices first"
         return f"{named}; if they need more time, raise the deadline" if silent_devices(row) else ""
     reason = max(declined, key=lambda each: (declined[each], each))
     if reason == DeclineReason.LABELS and labels:

@@ -129,7 +129,7 @@ def devices(
             )
             for row in rows
         ),
-        empty="no such device",
+        empty="no device matches",
         spare=("software", "heard", "version", "labels", "training"),
     )
     if found["matched"] > len(rows):

@@ -29,7 +29,7 @@ from fleetfed.shared import extras, plugins
 @click.option(
     "--checkpoint",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="A file from which the same command goes on after an interrupt.",
+    help="A file from which the same command goes on after an interrupt, or with more --rounds.",
 )
 @output.json_option
 def simulate(
@@ -71,7 +71,9 @@ def simulate(
         "seed": seed,
         "progress": not as_json,
     } | given
-    run = simulation.simulate(start, parts, **arguments)
+    path = sources.find(data)
+    named = dict(zip(sources.files(path), parts, strict=True)) if path.is_dir() else parts
+    run = simulation.simulate(start, named, **arguments)
     facts = {"sha256": run.sha256} | ({} if out is None else {"file": str(run.save(out))})
     if as_json:
         output.print_json(facts | {"history": run.history})

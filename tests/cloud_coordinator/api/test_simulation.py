@@ -204,6 +204,13 @@ def test_the_shell_does_the_same(tmp_path: Path, capsys: pytest.CaptureFixture[s
     assert json.loads(capsys.readouterr().out)["sha256"] == as_run(out).sha256
 
 
+def test_the_command_names_devices_after_their_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    for name in ("attic", "bath"):
+        np.savez(tmp_path / f"{name}.npz", x=X[:40], y=Y[:40])
+    assert app.run(["simulate", "digits", str(tmp_path), "--rounds=1", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["history"][0]["participants"] == ["attic", "bath"]
+
+
 @pytest.mark.tensorflow
 @pytest.mark.filterwarnings("ignore")
 def test_a_keras_model_goes_in_and_comes_back_trained() -> None:

@@ -346,6 +346,14 @@ def test_a_coordinator_that_was_cut_off_blames_no_gateway() -> None:
     assert driver.machine.awaited == {"b"}
 
 
+def test_a_round_that_no_gateway_answers_does_not_blame_the_devices() -> None:
+    driver = Driver(machine())
+    driver.open("a")
+    assert driver.machine.round is not None
+    done = driver.tick(driver.machine.round.expires - driver.now)
+    assert events.StoreAbort(1, "expired: no gateway answered in time") in done
+
+
 def test_too_few_contributors_abort_the_round_and_the_next_waits_longer_each_time() -> None:
     driver = Driver(machine(quorum_minimum=2))
     driver.open("a")

@@ -17,6 +17,7 @@ from fleetfed.cloud_coordinator.demo import display
 from fleetfed.cloud_coordinator.demo.layout import Folder
 from fleetfed.cloud_coordinator.demo.sources import digits
 from fleetfed.cloud_coordinator.operator.cli.app import run
+from fleetfed.cloud_coordinator.operator.cli.output import EXIT_INTERRUPTED
 from fleetfed.cloud_coordinator.operator.client import ControlClient
 from fleetfed.device import CurrentModel
 
@@ -39,7 +40,7 @@ def fleetfed(folder, *arguments):
 
 
 class Killer(display.Lines):
-    """Kills a device of the running fleet, and interrupts the program once the device is restarted."""
+    """Kills a device of the running fleet, and interrupts the program after its restart or an aborted round."""
 
     def __init__(self, device: Path) -> None:
         self.said = io.StringIO()
@@ -50,7 +51,7 @@ class Killer(display.Lines):
         super().say(text)
         if "keeps running" in text:
             os.kill(json.loads((self._device / "state" / "status.json").read_text())["pid"], signal.SIGKILL)
-        elif "restarting it" in text:
+        elif "restarting it" in text or "was aborted" in text:
             os.kill(os.getpid(), signal.SIGINT)
 
 
@@ -74,8 +75,17 @@ def test_a_fleet_trains_ones_model_and_goes_on_with_one_device_more(folder, monk
     monkeypatch.setitem(ControlClient.__init__.__kwdefaults__, "timeout", 0.001)
     assert run(["quickstart", "--rounds", "1", "--keep"]) == 0
     assert "3 devices are running again" in screen.said.getvalue()
+    (cells,) = (line.split() for line in screen.said.getvalue().splitlines() if line.split()[:1] == ["2"])
+    sent = sum(json.loads(path.read_text())["wire"]["sent"] for path in folder.glob("fleet/[abk]*/state/status.json"))
+    assert cells[4] == "kB"
+    assert 1000 * float(cells[3]) <= sent - report["wire_bytes_up"] + 50, "the first run's traffic is not shown again"
     assert "bath was killed from outside; restarting it" in screen.said.getvalue()
     assert json.loads((attic / "state" / "status.json").read_text())["release"]["version"] == 3
+
+    (attic / "data.npz").unlink()
+    assert run(["quickstart", "--rounds", "1"]) == EXIT_INTERRUPTED
+    assert "attic is not ready: " in screen.said.getvalue()
+    assert "a site had fewer updates than minimum_cohort" in screen.said.getvalue()
 
 
 def test_a_fleet_that_is_there_is_not_replaced(folder, capsys):
