@@ -35,6 +35,9 @@ def _cells(table: Table, row: Measured) -> dict[str, str]:
         for mark in table.marks:
             first = next((number for number, score in enumerate(row.accuracy, start=1) if score >= mark), None)
             cells[f"{100 * mark:g} % in round"] = str(first or "none")
+            if first and row.bytes_up:
+                up, down = (size(sum(each[:first])) for each in (row.bytes_up, row.bytes_down))
+                cells[f"{100 * mark:g} % in round"] += f" ({up} up, {down} down)"
     cells["examples trained"] = f"{sum(row.examples):,}"
     if row.bytes_up:
         updates = sum(row.rounds_of.values())

@@ -9,7 +9,7 @@ import pytest
 
 from fleetfed.cloud_coordinator.api.settings import rounds_table
 from fleetfed.cloud_coordinator.benchmarks.papers import PAPERS
-from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
+from fleetfed.cloud_coordinator.coordinator.config import ClipConfig, OptimizerConfig, RoundSettings
 from fleetfed.cloud_coordinator.operator.cli import app
 from fleetfed.shared import config
 from tests.cloud_coordinator.benchmarks.test_datasets import write_mnist
@@ -44,5 +44,7 @@ def test_missing_data_and_tables_are_named(capsys: pytest.CaptureFixture[str]) -
 def test_the_settings_of_every_row_are_valid() -> None:
     for table in (table for paper in PAPERS.values() for table in paper.tables.values()):
         for row in (*table.rows.values(), table.later or {}):
-            settings = {name: value for name, value in {**table.settings, **row}.items() if name != "server"}
+            settings = {**table.settings, **row}
+            config.build(OptimizerConfig, settings.pop("server", {}), where=table.title)
+            config.build(ClipConfig, settings.pop("clips", {}), where=table.title)
             config.build(RoundSettings, rounds_table(settings.pop("rounds"), settings), where=table.title)
