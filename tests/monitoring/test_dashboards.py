@@ -151,7 +151,8 @@ def scraped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]:
 def test_every_panel_shows_data_of_a_demo(scraped: Prometheus, name: str) -> None:
     # Devices tell once a minute at most.
     deadline = time.monotonic() + 120
-    missing = list(queries(name))
+    # The demo's model is a classifier, so it has an accuracy and no error.
+    missing = [(title, query) for title, query in queries(name) if query != "fleetfed_model_error"]
     while missing and time.monotonic() < deadline:
         missing = [(title, query) for title, query in missing if not scraped.shows(query)]
         if missing:
