@@ -174,9 +174,11 @@ def simulate(
                 print(progress_line(row), flush=True)
             if stop is not None and stop(row):
                 break
+    run = simulated.server.run
     if kept is not None:
-        kept.store(simulated.server.run, finished=True)
-    return simulated.server.run
+        # After aborted rounds, the next call tries again: their cause may have been mended.
+        kept.store(run, finished=not run.history[-1]["reason"])
+    return run
 
 
 def _devices(data: FleetData, labels: Mapping[str, Mapping[str, str]], defaults: DataConfig) -> list[SimulatedDevice]:

@@ -48,6 +48,13 @@ def test_a_call_that_has_ended_trains_on_only_for_more_rounds(tmp_path: Path) ->
     assert results(run(5, checkpoint=tmp_path / "kept")) == results(run(5))
 
 
+def test_a_call_that_gave_up_after_aborted_rounds_tries_again(tmp_path: Path) -> None:
+    with pytest.warns(UserWarning, match="10 aborted rounds"):
+        run(1, pace=lambda *_: None, checkpoint=tmp_path / "kept")
+    last = run(1, pace=lambda *_: 0, checkpoint=tmp_path / "kept").history[-1]
+    assert (last["round"], last["outcome"]) == (11, "committed")
+
+
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
