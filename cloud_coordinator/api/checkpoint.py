@@ -41,9 +41,9 @@ class Checkpoint:
     """The file of one call of `simulate`: a SHA-256, and the msgpack map that it covers.
 
     Attributes:
-        path: of the file.
-        call: the `fingerprint` of each part of the call, by the words for that part.
-        rounds: that the call asks for; the next call may ask for more.
+        path: where the file is.
+        call: the `fingerprint` of each part of the call, by the name that errors give that part.
+        rounds: how many the call asks for; the next call may ask for more.
     """
 
     path: Path
@@ -98,7 +98,9 @@ class Checkpoint:
         changed = [name for name, value in self._parts.items() if stored["call"].get(name) != value]
         if changed or self.rounds < stored["rounds"]:
             what = f"differs in its {', '.join(changed)}" if changed else f"asked for {stored['rounds']} rounds"
-            raise ConfigError(f"checkpoint: {self.path} is of a call that {what}; repeat it, or give another path")
+            raise ConfigError(
+                f"checkpoint: the call that wrote {self.path} {what}; repeat that call, or give another path"
+            )
         variates = {name: np.frombuffer(each, dtype="<f4") for name, each in stored["variates"].items()}
         run = Run(
             model=stored["model"],

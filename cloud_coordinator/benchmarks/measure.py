@@ -52,7 +52,7 @@ class Measured:
 
 
 class Bench:
-    """Measures tables on one set of data, and keeps finished rows and rounds, so that a second call goes on there.
+    """Measures tables on one set of data; a second call reuses the rows and rounds that the first one finished.
 
     Args:
         data: of devices and test.

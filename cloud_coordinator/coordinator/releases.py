@@ -253,8 +253,8 @@ class Verdict:
         for device in (device for each in lists for device in each.devices):
             # A device that is away has not seen the release, and what it last said is about another one.
             # One that is not ready cannot store or check it.
-            silent = device.life in (Life.LOST, Life.DISCONNECTED, Life.NOT_READY)
-            if not silent and is_for(release, device.id, site=device.site, labels=device.labels):
+            cannot_judge = device.life in (Life.LOST, Life.DISCONNECTED, Life.NOT_READY)
+            if not cannot_judge and is_for(release, device.id, site=device.site, labels=device.labels):
                 devices += 1
                 # A full disk says nothing about the model.
                 if device.held_back not in ("", HeldBack.NOT_STORED):

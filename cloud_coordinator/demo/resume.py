@@ -52,8 +52,8 @@ async def resume_run(path: Path, rounds: int, screen: Screen, *, keep: bool = Fa
             everybody = topology.of_members([each for each in keyring.members if not each.revoked])
             if elsewhere := {each.id for each in everybody.devices} - {each.id for each in fleet.topology.devices}:
                 screen.say(
-                    f"Not started, since no device.toml is here: {', '.join(sorted(elsewhere))}. Rounds wait for these "
-                    "devices, and the columns up and down leave out their traffic"
+                    f"These devices have no device.toml here and were not started: {', '.join(sorted(elsewhere))}. "
+                    "Rounds wait for them, and the columns up and down leave out their traffic"
                 )
             # The coordinator starts together with all other processes, which takes a while on a small or busy machine.
             watcher = fleet.operator(layout.WATCHER, port)

@@ -21,7 +21,7 @@ _CLOCK: Final = 60_000
 """Clock difference in milliseconds from which a device is reported."""
 _CONTEST: Final = 3_600_000
 """Milliseconds for which a shared identity is reported; its programs disconnect each other every 15 minutes or less."""
-_UNWELL: Final = frozenset({Life.LOST, Life.DISCONNECTED, Life.NOT_READY})
+_TROUBLED: Final = frozenset({Life.LOST, Life.DISCONNECTED, Life.NOT_READY})
 _BAD: Final = frozenset({DeviceOutcome.REFUSED, DeviceOutcome.LEFT_OUT, DeviceOutcome.SILENT, DeviceOutcome.DECLINED})
 
 Key = tuple[int, str, str]
@@ -98,7 +98,7 @@ def _is_contested(contested: int, now: int) -> bool:
 def _is_well(device: DeviceSummary, now: int) -> bool:
     """Return whether a device has no problem; faster than `notes`, because it is called for the whole fleet."""
     return not (
-        device.life in _UNWELL
+        device.life in _TROUBLED
         or device.outcome in _BAD
         or device.held_back
         or _is_contested(device.contested, now)

@@ -71,7 +71,7 @@ def test_another_call_is_told_what_differs(tmp_path: Path, changes: dict[str, An
     path = tmp_path / "kept"
     run(checkpoint=path)
     before = path.read_bytes()
-    with pytest.raises(ConfigError, match=f"{words}; repeat it"):
+    with pytest.raises(ConfigError, match=f"{words}; repeat that call"):
         run(checkpoint=path, **changes)
     assert path.read_bytes() == before
 
