@@ -95,7 +95,6 @@ class MaskedRules(ModeRules):
     def __init__(self, plan: Plan, split: Split, ring: Ring) -> None:
         super().__init__(plan, ring)
         self.split = split
-        self.minimum_cohort = split.minimum_cohort
         self._body_size = body_size(ring.layout.n_words)
         self._bucket_size = masked_size(ring) + _BUCKET_ROOM
         check_suite(split.suite)
@@ -127,6 +126,10 @@ class MaskedRules(ModeRules):
         if header.compressed or not header.body_size == header.raw_size == self._body_size:
             detail = f"{header.body_size} bytes of body where {self._body_size} are due"
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
+
+    def shortfall(self, owners: Sequence[str]) -> int:
+        """Return how many updates are missing for the minimum cohort, or for the minimum of owners."""
+        return max(0, self.split.minimum_cohort - len(owners), self.split.minimum_owners - len(set(owners)))
 
     def check_part(self, owners: Sequence[str], *, proposed: int) -> None:
         """Reject a set whose sum would reveal too much about single devices."""

@@ -71,12 +71,7 @@ class ModeRules(ABC):
     Args:
         plan: as signed.
         ring: its arithmetic.
-
-    Attributes:
-        minimum_cohort: fewest updates that a sum may have; 0 for no minimum.
     """
-
-    minimum_cohort = 0
 
     def __init__(self, plan: Plan, ring: Ring) -> None:
         self.plan = plan
@@ -126,6 +121,10 @@ class ModeRules(ABC):
     def compare(self, lengths: Mapping[str, UpdateLength]) -> SiteComparison:
         """Compare the lengths of a site's updates, by device; nothing is compared if the mode hides them."""
         return SiteComparison()
+
+    def shortfall(self, owners: Sequence[str]) -> int:
+        """Return the fewest further updates that a site needs for a sum, given the owner of each that it has."""
+        return 0
 
     def check_part(self, owners: Sequence[str], *, proposed: int) -> None:  # noqa: B027 - most modes accept all
         """Check whether a commit may be answered with a sum.

@@ -5,6 +5,7 @@ Rules (docs/protocol.md, Gateway 2 to 7):
 - ``open``: updates, declines and proposals from below are accepted. It closes when every expected gateway has proposed
   and the quorum's fraction of the expected devices has answered, at `close_time`, or once the tier above accepts no
   more proposals. If the plan limits the time for training, a quorum waits until slow devices have had that time.
+  No quorum closes a site that lacks updates or owners for a minimum, while its awaited devices can still bring them.
   A site without a quorum closes with fewer answers once devices that are awake have had that time twice.
   `Participants` has the expected members.
 - ``proposed``: the set is fixed; the proposal is sent again until the coordinator's commit.
@@ -246,6 +247,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self._rejected_devices: dict[str, str] = {}
         self._opened = now
         self._sleeping = set(sleeping)
+        self._lost: set[str] = set()
         self._connected = connected
         self._closed_above = False
         self._retry_at: int | None = None
@@ -420,6 +422,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             self._participants[kind].leave(name)
         if event.life is Life.SLEEPING:
             self._sleeping.add(name)
+        (self._lost.add if event.life is Life.LOST else self._lost.discard)(name)
         return self._close_if_due(now)
 
     def _selected(self, device: str) -> bool:
@@ -456,11 +459,14 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         if not self.expected:
             earliest = self._opened + EMPTY_SITE_WAIT if self._empty_site else 0
             return min(latest, max(earliest, self.context.settled))
-        # 1e-9: a fraction such as 0.7 of 10 must not become 8.
-        needed = max(1, math.ceil(plan.quorum.fraction * len(self.expected) - 1e-9))
-        if self.answered < needed:
+        if self.answered < max(1, self._part(plan.quorum.fraction)):
             return min(latest, max(self.context.settled, self._wait_for_overdue()))
-        return min(latest, max(self.context.settled, self._wait_for_slow(), self._wait_for_absent()))
+        return min(latest, max(self.context.settled, self._wait_for_slow(), self._wait_for_cohort()))
+
+    def _part(self, fraction: float) -> int:
+        """Return a fraction of the expected devices, rounded up."""
+        # 1e-9: a fraction such as 0.7 of 10 must not become 8.
+        return math.ceil(fraction * len(self.expected) - 1e-9)
 
     @property
     def _end_of_training(self) -> int:
@@ -477,17 +483,27 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
     def _wait_for_overdue(self) -> int:
         """Return until when a site without a quorum waits for devices that have let their training time pass."""
         enough = self.answered >= self.record.plan.quorum.overdue * len(self.expected)
-        if not (enough and self._end_of_training and len(self.record.accepted) >= self.rules.minimum_cohort):
+        if not (enough and self._end_of_training) or self._shortfall:
             return NEVER
         # The time of a device that was asleep begins whenever it wakes up.
         if self._sleeping & self._participants[MemberKind.DEVICE].awaited:
             return NEVER
         return 2 * self._end_of_training - self._opened
 
-    def _wait_for_absent(self) -> int:
-        """Return until when absent devices may complete a masked sum; 0 if they are not needed."""
-        held, absent = len(self.record.accepted), self._participants[MemberKind.DEVICE].absent
-        return self._twice_the_time if held < self.rules.minimum_cohort <= held + len(absent) else 0
+    def _wait_for_cohort(self) -> int:
+        """Return until when a quorum waits for devices that can make up its shortfall; 0 if none is needed or can."""
+        devices = self._participants[MemberKind.DEVICE]
+        working = devices.awaited - self._lost
+        if not 0 < self._shortfall <= len(working) + len(devices.absent):
+            return 0
+        # Closing now would void the other updates, so a device that is still at work gets all the time there is.
+        return NEVER if working else self._twice_the_time
+
+    @property
+    def _shortfall(self) -> int:
+        """The fewest further updates that this site needs for its sum, and for its share of the fleet's minimum."""
+        owners = [each.owner for each in self.record.accepted.values()]
+        return max(self.rules.shortfall(owners), self._part(self.record.plan.quorum.share) - len(owners))
 
     @property
     def _twice_the_time(self) -> int:

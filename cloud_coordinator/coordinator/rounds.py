@@ -217,6 +217,7 @@ class Rounds:
                 base=base,
                 card=card,
                 tiers=coordinator.machine.fleet.tiers,
+                devices=coordinator.machine.fleet.devices,
                 now=now,
                 nonce=self._randomness(16),
                 policy=verifier.policy.version,
@@ -718,6 +719,7 @@ def make_plan(
     tiers: int,
     now: int,
     nonce: bytes,
+    devices: int = 0,
     seconds: float = 0.0,
     policy: int = 0,
     quarantined: tuple[str, ...] = (),
@@ -735,6 +737,7 @@ def make_plan(
         tiers: gateways between a device and the coordinator, at most.
         now: unix milliseconds.
         nonce: 16 unpredictable bytes.
+        devices: that are ready or asleep in the fleet; 0 for unknown.
         seconds: that devices have for training; 0 takes the time of the settings.
         policy: version of the pinned policy in force.
         quarantined: ids of the quarantined devices.
@@ -758,6 +761,7 @@ def make_plan(
     learnable = not settings.update_bytes and history.rounds < settings.statistics_rounds
     live = settings.training.live_statistics and learnable
     quantization = _quantization(settings, base, card, live=live)
+    selected = settings.fraction * devices
     projection = None
     if settings.update_bytes:
         projection = choose_projection(
@@ -783,6 +787,7 @@ def make_plan(
             fraction=settings.quorum_fraction,
             overdue=settings.quorum_overdue if settings.quorum_fraction < 1 else 1.0,
             minimum=settings.quorum_minimum,
+            share=min(1.0, settings.quorum_minimum / selected) if selected and settings.quorum_minimum > 1 else 0.0,
             cohort_cap=settings.cohort_cap,
         ),
         weighting=settings.weighting,

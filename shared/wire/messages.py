@@ -289,12 +289,15 @@ class Quorum:
         fraction: a leaf gateway closes once this part of the devices that it expects has answered.
         overdue: the part that is enough once the others have had their training time twice, unless one is asleep.
         minimum: fewest contributors, fleet-wide, for the result to become a version.
+        share: ``minimum`` as a fraction of the fleet's selected devices. A gateway sees its own site alone, so it waits
+            for updates from this fraction of its devices.
         cohort_cap: most contributors to one sum; the lanes are sized for it.
     """
 
     fraction: Fraction = 1.0
     overdue: Fraction = 1.0
     minimum: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
+    share: Annotated[float, Range(0.0, 1.0)] = 0.0
     cohort_cap: Annotated[int, Range(1, limits.MAX_COHORT)] = 1000
 
 

@@ -162,6 +162,46 @@ def test_without_a_quorum_overdue_devices_are_given_up_and_sleeping_ones_are_not
         assert machine.next_deadline() == plan.deadline
 
 
+def masked_plan(seconds: float, **split: Any) -> Plan:
+    return replace(FLEET.plan(1, quorum=0.8, split=FLEET.split(**split))[0], training=Training(seconds=seconds))
+
+
+@pytest.mark.parametrize("seconds", [0.0, 2.0])
+@pytest.mark.parametrize("gateways", [(), ("below",)])
+@pytest.mark.parametrize("split", [{"minimum_cohort": 5}, {"minimum_cohort": 2, "minimum_owners": 2}])
+def test_a_quorum_waits_for_a_device_without_which_the_site_has_no_sum(
+    make: Make, seconds: float, gateways: tuple[str, ...], split: dict[str, int]
+) -> None:
+    plan = masked_plan(seconds, **split)
+    machine = make(*"abcde", plan=plan, gateways=gateways)
+    for name in gateways:
+        machine.handle(child(name, *"vwxyz"), T0)
+    for name in "abcd":
+        machine.handle(update(name), T0 + 100)
+    assert machine.next_deadline() == plan.deadline
+    assert "MakeProposal" in kinds(machine.handle(replace(update("e"), owner="other"), plan.deadline - 1))
+
+
+def test_a_quorum_waits_for_the_sites_share_of_the_fleets_minimum(make: Make) -> None:
+    plan = replace(PLAN, quorum=replace(PLAN.quorum, fraction=0.8, share=0.8))
+    machine = make(*"abcde", plan=plan)
+    machine.handle(declined("a"), T0)
+    for name in "bcd":
+        machine.handle(update(name), T0 + 100)
+    assert machine.next_deadline() == plan.deadline
+
+
+def test_a_quorum_does_not_wait_for_a_sum_that_no_connected_device_can_complete(make: Make) -> None:
+    hopeless, lost = (make(*"abcde", plan=masked_plan(2.0, minimum_cohort=cohort)) for cohort in (6, 5))
+    lost.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="e", life=Life.LOST), T0)
+    for machine in (hopeless, lost):
+        for name in "abcd":
+            machine.handle(update(name), T0)
+        assert machine.next_deadline() == T0 + 2_400
+    lost.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="e", life=Life.READY), T0)
+    assert lost.next_deadline() == lost.record.plan.deadline
+
+
 def test_without_a_training_time_a_quorum_waits_twice_as_long_as_its_devices_took(make: Make) -> None:
     machine = make("a", "b", plan=FLEET.plan(1, quorum=0.5)[0])
     machine.handle(update("a"), T0 + 3_000)

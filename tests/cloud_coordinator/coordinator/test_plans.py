@@ -34,7 +34,7 @@ BASE = VersionRecord(
 )
 
 
-def plan_of(rounds: int = 0, *, card: Any = CARD, **settings: Any) -> Plan:
+def plan_of(rounds: int = 0, *, card: Any = CARD, devices: int = 0, **settings: Any) -> Plan:
     return make_plan(
         RoundSettings(**settings),
         number=1,
@@ -42,6 +42,7 @@ def plan_of(rounds: int = 0, *, card: Any = CARD, **settings: Any) -> Plan:
         card=card,
         history=History(since=5, rounds=rounds),
         tiers=1,
+        devices=devices,
         now=1,
         nonce=bytes(16),
     )
@@ -89,3 +90,8 @@ def test_updates_are_finer_while_they_carry_statistics() -> None:
     card = replace(CARD, kinds=(TensorKind.TRAINED, TensorKind.VARIANCE))
     assert [plan_of(rounds, card=card).quantization.bits for rounds in range(3)] == [12, 12, 4]
     assert plan_of(0).quantization.bits == 4
+
+
+def test_every_site_is_asked_for_its_share_of_the_fleets_minimum() -> None:
+    assert plan_of(devices=20, quorum_minimum=9, fraction=0.5).quorum.share == 0.9
+    assert plan_of(devices=1).quorum.share == 0, "any one update of any site is enough"
