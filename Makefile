@@ -48,8 +48,9 @@ test: $(VENV)/.dev ## Run the default tests
 	$(BIN)/python -m pytest $(PARALLEL)
 
 .PHONY: generated
-generated: $(VENV)/.dev ## Rewrite the example messages and the tables in docs/ after a change of messages, settings or metrics
+generated: $(VENV)/.dev ## Rewrite the example messages, the list of formats and the tables in docs/ after a change of messages, settings or metrics
 	$(BIN)/python tests/vectors/make_wire.py
+	$(BIN)/python tests/vectors/make_formats.py
 	$(BIN)/python docs/generate.py
 
 .PHONY: brokers

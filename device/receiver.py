@@ -21,10 +21,11 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Certificate, Role
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.trust.waiting import RETRYABLE, PendingBroadcasts
-from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import MessageKind, parse_head
 from fleetfed.shared.wire.masking import Cosign, suite_of
 from fleetfed.shared.wire.messages import Life, Manifest, Plan, Presence, Receipt, Revocations, RoundEnd
+from fleetfed.shared.wire.presence import read_presence
 from fleetfed.shared.wire.results import Results
 from fleetfed.shared.wire.topics import BlobTopic, Broadcast, BroadcastTopic, MemberTopic, Topic, Verb, parse
 
@@ -138,7 +139,7 @@ class DeviceReceiver:
                 self._check_node(by, "results")
                 return ResultsArrived(results)
             case BroadcastTopic(what=Broadcast.NODE):
-                self.node = codec.decode(Presence, payload, limit=limits.MAX_SMALL_MESSAGE)
+                self.node = read_presence(payload)
                 return NodeReady(retained) if self.node.life is Life.READY else None
             case BroadcastTopic(what=Broadcast.REVOKED):
                 lists, _, by = verifier.open(payload, Revocations, kind=MessageKind.REVOCATIONS, now=now)

@@ -55,6 +55,7 @@ from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.chunks import first_chunk
 from fleetfed.shared.wire.messages import Life
+from fleetfed.shared.wire.presence import format_mismatch
 from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
 
 _log = logging.getLogger(__name__)
@@ -667,6 +668,8 @@ class DeviceRuntime:
             return "this device's own certificate was revoked: issue a new identity"
         if not self._sender.online:
             return not_connected("the broker", self._session.trouble.cause)
+        if mismatch := format_mismatch("the gateway", self._receiver.node):
+            return mismatch
         if self._trust.status(self._clock()).get("stale"):
             return "the trust metadata has expired: no update is made"
         return ""

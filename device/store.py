@@ -4,6 +4,7 @@
 
     state/
       lock           held by the running process
+      format         see `fleetfed.shared.state_directory`
       record         floors, models, fates of the newest answers; replaced as a whole, with a digest
       ledger         see `Ledger`; the record has the participations that it must hold at least
       hedge          32 random bytes that go into every mask's seed; made once
@@ -43,6 +44,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.model.step import StepBound, VersionPath, step_rms
 from fleetfed.shared.schema import Length, Range
+from fleetfed.shared.state_directory import check_format
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.envelope import KeyId, digest
 from fleetfed.shared.wire.fields import Bytes32, Count, Id
@@ -68,6 +70,8 @@ _LEDGER_LOST: Final = (
     "with an empty state folder"
 )
 _NO_BOUND: Final = StepBound()
+_REPLACEABLE: Final = ("record", "models", "cards", "parts", "answers", "revoked", "optimizer.bin")
+"""What is discarded of a state directory of another format. The ledger stays, and so does the applications' model."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,6 +107,7 @@ class DeviceStore:
         self._lock = ExitStack()
         self._lock.enter_context(lock_directory(directory))
         try:
+            check_format(directory, replaceable=_REPLACEABLE)
             self.downloads = BlobStore(directory / "parts", disk=self._disk)
             for folder in (self._models, self._cards, self._answers):
                 folder.mkdir(exist_ok=True)

@@ -33,6 +33,7 @@ example:
 """,
     load=load,
     make=_make,
+    replaceable=("journal.db*", "relay", "revoked.bin"),
 )
 
 

@@ -49,8 +49,8 @@ _TOGETHER: Final = 32
 """Most jobs in one batch; handling their results blocks the event loop for a few milliseconds."""
 SMALL: Final = 1 << 18
 """Most values of a model whose updates are decoded and added on the event loop; that takes a few milliseconds."""
-_FROM_ABOVE: Final = frozenset({RejectReason.BELOW_POLICY, RejectReason.STALE_TRUST})
-"""Reasons to reject a plan that are logged as warnings, since the whole site then takes no part."""
+_FROM_ABOVE: Final = frozenset({RejectReason.BELOW_POLICY, RejectReason.STALE_TRUST, RejectReason.UNKNOWN_VERSION})
+"""Reasons that are logged as warnings, since a whole site or a member then takes no part until an operator acts."""
 _DETAIL: Final = 500
 """Most characters of a rejection's detail that are sent, however many tiers have added to it."""
 _EXPANDED: Final = 8

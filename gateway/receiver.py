@@ -38,6 +38,7 @@ from fleetfed.shared.wire.messages import (
     Revocations,
     RoundEnd,
 )
+from fleetfed.shared.wire.presence import format_mismatch, read_presence
 from fleetfed.shared.wire.results import Results
 from fleetfed.shared.wire.topics import (
     CLOUD_SITE,
@@ -204,7 +205,9 @@ class GatewayReceiver:
         kind, member = where.kind, where.member
         match where.verb:
             case Verb.STATE:
-                presence = codec.decode(Presence, payload, limit=limits.MAX_SMALL_MESSAGE) if payload else None
+                presence = read_presence(payload) if payload else None
+                if mismatch := format_mismatch(member, presence):
+                    self._executor.count("a presence", RejectReason.UNKNOWN_VERSION, mismatch)
                 if presence is not None and presence.is_outdated(self._clock()):
                     presence = None
                 answer = clock_answer(payload, presence, now=self._clock()) if presence is not None and live else None
@@ -450,7 +453,7 @@ class GatewayReceiver:
                 if self._on_trust_metadata(payload):
                     self._waiting_broadcasts.prerequisite_arrived()
             case BroadcastTopic(what=Broadcast.NODE) if payload:
-                self._node(codec.decode(Presence, payload, limit=limits.MAX_SMALL_MESSAGE), live=live)
+                self._node(read_presence(payload), live=live)
             case MemberTopic(member=self._gateway, verb=Verb.LINK):
                 up = parse_link(payload)
                 if up is not None:

@@ -51,6 +51,7 @@ from fleetfed.shared.trust.sequence import SequenceFile
 from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import Life, Need
+from fleetfed.shared.wire.presence import format_mismatch
 from fleetfed.shared.wire.topics import CLOUD_SITE, UPSTREAM_BROADCASTS, Broadcast, MemberKind, SiteTopics, Verb
 
 _log = logging.getLogger(__name__)
@@ -462,6 +463,8 @@ class Gateway(Service):
             return not_connected("the broker upstream", self._above.trouble.cause)
         if not self._bridge_up:
             return f"the bridge to site {self.upstream.site} is down"
+        if mismatch := format_mismatch("the node upstream", self.receiver.node):
+            return mismatch
         if self.trust.status(self.clock()).get("stale"):
             return "the trust metadata has expired, so every plan is rejected: have the owners sign it again"
         if self.certificate.serial in self._verifier.revocations.serials:

@@ -55,6 +55,7 @@ class ServiceCommands(Generic[C]):
         examples: command lines and other text at the end of ``--help``.
         load: reads the settings.
         make: creates the service; called on its event loop.
+        replaceable: as for `fleetfed.shared.state_directory.check_format`.
     """
 
     role: str
@@ -62,6 +63,7 @@ class ServiceCommands(Generic[C]):
     examples: str
     load: Callable[[Path], C]
     make: Callable[[C], Service]
+    replaceable: tuple[str, ...]
 
     def main(self, argv: Sequence[str] | None = None) -> int:
         """Run the command line; return the exit code."""
@@ -73,7 +75,7 @@ class ServiceCommands(Generic[C]):
             log_format = arguments.log_format or config.log_format
             configure_logging(self.role, arguments.log_level or config.log_level, log_format=log_format)
             wait = arguments.wait if arguments.until_idle else None
-            run_program(config.state, lambda: self.make(config).until_idle(wait))
+            run_program(config.state, lambda: self.make(config).until_idle(wait), replaceable=self.replaceable)
         except NotReadyError as error:
             console.print_error(f"fleetfed-{self.role}", error)
             return FAILED

@@ -21,6 +21,23 @@ T = TypeVar("T")
 CONSTANT: Final = {"constant": True}
 """Metadata of a field that is no setting: a file may not have it, and only tests give it another value."""
 
+REMOVED: Final = {
+    "target_accuracy": "0.2: write target in its place",
+    "broker.protocol": "0.2: delete it",
+    "broker.session_expiry": "0.2: delete it",
+    "BrokerConfig.monitoring": "0.2: delete it",
+    "BrokerConfig.sys_interval": "0.2: delete it",
+    "CoordinatorConfig.monitoring.sites": "0.2: delete it",
+    "GatewayConfig.monitoring.devices": "0.2: delete it",
+    "HelperConfig.request_mib": "0.2: delete it",
+}
+"""Settings of earlier versions, by the end of their path, each with the version that removed it and what to do."""
+
+
+def removal(path: str) -> str:
+    """Return the entry of `REMOVED` for a setting such as ``CoordinatorConfig.rounds.name``; empty for none."""
+    return next((text for name, text in REMOVED.items() if f".{name}." in f".{path}."), "")
+
 
 def load(cls: type[T], path: Path, *, defaults: Mapping[str, Any] | None = None) -> T:
     """Read a TOML file as ``cls``; relative paths in it begin at the file's folder.
@@ -86,4 +103,6 @@ def build(cls: type[T], table: dict[str, Any], *, where: str, base: Path = Path(
     try:
         return schema.build(cls, table, folder=base)
     except SchemaError as error:
+        if removed := removal(".".join((cls.__name__, *error.path))):
+            error.text = f"this setting was removed in FleetFed {removed}"
         raise ConfigError(f"{where}: {error}") from error

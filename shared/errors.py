@@ -30,7 +30,7 @@ class RejectReason(StrEnum):
     TOO_LARGE = "too_large"
     """Larger than the limit for its kind, before or after decompression."""
     UNKNOWN_VERSION = "unknown_version"
-    """A message version that this program does not speak."""
+    """Another format than this program's: the sender runs another version of FleetFed."""
     BAD_SIGNATURE = "bad_signature"
     """The signature does not match the signed bytes."""
     BAD_CERTIFICATE = "bad_certificate"

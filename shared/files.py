@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import hashlib
 import os
 import secrets
 from collections.abc import Iterator
@@ -11,6 +12,8 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.shared.errors import ConfigError, FolderInUseError
+
+_CHECKSUM: Final = 32
 
 
 class Disk:
@@ -83,6 +86,17 @@ def write_atomic(path: Path, *parts: bytes | memoryview, mode: int = 0o644, disk
             error.filename = str(path)
         raise
     disk.sync(path.parent)
+
+
+def add_checksum(content: bytes) -> bytes:
+    """Return ``content`` followed by its BLAKE2b-256, for `strip_checksum`."""
+    return content + hashlib.blake2b(content, digest_size=_CHECKSUM).digest()
+
+
+def strip_checksum(stored: bytes) -> bytes | None:
+    """Return the content that `add_checksum` was given; None if any byte has changed."""
+    content = stored[:-_CHECKSUM]
+    return content if add_checksum(content) == stored else None
 
 
 @contextmanager

@@ -15,7 +15,7 @@ import logging
 import os
 import signal
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Collection, Coroutine, Iterable
 from pathlib import Path
 from typing import Any, Final, Protocol, Self
 
@@ -29,6 +29,7 @@ from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.monitoring.server import MonitoringServer
 from fleetfed.shared.on_demand import POLL, IdleWatch, Workload
+from fleetfed.shared.state_directory import check_format
 from fleetfed.shared.systemd import Notifier, run_watchdog
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.version import software_version
@@ -49,12 +50,13 @@ class Runnable(Protocol):
         """Ask `run` to return."""
 
 
-def run_program(state: Path | None, make: Callable[[], Runnable]) -> None:
+def run_program(state: Path | None, make: Callable[[], Runnable], *, replaceable: Collection[str] | None = ()) -> None:
     """Run a program until SIGTERM or SIGINT.
 
     Args:
         state: its folder, which no second process may use meanwhile; None for a program without one.
         make: creates the program, on its event loop.
+        replaceable: as for `check_format`.
 
     Raises:
         ConfigError: a setting is wrong, or another process uses the folder.
@@ -68,6 +70,8 @@ def run_program(state: Path | None, make: Callable[[], Runnable]) -> None:
         await program.run()
 
     with single_error(state or Path()), lock_directory(state) if state else contextlib.nullcontext():
+        if state:
+            check_format(state, replaceable=replaceable)
         asyncio.run(run())
 
 

@@ -1,13 +1,30 @@
-"""The version, which the package is built with, for presence, status and ``--version``.
+"""The version of the package, and the number of the formats that it reads and writes.
 
 Not read from the installed package's metadata: that would load an e-mail parser, 1.5 MB of a device's memory.
 """
 
 from __future__ import annotations
 
-VERSION = "0.1.0"
+from typing import Final
+
+VERSION = "0.2.0"
+
+FORMAT: Final = 2
+"""Number of the formats of messages, trust metadata and state directories; programs work together if theirs is equal.
+
+``tests/vectors/formats.txt`` lists what it stands for. A change raises this number and the minor version.
+"""
+FIRST_FORMAT: Final = 1
+"""The format of whatever does not state one."""
+OTHER_FORMAT: Final = "other_format"
+"""The problem of a member whose program has another `FORMAT`, as a stable label."""
 
 
 def software_version(role: str) -> str:
     """``fleetfed-ROLE VERSION``."""
     return f"fleetfed-{role} {VERSION}"
+
+
+def other_format(what: str, found: object, expected: int = FORMAT) -> str:
+    """Return the sentence that says that ``what`` has another format than this program uses."""
+    return f"{what} has format {found}, and FleetFed {VERSION} uses format {expected}"

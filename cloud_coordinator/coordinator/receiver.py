@@ -35,6 +35,7 @@ from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.envelope import Digest, Head, MessageKind, decode_signed, digest, parse_head
 from fleetfed.shared.wire.masking import MaskSums
 from fleetfed.shared.wire.messages import Census, Life, Need, Presence, Proposal, Reveal
+from fleetfed.shared.wire.presence import format_mismatch, read_presence
 from fleetfed.shared.wire.selection import check_invited
 from fleetfed.shared.wire.topics import CLOUD_SITE, Direction, MemberKind, MemberTopic, Verb, parse
 from fleetfed.shared.wire.update import UpdateExtension
@@ -117,14 +118,18 @@ class CoordinatorReceiver:
                 raise RemoteProtocolError(RejectReason.MALFORMED, f"topic {topic}")
             assert isinstance(parsed, MemberTopic)
             self._check_limits(parsed, payload)
-            if live and parsed.verb is Verb.STATE and payload:
-                self._answer_clock(parsed, payload)
+            if parsed.verb is Verb.STATE and payload:
+                presence = read_presence(payload)
+                if mismatch := format_mismatch(parsed.member, presence):
+                    _log.warning("%s", mismatch)
+                elif live:
+                    self._answer_clock(parsed, payload, presence)
             await self._route(parsed, payload)
         except RemoteProtocolError as error:
             self._coordinator.rejected.add(error.reason)
             _log.warning("%s: message rejected: %s", topic, error, extra={"reason": str(error.reason)})
-        for waiting, presence in self._limits.due(self._coordinator.clock()):
-            await self.message(self._coordinator.topics.up(waiting.kind, waiting.member, waiting.verb), presence)
+        for waiting, refused in self._limits.due(self._coordinator.clock()):
+            await self.message(self._coordinator.topics.up(waiting.kind, waiting.member, waiting.verb), refused)
 
     def _check_limits(self, topic: MemberTopic, payload: bytes) -> None:
         """Reject a packet that exceeds its sender's rate limits."""
@@ -142,7 +147,7 @@ class CoordinatorReceiver:
         member, coordinator = topic.member, self._coordinator
         match topic.kind, topic.verb:
             case MemberKind.GATEWAY, Verb.STATE:
-                presence = codec.decode(Presence, payload, limit=limits.MAX_SMALL_MESSAGE) if payload else None
+                presence = read_presence(payload) if payload else None
                 if presence is not None and presence.is_outdated(coordinator.clock()):
                     presence = None
                 if coordinator.fleet.update_presence(
@@ -176,9 +181,8 @@ class CoordinatorReceiver:
             case _:
                 raise RemoteProtocolError(RejectReason.MALFORMED, f"{topic.kind.name} says {topic.verb.name}")
 
-    def _answer_clock(self, topic: MemberTopic, payload: bytes) -> None:
+    def _answer_clock(self, topic: MemberTopic, payload: bytes, presence: Presence) -> None:
         """Send the fleet's time to a member whose clock differs from it (`FleetClock`)."""
-        presence = codec.decode(Presence, payload, limit=limits.MAX_SMALL_MESSAGE)
         answer = clock_answer(payload, presence, now=self._coordinator.clock())
         if answer is not None:
             message_id, head = answer
@@ -193,7 +197,7 @@ class CoordinatorReceiver:
 
     def _helper(self, helper: str, payload: bytes) -> None:
         coordinator = self._coordinator
-        presence = codec.decode(Presence, payload, limit=limits.MAX_SMALL_MESSAGE) if payload else None
+        presence = read_presence(payload) if payload else None
         if coordinator.helpers.update_presence(helper, presence, coordinator.clock()):
             coordinator.on_fleet_change()
 

@@ -41,6 +41,7 @@ example:
 """,
     load=load,
     make=_make,
+    replaceable=("helper.db*", "revoked.bin"),
 )
 
 

@@ -41,11 +41,12 @@ from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.sequence import SequenceFile
 from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.trust.waiting import PendingBroadcasts
-from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.chunks import Assembler, split
 from fleetfed.shared.wire.envelope import Digest, Head, MessageKind, decode_message, digest, open_body, parse_head
 from fleetfed.shared.wire.masking import MaskRequest, MaskSums, SealKey
 from fleetfed.shared.wire.messages import Commit, Life, Presence, Receipt, Revocations
+from fleetfed.shared.wire.presence import format_mismatch, read_presence
 from fleetfed.shared.wire.topics import (
     CLOUD_SITE,
     Broadcast,
@@ -189,6 +190,8 @@ class Helper(Service):
         """Return why this helper cannot serve now; empty if it can."""
         if not self._session.connected:
             return not_connected("the broker", self._session.trouble.cause)
+        if mismatch := format_mismatch("the coordinator", self._coordinator):
+            return mismatch
         if self.trust.status(self.clock()).get("stale"):
             return "the trust metadata has expired: no round counts"
         return ""
@@ -239,7 +242,7 @@ class Helper(Service):
                     if await self._in_thread(lambda: self.trust.take(payload, now=self.clock())):
                         self._waiting.prerequisite_arrived()
                 case BroadcastTopic(what=Broadcast.NODE) if payload:
-                    self._coordinator = codec.decode(Presence, payload, limit=limits.MAX_SMALL_MESSAGE)
+                    self._coordinator = read_presence(payload)
                     # A coordinator may have just subscribed, and some brokers send retained messages only for a
                     # subscription to exactly that topic.
                     if self._coordinator.life is Life.READY and not retained:

@@ -364,7 +364,13 @@ class Keyring:
     def _listed(self) -> Revocations | None:
         """Return the signed list on disk."""
         encoded = self.revocations()
-        return None if encoded is None else decode_message(Revocations, encoded)[0]
+        try:
+            return None if encoded is None else decode_message(Revocations, encoded)[0]
+        except RemoteProtocolError as error:
+            raise StorageError(
+                f"{self.directory / 'revocations.bin'}: {error}. Delete it, and run `fleetfed keys revoke --config "
+                "operator.toml`, which signs the list again"
+            ) from error
 
     def _revocation_lists(self, members: Sequence[IssuedIdentity], *, now: int, in_force: Revocations | None) -> None:
         """Bring both lists in line with the register; a new list is signed only if its content changes."""

@@ -32,9 +32,10 @@ from fleetfed.shared.mqtt.diagnosis import diagnose
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.sequence import SequenceFile
-from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import MessageId, MessageKind
 from fleetfed.shared.wire.messages import Command, Life, Presence, Request, Response, Revocations, Status
+from fleetfed.shared.wire.presence import format_mismatch, read_presence
 from fleetfed.shared.wire.topics import (
     CLOUD_SITE,
     Broadcast,
@@ -261,6 +262,8 @@ class ControlClient:
         return answer.result()
 
     async def _explain_silence(self, command: str, seconds: float) -> str:
+        if mismatch := format_mismatch("the coordinator", self._coordinator):
+            return mismatch
         if not self._session.connected:
             why = await asyncio.to_thread(diagnose, self.connection)
             return (
@@ -300,7 +303,7 @@ class ControlClient:
         try:
             match parse(topic):
                 case BroadcastTopic(what=Broadcast.NODE):
-                    self._coordinator = codec.decode(Presence, payload, limit=limits.MAX_SMALL_MESSAGE)
+                    self._coordinator = read_presence(payload)
                     if self._coordinator.life is Life.READY and not retained:
                         # The coordinator has just connected; before its first subscription the broker kept no messages
                         # for it.

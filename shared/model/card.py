@@ -174,8 +174,9 @@ class ModelCard:
         """Read a card from bytes of a peer or a file.
 
         Raises:
-            RemoteProtocolError: `TOO_LARGE`, `MALFORMED` or `OUT_OF_RANGE`; nothing else, for any bytes.
+            RemoteProtocolError: `TOO_LARGE`, `MALFORMED`, `UNKNOWN_VERSION` or `OUT_OF_RANGE`, and nothing else.
         """
+        codec.check_format(data, what="the model card", expected=FORMAT, limit=limits.MAX_MANIFEST)
         card = codec.decode(cls, data, limit=limits.MAX_MANIFEST)
         card.validate()
         return card

@@ -26,6 +26,7 @@ from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.tuf import Metadata, Root, Snapshot, Targets, Timestamp, bad
 from fleetfed.shared.trust.verifier import Authority, Trust
+from fleetfed.shared.version import FORMAT
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.limits import KIB
 from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT, Directory, TrustBundle
@@ -82,9 +83,10 @@ class TrustSet:
             now: unix milliseconds.
 
         Raises:
-            RemoteProtocolError: `TOO_LARGE`, `MALFORMED`, `BAD_METADATA` or `STALE_TRUST`; only the root may have
-                changed.
+            RemoteProtocolError: `TOO_LARGE`, `MALFORMED`, `UNKNOWN_VERSION`, `BAD_METADATA` or `STALE_TRUST`; only the
+                root may have changed.
         """
+        codec.check_format(data, what="the trust metadata", expected=FORMAT, limit=MAX_BUNDLE)
         bundle = _decode(data)
         before = self._root.signed.version
         try:

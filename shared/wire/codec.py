@@ -18,9 +18,15 @@ import msgpack
 from fleetfed.shared import schema
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.schema import SchemaError
+from fleetfed.shared.version import FIRST_FORMAT, other_format
 from fleetfed.shared.wire import limits
 
 T = TypeVar("T")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Formatted:
+    format: int = FIRST_FORMAT
 
 
 def encode(value: Any) -> bytes:
@@ -72,6 +78,17 @@ def decode(cls: type[T], data: bytes | memoryview, *, limit: int) -> T:
         error.path.insert(0, cls.__name__)
         reason = RejectReason.OUT_OF_RANGE if error.out_of_range else RejectReason.MALFORMED
         raise RemoteProtocolError(reason, str(error)) from error
+
+
+def check_format(data: bytes | memoryview, *, what: str, expected: int, limit: int) -> None:
+    """Reject a msgpack map whose entry ``format`` is not ``expected``, before its other entries are judged.
+
+    Raises:
+        RemoteProtocolError: `UNKNOWN_VERSION`, with ``what`` in its detail; or as `decode`.
+    """
+    found = decode(_Formatted, data, limit=limit).format
+    if found != expected:
+        raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, other_format(what, found, expected))
 
 
 def unpack(data: bytes | memoryview, *, limit: int) -> Any:

@@ -22,13 +22,13 @@ from enum import IntEnum
 from typing import Final, NewType, TypeVar
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.version import FORMAT, other_format
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.compression import decompress
 
 T = TypeVar("T")
 
 MAGIC: Final = b"FFM1"
-VERSION: Final = 1
 SIGNATURE_SIZE: Final = 64
 MAX_EXTENSION: Final = 3840
 MAX_CERTIFICATE: Final = 512
@@ -156,7 +156,7 @@ class Header:
         """Return the header's bytes, `HEADER_SIZE` of them."""
         return _HEADER.pack(
             MAGIC,
-            VERSION,
+            FORMAT,
             self.kind,
             _FLAG_ZSTD if self.compressed else 0,
             0,
@@ -249,8 +249,8 @@ def parse_head(data: bytes | memoryview) -> Head:
     ) = _HEADER.unpack_from(view)
     if magic != MAGIC:
         raise RemoteProtocolError(RejectReason.MALFORMED, f"magic {magic!r}")
-    if version != VERSION:
-        raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, f"message version {version}, this is {VERSION}")
+    if version != FORMAT:
+        raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, other_format("the message", version))
     try:
         kind = MessageKind(kind_code)
     except ValueError as error:

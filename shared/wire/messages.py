@@ -14,6 +14,7 @@ from typing import Annotated, Any, Final
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.metric import Metric
 from fleetfed.shared.schema import Length, Range
+from fleetfed.shared.version import FORMAT
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.defence import Defence
 from fleetfed.shared.wire.fields import (
@@ -555,12 +556,14 @@ class Presence(MemberState):
         serial: of the member's certificate, so that no round waits for a revoked member; 0 for unknown.
         until: when that certificate ends, because no list names it any more then; 0 for unknown.
         on_demand: whether this node exits when it is idle; members that run on demand stay until it says ``sleeping``.
+        format: of its program; `fleetfed.shared.wire.presence` reads a presence of any format.
     """
 
     session: Count
     serial: Count = 0
     until: Millis = 0
     on_demand: bool = False
+    format: Count = FORMAT
 
     def is_outdated(self, now: int) -> bool:
         """Return whether it is the last word of a member that no broker lets in any more.

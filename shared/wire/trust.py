@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Annotated, Final
 
 from fleetfed.shared.schema import Length
+from fleetfed.shared.version import FORMAT
 from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.limits import KIB
 
@@ -31,6 +32,7 @@ class TrustBundle:
         snapshot, timestamp: what is current, and until when; empty only before the coordinator has signed them.
         devices: the enrolment service's own word; empty where no such service is delegated to.
         files: what ``targets`` and ``devices`` name by hash, such as the policy.
+        format: of the program that put the bundle together.
     """
 
     roots: Annotated[tuple[Annotated[bytes, Length(1, MAX_ROOT)], ...], Length(1, MAX_ROOTS)]
@@ -39,6 +41,7 @@ class TrustBundle:
     timestamp: Part = b""
     devices: Part = b""
     files: Annotated[dict[Annotated[str, Length(1, 64)], Part], Length(0, 16)] = field(default_factory=dict)
+    format: Count = FORMAT
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -11,6 +11,7 @@ from typing import Any, Final
 from fleetfed.cloud_coordinator.coordinator.control.arguments import Arguments
 from fleetfed.cloud_coordinator.coordinator.control.errors import CommandError
 from fleetfed.shared.clock import format_duration
+from fleetfed.shared.version import OTHER_FORMAT, VERSION
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.devices import DeviceList, DeviceOutcome, DeviceSummary
 from fleetfed.shared.wire.messages import Life
@@ -72,7 +73,9 @@ class DeviceQuery:
 def notes(device: DeviceSummary, *, quarantined: Container[str], now: int) -> list[str]:
     """Return notes for operators about a device, in addition to its state and its last round."""
     found = member_notes(contested=device.contested, clock_offset=device.clock_offset, now=now)
-    if device.problem:
+    if device.problem == OTHER_FORMAT:
+        found.append(f"{OTHER_FORMAT}: runs {device.software}, install {VERSION}")
+    elif device.problem:
         found.append(f"{'resting' if device.life is Life.RESTING else 'not ready'}: {device.problem}")
     if device.held_back:
         found.append(f"newest model held back: {device.held_back}")

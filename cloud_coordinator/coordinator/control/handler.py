@@ -52,6 +52,7 @@ from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.envelope import Head, MessageKind, parse_head
 from fleetfed.shared.wire.messages import Command, Life, Request, Response, Revocations
+from fleetfed.shared.wire.presence import format_mismatch
 from fleetfed.shared.wire.topics import MemberKind, Verb
 
 _log = logging.getLogger(__name__)
@@ -565,6 +566,7 @@ class CommandHandler:
             notes = member_notes(
                 contested=fleet.contested_at(name), clock_offset=presence.clock_offset, now=self._coordinator.clock()
             )
+            notes += filter(None, [format_mismatch("it", presence)])
             row |= {"since": presence.since, "software": presence.software, "notes": notes}
         if census is not None:
             names = ("site", "level", "devices", "ready", "sleeping", "lost", "model_version", "round", "answered")

@@ -33,7 +33,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     VersionRecord,
 )
 from fleetfed.shared.blobstore import BlobStore
-from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.envelope import Digest, Head, MessageId, decode_message
 from fleetfed.shared.wire.messages import BlobRef
@@ -109,6 +109,10 @@ def own_message(message: bytes, cls: type[T]) -> tuple[T, Head]:
     try:
         return decode_message(cls, message)
     except RemoteProtocolError as error:
+        if error.reason is RejectReason.UNKNOWN_VERSION:
+            raise StorageError(
+                f'the database is of another version: {error.detail}; see docs/operations.md, "Upgrade"'
+            ) from error
         raise StorageError(f"a stored {cls.__name__} is damaged: {error}") from error
 
 

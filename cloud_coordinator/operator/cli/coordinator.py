@@ -140,7 +140,7 @@ def run(config: Path, log_level: str | None, log_format: str | None, until_idle:
     plugins.search_in(config.parent)
     settings = CoordinatorConfig.load(config)
     configure_logging("coordinator", log_level or settings.log_level, log_format=log_format or settings.log_format)
-    run_program(settings.state, lambda: Runtime(settings).until_idle(wait if until_idle else None))
+    run_program(settings.state, lambda: Runtime(settings).until_idle(wait if until_idle else None), replaceable=None)
     return 0
 
 

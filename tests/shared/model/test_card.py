@@ -33,7 +33,7 @@ def test_unknown_fields_of_a_newer_builder_are_ignored():
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"format": 1}, RejectReason.OUT_OF_RANGE),
+        ({"format": 1}, RejectReason.UNKNOWN_VERSION),
         ({"name": "Digits"}, RejectReason.MALFORMED),
         ({"name": "../etc"}, RejectReason.MALFORMED),
         ({"name": ""}, RejectReason.OUT_OF_RANGE),
