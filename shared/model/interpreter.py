@@ -274,7 +274,10 @@ class Model:
             yield
         self._invoked.add(signature)
 
-    def _run(self, signature: str, **inputs: Any) -> dict[str, Any]:
+    def _run(self, signature: str, **inputs: Array) -> dict[str, Any]:
+        # LiteRT's aarch64 wheels (1.4 to 2.4) overwrite the heap when an input has no axis. Other wheels do not, so
+        # without this line only a 64-bit ARM device would show the mistake.
+        assert all(value.ndim for value in inputs.values()), f"{signature} was given a scalar"
         with self._quiet_at_first(signature):
             result: dict[str, Any] = self._runner(signature)(**inputs)
         return result
@@ -288,9 +291,10 @@ class Model:
         name = optimizers.training_signature(optimizer)
         numbers = optimizers.step_constants(optimizer, self.steps)
         names = self._names(name)
-        loss = self._run(name, **feeds, **{key: value for key, value in numbers.items() if key in names})["loss"]
+        vectors = {key: value.reshape(1) for key, value in numbers.items() if key in names}
+        loss = self._run(name, **feeds, **vectors)["loss"]
         self.steps += 1
-        return float(loss)
+        return float(loss.item())
 
     def _read(self, signature: str, parts: dict[str, Floats]) -> None:
         """Copy some of a signature's outputs into arrays of their size."""

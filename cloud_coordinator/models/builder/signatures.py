@@ -9,7 +9,8 @@
 - ``get_slots() -> f000, ..., s000, ...`` and ``set_slots``: the optimizer's state, of trained tensors
 
 ``y`` is absent where the target is the input. `fleetfed.shared.model.optimizers` has the rule of a step, and makes its
-numbers; ``live`` exists only with batch normalization, ``clip`` only where it was asked for.
+numbers; ``live`` exists only with batch normalization, ``clip`` only where it was asked for. Each number has the shape
+(1,). No input is a scalar, because LiteRT's aarch64 wheels overwrite the heap when they resize one.
 
 The optimizer's slots and the anchor start as copies of the weights. In the file these are one and the same constant, so
 the weights stand in it exactly once and slots cost no bytes; the first step multiplies them by 0. `set_weights` writes
@@ -63,9 +64,9 @@ class Signatures:
 
     def functions(self) -> list[Any]:
         """Return every signature as a concrete function, whose name the converter gives to the signature."""
-        scalar = tf.TensorSpec(())
+        number = tf.TensorSpec((1,))
         optional = [name for name, wanted in (("live", self._programs.live), ("clip", self._clip)) if wanted]
-        numbers = dict.fromkeys([*_COMMON, *optional], scalar)
+        numbers = dict.fromkeys([*_COMMON, *optional], number)
         weights = {f"w{place:03}": _spec(f"w{place:03}", value) for place, value in enumerate(self._theta)}
         slots = {name: _spec(name, variable) for name, variable in self._slots().items()}
 
@@ -79,7 +80,7 @@ class Signatures:
             signature.__name__ = name
             return tf.function(signature, autograph=False).get_concrete_function(*specs, **named)
 
-        batch, adam = examples(self._programs.batch), dict.fromkeys(_ADAM, scalar)
+        batch, adam = examples(self._programs.batch), dict.fromkeys(_ADAM, number)
         return [
             function("infer", self._infer, *self._programs.interface.feeds(None)),
             function("evaluate", self._evaluate, *examples(None)),
@@ -117,6 +118,7 @@ class Signatures:
 
     def _train(self, *feeds: Tensor, **numbers: Tensor) -> dict[str, Tensor]:
         *examples, w = feeds
+        numbers = {name: tf.reshape(value, []) for name, value in numbers.items()}
         # 1 for a real example, 0 for what fills up a short batch, by arithmetic that every runtime vectorizes.
         real = tf.nn.relu6(w * 1e30) * (1 / 6)
         mask = tf.reshape(real / tf.maximum(tf.reduce_sum(real), 1.0), [1, -1])

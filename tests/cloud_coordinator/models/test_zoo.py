@@ -6,6 +6,7 @@ import pytest
 from fleetfed.cloud_coordinator.models import zoo
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.runtime import make_interpreter
 from fleetfed.shared.model.table import read_weights, split_weights
 
 PARAMETERS = {"digits": 6_090, "fedkeeper_cnn": 582_026, "fedkeeper_dense": 397_510, "wrist": 18_622}
@@ -29,6 +30,15 @@ def test_every_ready_model_loads_with_the_documented_size(name):
         scores = model.infer(np.zeros((2, *made.card.input_shape), dtype=np.float32))
     assert scores.shape == (2, made.card.classes)
     assert np.allclose(scores.sum(axis=1), 1, atol=1e-5)
+
+
+@pytest.mark.parametrize("name", zoo.NAMES)
+def test_no_signature_declares_a_scalar_input(name):
+    """LiteRT's aarch64 wheels overwrite the heap when they resize an input without an axis."""
+    interpreter = make_interpreter(model_content=zoo.load(name).data)
+    for signature in interpreter.get_signature_list():
+        inputs = interpreter.get_signature_runner(signature).get_input_details()
+        assert [key for key, details in inputs.items() if not len(details["shape"])] == [], signature
 
 
 @pytest.mark.parametrize("name", zoo.NAMES)

@@ -35,7 +35,11 @@ def test_what_is_shipped_is_what_the_builder_builds(name):
     from fleetfed.cloud_coordinator.models.zoo.ship import shipped_files
 
     folder = Path(zoo.__file__).parent
-    for file_name, built in shipped_files(name).items():
+    files = shipped_files(name)
+    ours, theirs = ModelCard.decode(files[f"{name}.card"]).builder, zoo.load_card(name).builder
+    if ours != theirs:
+        pytest.skip(f"the shipped files were built with {theirs}, and this is {ours}")
+    for file_name, built in files.items():
         shipped = folder.joinpath(file_name).read_bytes()
         if file_name.endswith(".zst"):
             size = ModelCard.decode(folder.joinpath(f"{name}.card").read_bytes()).file_bytes
@@ -44,7 +48,6 @@ def test_what_is_shipped_is_what_the_builder_builds(name):
             same = ModelCard.decode(built) == ModelCard.decode(shipped)
         else:
             same = built == shipped
-        # Equal as long as TensorFlow is the release that the extra `model` pins.
         assert same, f"{file_name} is stale: run python -m fleetfed.cloud_coordinator.models.zoo.ship"
 
 
