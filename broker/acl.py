@@ -159,7 +159,7 @@ def load_acl(path: Path) -> Acl:
         ConfigError: the file cannot be read or a line is not understood.
     """
     try:
-        text = path.read_text()
+        text = path.read_text("utf-8-sig")
     except OSError as error:
         raise ConfigError(f"ACL file {path}: {error.strerror}") from error
     except UnicodeDecodeError as error:

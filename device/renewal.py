@@ -58,7 +58,7 @@ class EnrolmentConfig:
         """
         path = directory / CONFIG_FILE
         try:
-            table = tomllib.loads(path.read_text())
+            table = tomllib.loads(path.read_text("utf-8-sig"))
         except FileNotFoundError:
             return cls()
         except (OSError, tomllib.TOMLDecodeError) as error:

@@ -51,7 +51,7 @@ def load(cls: type[T], path: Path, *, defaults: Mapping[str, Any] | None = None)
         ConfigError: with the file, the key and what to do.
     """
     try:
-        table = tomllib.loads(path.read_text())
+        table = tomllib.loads(path.read_text("utf-8-sig"))
     except FileNotFoundError as error:
         raise ConfigError(f"{path}: {error.strerror}; say with --config where the settings are") from error
     except OSError as error:

@@ -195,7 +195,7 @@ class Keyring:
         """
         path = directory / "fleet.toml"
         try:
-            fleet = tomllib.loads(path.read_text())
+            fleet = tomllib.loads(path.read_text("utf-8-sig"))
             name, public = fleet["fleet"], bytes.fromhex(fleet["authority"])
         except FileNotFoundError:
             raise ConfigError(f"{directory} has no keys; create them with `fleetfed keys init --fleet NAME`") from None

@@ -109,7 +109,7 @@ def _read(path: Path) -> dict[str, Any]:
     try:
         if path.stat().st_size > _LIMIT:
             raise ConfigError(f"{path}: larger than {_LIMIT} bytes: not written by `fleetfed keys sign --export`")
-        request = json.loads(path.read_text())
+        request = json.loads(path.read_text("utf-8-sig"))
         tables = [request[name] for name in ("root", "next", "files")]
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}") from error

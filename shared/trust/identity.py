@@ -71,7 +71,7 @@ class Identity:
             ConfigError: a file is missing, damaged, of another key, or not of the wanted ``role``.
         """
         try:
-            fleet = tomllib.loads((directory / FLEET_FILE).read_text())
+            fleet = tomllib.loads((directory / FLEET_FILE).read_text("utf-8-sig"))
             encoded = (directory / CERTIFICATE_FILE).read_bytes()
             authority = bytes.fromhex(fleet["authority"])
             issuer = bytes.fromhex(fleet.get("issuer", ""))

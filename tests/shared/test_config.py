@@ -95,3 +95,9 @@ def test_what_is_no_setting_any_more_is_named_with_its_value(tmp_path: Path) -> 
     path.write_text("[limits]\nstall_timeout = 30.0\n")
     with pytest.raises(ConfigError, match=r"broker\.toml: limits\.stall_timeout: is no setting any more, .* 60\.0"):
         load_config(path)
+
+
+def test_a_byte_order_mark_is_skipped(tmp_path: Path) -> None:
+    path = tmp_path / "notepad.toml"
+    path.write_text('[broker]\r\nhost = "küche"\r\n', encoding="utf-8-sig")
+    assert load(Sample, path).broker.host == "küche"

@@ -133,7 +133,7 @@ def _find(named: tuple[Path, ...]) -> dict[Path, bytes | None]:
             found[path] = None
             continue
         try:
-            settings = tomllib.loads(path.read_text())
+            settings = tomllib.loads(path.read_text("utf-8-sig"))
             state, identity = path.parent / settings["state"], path.parent / settings["identity"]
         except (OSError, KeyError, TypeError, ValueError) as error:
             raise ConfigError(f"{path}: not the settings of a coordinator or an enrolment service: {error}") from error

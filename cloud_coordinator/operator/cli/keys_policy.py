@@ -75,7 +75,7 @@ def set_(
     """
     keyring, owners = open_owners(directory)
     try:
-        wanted = files.parse_policy(file.read_text(), where=str(file))
+        wanted = files.parse_policy(file.read_text("utf-8-sig"), where=str(file))
         wanted = dataclasses.replace(
             wanted,
             cards=(*wanted.cards, *(_hash(each, "--card") for each in cards)),
