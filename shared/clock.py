@@ -10,6 +10,8 @@ from typing import Final
 DAY: Final = 86_400_000
 """Milliseconds of a day."""
 _LAST_YEAR: Final = 9999
+# macOS has no CLOCK_BOOTTIME. Its CLOCK_MONOTONIC counts the time asleep, which that of Linux does not.
+_STEADY: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def unix_ms() -> int:
@@ -19,7 +21,7 @@ def unix_ms() -> int:
 
 def steady_ms() -> int:
     """Return milliseconds of a clock that is never set, and that goes on while the machine is suspended."""
-    return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
+    return time.clock_gettime_ns(_STEADY) // 1_000_000
 
 
 SHARING: Final = ContextVar("sharing", default=1)

@@ -70,7 +70,7 @@ class Notifier:
             return
         try:
             # A socket of its own each time: it is rare, and systemd may have been replaced in between.
-            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as channel:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
                 channel.setblocking(False)
                 channel.sendto("\n".join(lines).encode(), self._address)
         except OSError as error:

@@ -78,8 +78,8 @@ def test_every_changed_removed_swapped_or_added_line_is_found(
 ) -> None:
     path = written(tmp_path_factory.mktemp("log"), 5)
     lines = path.read_bytes().splitlines(keepends=True)
-    at = data.draw(st.integers(0, 4), "line")
-    match data.draw(st.sampled_from(["change", "remove", "swap", "insert", "cut"]), "tampering"):
+    at = data.draw(st.integers(0, 4), label="line")
+    match data.draw(st.sampled_from(["change", "remove", "swap", "insert", "cut"]), label="tampering"):
         case "change":
             place = data.draw(st.integers(0, len(lines[at]) - 1))
             byte = data.draw(st.integers(0, 255))

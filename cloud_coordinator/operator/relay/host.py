@@ -74,7 +74,7 @@ class Host:
         Args:
             channel: the socket for guests; None for a host without guests.
         """
-        server = None if channel is None else await asyncio.start_unix_server(self._serve, sock=channel)
+        server = None if channel is None else await asyncio.start_unix_server(self._accept, sock=channel)
         try:
             await self._session.run()
         finally:
@@ -124,10 +124,14 @@ class Host:
         else:
             writer.write(frame(event))
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        task = asyncio.current_task()
-        assert task is not None
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        # Given a coroutine, the server would make the task itself and log its cancellation as an error.
+        task = asyncio.create_task(self._serve(reader, writer))
         self._serving.add(task)
+        task.add_done_callback(self._serving.discard)
+        task.add_done_callback(lambda _: writer.close())
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         guest = self._guests[writer] = Listener()
         welcome = Welcome(protocol=PROTOCOL, broker=self._broker, software=VERSION, process=os.getpid())
         writer.write(frame(welcome))
@@ -142,7 +146,6 @@ class Host:
             _log.warning("another program that shares this connection was disconnected: %s", error)
         finally:
             del self._guests[writer]
-            self._serving.discard(task)
             writer.close()
             with contextlib.suppress(SessionLostError):
                 await self.unsubscribe(list(guest.filters))

@@ -10,6 +10,7 @@ import contextlib
 import fcntl
 import os
 import socket
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
@@ -72,8 +73,7 @@ def _address(folder: Path) -> Iterator[str]:
     if len(os.fsencode(path)) <= _LONGEST:
         yield path
         return
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        yield f"/proc/self/fd/{descriptor}/{_SOCKET}"
-    finally:
-        os.close(descriptor)
+    with tempfile.TemporaryDirectory() as short:
+        link = Path(short, "d")
+        link.symlink_to(folder.absolute())
+        yield str(link / _SOCKET)

@@ -104,6 +104,8 @@ async def test_what_somebody_stops_starts_again_if_that_is_wanted(tmp_path: Path
 
 
 def test_children_die_with_their_parent(tmp_path: Path) -> None:
+    if sys.platform != "linux":
+        pytest.skip("only Linux ends a process with its parent")
     parent = """
         import asyncio, sys
         from pathlib import Path

@@ -67,6 +67,14 @@ async def test_guests_come_and_go_on_one_connection(
     assert connects() == 1
 
 
+async def test_a_host_that_ends_before_its_guest_logs_no_error(
+    any_broker: RunningBroker, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with contextlib.AsyncExitStack() as later, Program(tmp_path, any_broker).runs():
+        await later.enter_async_context(Program(tmp_path, any_broker).runs())
+    assert [record.message for record in caplog.records if record.levelno >= logging.ERROR] == []
+
+
 async def test_a_retained_message_reaches_each_program_once(any_broker: RunningBroker, tmp_path: Path) -> None:
     speaker = Session(any_broker.config("coordinator", MemberRole.COORDINATOR))
     speaking = asyncio.create_task(speaker.run())
