@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, Self
@@ -52,6 +52,17 @@ class Score:
                 if isinstance(value, float | int):
                     return cls(metric, float(value), held_out)
         return None
+
+    @classmethod
+    def series(cls, rows: Iterable[Mapping[str, object]]) -> list[Self | None]:
+        """Return each row's score where it can be compared with the others, else None.
+
+        These are the scores in the last metric: on the validation set if any row has one, else on held-out examples.
+        """
+        scores = [cls.of(row) for row in rows]
+        metric = next((each.metric for each in reversed(scores) if each), None)
+        held_out = all(each.held_out for each in scores if each and each.metric is metric)
+        return [each if each and (each.metric, each.held_out) == (metric, held_out) else None for each in scores]
 
     def reaches(self, target: float) -> bool:
         """Return whether it is as good as a target, or better; a target of 0 is none."""

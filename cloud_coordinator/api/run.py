@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fleetfed.cloud_coordinator.api.scaffold import ControlVariates
+from fleetfed.cloud_coordinator.coordinator.control.aborts import tally
 from fleetfed.cloud_coordinator.coordinator.training.step import ClipState, ServerState
 from fleetfed.cloud_coordinator.models.export.keras_model import fill
 from fleetfed.cloud_coordinator.operator.cli.output import size
@@ -55,9 +56,9 @@ def progress_line(row: Mapping[str, Any]) -> str:
     measured = "" if score is None else f"{'held-out ' * score.held_out}{score.metric} {score}  "
     traffic = f"up {size(row['bytes_up']):>8}  down {size(row['bytes_down']):>8}"
     epsilon = f"  epsilon {row['epsilon']:.3g}" if row["epsilon"] else ""
-    return (
-        f"round {row['round']:>3}  {measured}{row['contributors']} devices  {traffic}  {row['seconds']:.2f} s{epsilon}"
-    )
+    missing = f"  without: {tally(row['missing'])}" if row["missing"] else ""
+    devices = f"{row['contributors']} devices"
+    return f"round {row['round']:>3}  {measured}{devices}  {traffic}  {row['seconds']:.2f} s{epsilon}{missing}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False, repr=False)
@@ -130,7 +131,7 @@ class Run:
         from matplotlib import pyplot
 
         megabytes = accumulate((row["bytes_up"] + row["bytes_down"]) / 1e6 for row in self.history)
-        points = [(at, score) for at, score in zip(megabytes, map(Score.of, self.history), strict=True) if score]
+        points = [(at, score) for at, score in zip(megabytes, Score.series(self.history), strict=True) if score]
         if not points:
             raise ConfigError("no round has a score: give a validation set, or let devices hold examples out")
         axes = axes or pyplot.subplots()[1]

@@ -1,4 +1,4 @@
-"""Upload a model to the coordinator, or download the current one as members do, with every hash checked."""
+"""Upload a model to the coordinator, or download one, with every hash checked."""
 
 from __future__ import annotations
 
@@ -22,21 +22,26 @@ from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.blobs import check_ref, unwrap
 from fleetfed.shared.wire.download import Action, Download, ForgetChunk, RequestChunk, WriteChunk
 from fleetfed.shared.wire.envelope import MessageKind
+from fleetfed.shared.wire.limits import COMMAND_PART
 from fleetfed.shared.wire.messages import BlobRef, Command, Manifest
 from fleetfed.shared.wire.topics import CLOUD_SITE, BlobTopic, Broadcast, SiteTopics, parse
 
 _QUEUE = 64
-_PART = 48 * 1024
-"""Bytes of an upload that fit into one command."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FetchedModel:
-    """The current model: its signed manifest, the whole .tflite, and the encoded card."""
+    """One version of the model.
 
-    manifest: Manifest
+    Attributes:
+        version, data, card: Its number, the whole .tflite, and the encoded card.
+        latest: The fleet's latest version, if this is an earlier release; else 0.
+    """
+
+    version: int
     data: bytes
     card: bytes
+    latest: int = 0
 
 
 async def upload_model(client: ControlClient, model: bytes, card: bytes, *, timeout: float) -> dict[str, Any]:
@@ -46,18 +51,37 @@ async def upload_model(client: ControlClient, model: bytes, card: bytes, *, time
         RefusedError, NoAnswerError: as `ControlClient.request`; ``timeout`` is for the publication.
     """
     for name, data in (("model", model), ("card", card)):
-        for offset in range(0, len(data), _PART):
-            part = {"name": name, "size": len(data), "offset": offset, "data": data[offset : offset + _PART]}
+        for offset in range(0, len(data), COMMAND_PART):
+            part = {"name": name, "size": len(data), "offset": offset, "data": data[offset : offset + COMMAND_PART]}
             await client.request(Command.MODEL_UPLOAD, part)
     whole = hashlib.sha256(model + card).hexdigest()
     return await client.request(Command.MODEL_PUBLISH, {"upload": whole}, timeout=timeout)
 
 
-async def fetch_model(config: OperatorConfig, *, timeout: float) -> FetchedModel:
-    """Download the model that the coordinator published last.
+async def download_version(client: ControlClient, version: int) -> FetchedModel:
+    """Download a version from the coordinator, which keeps more of them than the broker.
+
+    Raises:
+        RefusedError, NoAnswerError: as `ControlClient.request`.
+    """
+
+    async def download(name: str) -> bytes:
+        data = bytearray()
+        while True:
+            part = await client.request(Command.MODEL_DOWNLOAD, {"version": version, "name": name, "offset": len(data)})
+            data += part["data"]
+            if len(data) >= part["size"]:
+                return bytes(data)
+
+    return FetchedModel(version=version, card=await download("card"), data=await download("model"))
+
+
+async def fetch_model(config: OperatorConfig, *, timeout: float, released: bool = False) -> FetchedModel:
+    """Download the latest version from the broker.
 
     Args:
         config: identity and broker.
+        released: whether to download the current release instead, if there is one.
         timeout: seconds for the whole download.
 
     Raises:
@@ -77,7 +101,7 @@ async def fetch_model(config: OperatorConfig, *, timeout: float) -> FetchedModel
     connection = config.connection(identity.certificate.id)
     session = OperatorSession(config.identity, connection, subscriptions=[manifest_topic], on_message=on_message)
     running = asyncio.create_task(session.run(), name="model-session")
-    fetching = asyncio.create_task(_fetch(identity, session, topics, arrived))
+    fetching = asyncio.create_task(_fetch(identity, session, topics, arrived, released=released))
     try:
         done, _ = await asyncio.wait({running, fetching}, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
         if running in done:
@@ -100,7 +124,12 @@ async def fetch_model(config: OperatorConfig, *, timeout: float) -> FetchedModel
 
 
 async def _fetch(
-    identity: Identity, session: OperatorSession, topics: SiteTopics, arrived: asyncio.Queue[tuple[str, bytes]]
+    identity: Identity,
+    session: OperatorSession,
+    topics: SiteTopics,
+    arrived: asyncio.Queue[tuple[str, bytes]],
+    *,
+    released: bool,
 ) -> FetchedModel:
     manifest_topic = topics.broadcast(Broadcast.MODEL)
     topic, payload = await arrived.get()
@@ -111,6 +140,11 @@ async def _fetch(
     async def blob(ref: BlobRef) -> bytes:
         return await _blob(ref, session, topics, arrived)
 
+    release = next((each for each in manifest.releases if not each.is_staged), None)
+    if released and release is not None:
+        latest = manifest.version if manifest.version != release.version else 0
+        encoded_card, data = await blob(release.card), await blob(release.file)
+        return FetchedModel(version=release.version, card=encoded_card, data=data, latest=latest)
     encoded_card = await blob(manifest.card)
     card = ModelCard.decode(encoded_card)
     data = await blob(manifest.full)
@@ -124,7 +158,7 @@ async def _fetch(
             f"file and patches make version {version} with another hash than version {manifest.version}; "
             "look into the coordinator's log"
         )
-    return FetchedModel(manifest=manifest, data=data, card=encoded_card)
+    return FetchedModel(version=version, data=data, card=encoded_card)
 
 
 async def _blob(

@@ -72,6 +72,8 @@ MAX_TALLY: Final = 1 << 53
 
 MAX_MSGPACK_ITEMS: Final = 100_000
 """Elements of any one msgpack array or map; counted before the decoder allocates them."""
+COMMAND_PART: Final = 48 * 1024
+"""Bytes of a file that fit into one command, or into its response."""
 
 
 def max_proposal(cohort_cap: int) -> int:

@@ -651,6 +651,7 @@ class Command(StrEnum):
     ROUND_CONTRIBUTORS = "round.contributors"
     ROUND_COSTS = "round.costs"
     MODEL_UPLOAD = "model.upload"
+    MODEL_DOWNLOAD = "model.download"
     MODEL_PUBLISH = "model.publish"
     MODEL_LIST = "model.list"
     MODEL_SHOW = "model.show"

@@ -36,3 +36,9 @@ def test_an_accuracy_has_four_places_and_an_error_four_digits() -> None:
     assert str(Score(Metric.ACCURACY, 0.94123)) == "0.9412"
     assert str(Score(Metric.ERROR, 0.00123456)) == "0.001235"
     assert str(Score(Metric.ERROR, 1234.56)) == "1235"
+
+
+def test_a_series_has_scores_of_one_kind() -> None:
+    rows = [{"error": 3.0}, {"accuracy": 0.5}, {"holdout_accuracy": 0.2}, {}]
+    assert [score and score.value for score in Score.series(rows)] == [None, 0.5, None, None]
+    assert [score and score.value for score in Score.series(rows[2:])] == [0.2, None]

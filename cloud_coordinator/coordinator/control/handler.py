@@ -16,6 +16,7 @@ import asyncio
 import dataclasses
 import hashlib
 import logging
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -74,6 +75,7 @@ _READS: Final = frozenset(
         Command.ROUND_COSTS,
         Command.MODEL_LIST,
         Command.MODEL_SHOW,
+        Command.MODEL_DOWNLOAD,
         Command.RELEASE_LIST,
         Command.FLEET_LIST,
         Command.FLEET_SHOW,
@@ -428,6 +430,8 @@ class CommandHandler:
                 number = arguments.integer("version", low=1, default=0)
                 arguments.end()
                 return self._model(number)
+            case Command.MODEL_DOWNLOAD:
+                return await self._download(arguments)
             case Command.RELEASE_LIST:
                 arguments.end()
                 return releases.rows(self._coordinator)
@@ -510,12 +514,38 @@ class CommandHandler:
         devices = sorted(member.device for each in store.exchanges(number) for member in each.contributors)
         return {"devices": devices[skip : skip + _MAX_IDS], "total": len(devices)}
 
-    def _model(self, number: int) -> dict[str, Any]:
+    def _version(self, number: int) -> VersionRecord:
+        """Return a version; the latest one for 0."""
         store = self._coordinator.store
         record = store.version(number) if number else store.newest_version()
         if record is None:
             what = f"version {number}" if number else "version yet"
             raise CommandError("no_such_version", f"there is no {what}; see `fleetfed model list`")
+        return record
+
+    async def _download(self, arguments: Arguments) -> dict[str, Any]:
+        """Return a version's card, or the part of its file that begins at ``offset``."""
+        record, name = self._version(arguments.integer("version", low=1)), arguments.text("name")
+        offset = arguments.integer("offset", low=0)
+        arguments.end()
+        if name not in ("model", "card"):
+            raise CommandError("invalid", f"model.download: name: expected model or card, found {name}")
+        if record.file is None:
+            raise CommandError("not_kept", f"version {record.version} is no longer kept; see storage.keep_versions")
+        blobs, blob = self._coordinator.blobs, record.file if name == "model" else record.card
+
+        def read() -> dict[str, Any]:
+            if not offset or not blobs.path(blob).exists():
+                # This verifies the object, and fetches it if only the object store has it.
+                blobs.get(blob)
+            with blobs.path(blob).open("rb") as file:
+                file.seek(offset)
+                return {"data": file.read(limits.COMMAND_PART), "size": file.seek(0, os.SEEK_END)}
+
+        return await _in_thread(read)
+
+    def _model(self, number: int) -> dict[str, Any]:
+        store, record = self._coordinator.store, self._version(number)
         row = report.version_row(record)
         card = self._coordinator.versions.card(record)
         row |= {

@@ -19,6 +19,7 @@ _PATIENCE: Final = 120.0
 @click.command(
     epilog=output.example(
         "fleetfed model export --out model.tflite",
+        "fleetfed model export --version 12 --out version12.tflite",
         "fleetfed model export --int8 --data examples.npz --out model_int8.tflite",
         "fleetfed model export --keras cnn.keras --out trained.keras",
         "fleetfed model export models/cnn.tflite --out small.tflite",
@@ -26,6 +27,8 @@ _PATIENCE: Final = 120.0
 )
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False, exists=True), required=False)
 @click.option("--out", type=click.Path(path_type=Path, dir_okay=False), required=True, help="New file to write.")
+@click.option("--version", type=click.IntRange(1), help="Export this version; the coordinator must be running.")
+@click.option("--latest", is_flag=True, help="Export the latest version, even if it was not released.")
 @click.option(
     "--after",
     type=click.Path(path_type=Path, dir_okay=False, exists=True),
@@ -44,6 +47,8 @@ _PATIENCE: Final = 120.0
 def export(
     file: Path | None,
     out: Path,
+    version: int | None,
+    latest: bool,
     after: Path | None,
     int8: bool,
     data: Path | None,
@@ -55,12 +60,14 @@ def export(
 ) -> None:
     """Export the trained model to a file for other programs.
 
-    Without FILE it is the fleet's newest version, for which nothing but the broker has to be up; FILE is a .tflite with
-    its .card beside it. The result only infers: it is small, and XNNPACK, other delegates, Coral's compiler and TFLite
-    Micro take it like any .tflite.
+    By default this is the current release, which applications on the devices use. Only the broker must be running.
+    FILE is a local .tflite with its .card next to it. The result only infers: it is small, and XNNPACK, other
+    delegates, Coral's compiler and TFLite Micro take it like any .tflite.
     """
     if int8 + bool(source) + trainable + bool(after) > 1:
         raise click.UsageError("--int8, --keras, --trainable and --after exclude one another")
+    if bool(file) + bool(version) + latest > 1:
+        raise click.UsageError("FILE, --version and --latest exclude one another")
     if int8 and data is None:
         raise click.UsageError("--int8 needs --data: typical examples, which determine the ranges of all values")
     # A patch of another file beside it would be read with it.
@@ -69,7 +76,7 @@ def export(
             raise CommandFailedError(f"{path} exists; choose another name")
     if source and out.suffix != ".keras":
         raise click.UsageError(f"--keras writes a Keras model: let --out end in .keras, not {out.suffix or 'nothing'}")
-    trained, encoded, facts = _read(file) if file else asyncio.run(_fetch(config, max(timeout, _PATIENCE)))
+    trained, encoded, facts = _read(file) if file else asyncio.run(_fetch(config, timeout, version, latest))
     out.parent.mkdir(parents=True, exist_ok=True)
     written = _write(trained, encoded, out, after=after, int8=int8, data=data, source=source, whole=trainable)
     facts = {"file": out, **facts, **written}
@@ -90,13 +97,20 @@ def _read(file: Path) -> tuple[bytes, bytes, dict[str, Any]]:
     return model.file, model.encoded_card, {"name": model.card.name}
 
 
-async def _fetch(config: Path, timeout: float) -> tuple[bytes, bytes, dict[str, Any]]:
-    from fleetfed.cloud_coordinator.operator.client import OperatorConfig
-    from fleetfed.cloud_coordinator.operator.model_client import fetch_model
+async def _fetch(path: Path, timeout: float, version: int | None, latest: bool) -> tuple[bytes, bytes, dict[str, Any]]:
+    from fleetfed.cloud_coordinator.operator.client import ControlClient, OperatorConfig
+    from fleetfed.cloud_coordinator.operator.model_client import download_version, fetch_model
+    from fleetfed.shared.model.card import ModelCard
 
-    got = await fetch_model(OperatorConfig.load(config), timeout=timeout)
-    manifest = got.manifest
-    facts = {"version": manifest.version, "name": manifest.name, "metrics": manifest.metrics}
+    config = OperatorConfig.load(path)
+    if version is None:
+        got = await fetch_model(config, timeout=max(timeout, _PATIENCE), released=not latest)
+    else:
+        async with ControlClient(config, timeout=timeout) as client:
+            got = await download_version(client, version)
+    facts = {"version": got.version, "name": ModelCard.decode(got.card).name}
+    if got.latest:
+        facts["note"] = f"this is the current release; --latest exports version {got.latest}"
     return got.data, got.card, facts
 
 

@@ -28,7 +28,7 @@ from fleetfed.shared.wire.messages import Command, Outcome, Status
 
 _HISTORY = 12
 _REASONS = 4
-"""Most lines below the table that explain aborted rounds."""
+"""Most lines below the table of `round status` that explain rounds."""
 _FIRST = ("state", "round", "made", "rounds", "version", "answered", "deadline", "devices_ready", "gateways_ready")
 
 
@@ -42,7 +42,7 @@ def round_() -> None:
         "fleetfed round start --rounds 20 --target 0.95",
         "fleetfed round start --fraction 0.2 --set training.epochs=2 --set training.learning_rate=0.01",
         "fleetfed round start --mode split --minimum-cohort 20 --minimum-owners 3",
-        "fleetfed round start --mode split --bucket 64 --robust trimmed_mean --set trim=0.25",
+        "fleetfed round start --mode split --bucket 64 --robust trimmed_mean",
     )
 )
 @click.option("--rounds", type=click.IntRange(0, 1_000_000), help="Stop after this many versions; 0 for no limit.")
@@ -174,7 +174,7 @@ def list_(limit: int, below: int | None, config: Path, timeout: float, as_json: 
         return
     history = rounds[::-1]
     output.table(*round_rows(history), empty="no round is over yet", spare=SPARE)
-    console.print_lines(*_notes(history))
+    console.print_lines(*_notes(history, most=len(history) + 1))
 
 
 @round_.command(epilog=output.example('fleetfed round abort --reason "wrong learning rate"'))
@@ -315,16 +315,16 @@ def _describe_waiting(result: Mapping[str, Any]) -> list[str]:
     return found
 
 
-def _notes(history: Sequence[Mapping[str, Any]]) -> list[str]:
+def _notes(history: Sequence[Mapping[str, Any]], *, most: int = _REASONS) -> list[str]:
     """Explain the marks in the table of the last rounds, and why rounds or devices are missing."""
     marked = any(score.held_out for score in map(Score.of, history) if score)
-    return [*([output.HELD_OUT] if marked else []), *_reasons(history)[-_REASONS:]]
+    return [*([output.HELD_OUT] if marked else []), *_reasons(history)[-most:]]
 
 
 def _reasons(history: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Describe why rounds were aborted, with equal reasons in a row as one, and who was missing in the last round."""
+    """Describe why rounds were aborted or lack devices; consecutive rounds with equal reasons share a line."""
     found: list[str] = []
-    for why, rows in itertools.groupby(history, key=lambda row: _abort_reason(row, last=row is history[-1])):
+    for why, rows in itertools.groupby(history, key=_reason):
         if not why:
             continue
         numbers = [row["round"] for row in rows]
@@ -335,10 +335,10 @@ def _reasons(history: Sequence[Mapping[str, Any]]) -> list[str]:
     return found
 
 
-def _abort_reason(row: Mapping[str, Any], *, last: bool) -> str:
+def _reason(row: Mapping[str, Any]) -> str:
     if row.get("outcome") == Outcome.ABORTED:
         return f"aborted: {aborts.explain(row)}"
-    missing = aborts.absences(row) if last else []
+    missing = aborts.absences(row)
     return f"without some devices: {'; '.join(missing)}" if missing else ""
 
 

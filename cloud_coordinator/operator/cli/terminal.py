@@ -119,14 +119,14 @@ def _needs_somebody(found: Sequence[Trouble], screen: Console, room: int) -> lis
 
 def _rounds(view: View, width: int, room: int) -> list[RenderableType]:
     """Return the course of the score, and the last rounds that fit."""
-    scores = [score for score in map(Score.of, view.rounds) if score]
+    scores = [score for score in Score.series(view.rounds) if score]
     if room <= _HEADS or not view.rounds:
         return []
     lines: list[RenderableType] = [Text()]
     if scores:
         last = scores[-1]
         said = f"{last.metric} {last}{' on held-out examples' if last.held_out else ''}  "
-        course = _course([score.value for score in scores if score.metric is last.metric], width - len(said))
+        course = _course([score.value for score in scores], width - len(said))
         lines.append(_line(said + course, "cyan"))
     table = output.grid(*round_rows(view.rounds[-(room - len(lines) - 1) :]), width=width, spare=SPARE)
     # What a wider window would show is no news here.

@@ -112,6 +112,7 @@ class Feed:
             "sites": _sites(fleet["gateways"], devices["devices"]),
             "quarantined": tuple(fleet["quarantined"]),
             "devices": tuple(devices["devices"]),
+            "releases": await _if_known(client.request(Command.RELEASE_LIST), {}),
             "devices_total": max(fleet["devices"], devices["matched"]),
         }
         known = self.view.versions[0]["version"] if self.view.versions else 0

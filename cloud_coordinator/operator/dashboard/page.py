@@ -29,6 +29,7 @@ _SCRIPTS: Final = (
     "figures.js",
     "rounds.js",
     "fleet.js",
+    "releases.js",
     "versions.js",
     "page.js",
 )

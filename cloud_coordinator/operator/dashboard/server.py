@@ -48,6 +48,9 @@ ALLOWED: Final = frozenset(
         Command.ROUND_RESUME,
         Command.ROUND_ABORT,
         Command.MODEL_ROLLBACK,
+        Command.RELEASE_PROMOTE,
+        Command.RELEASE_ROLLBACK,
+        Command.RELEASE_HOLD,
         Command.FLEET_RELEASE,
     }
 )

@@ -31,6 +31,7 @@ class View:
         quarantined: devices that later plans leave out.
         versions: of the model, newest first (`fleetfed model list`).
         parameters: of the newest version.
+        releases: newest first, and whether rounds make them (`fleetfed release list`).
     """
 
     fleet: str
@@ -47,3 +48,4 @@ class View:
     quarantined: tuple[Row, ...] = ()
     versions: tuple[Row, ...] = ()
     parameters: int = 0
+    releases: Row = field(default_factory=dict)

@@ -193,7 +193,7 @@ def test_a_kept_fleet_answers_the_command_line(tmp_path: Path) -> None:
         fetched = asyncio.run(fetch_model(OperatorConfig.load(config), timeout=30))
         assert hashlib.sha256(fetched.data).hexdigest() == versions["versions"][0]["sha256"]
         out = tmp_path / "out.tflite"
-        assert call("model", "export", "--trainable", "--out", str(out))[0] == 0
+        assert call("model", "export", "--latest", "--trainable", "--out", str(out))[0] == 0
         assert out.read_bytes() == fetched.data
         assert call("model", "rollback", "2")[1]["version"] == 4
         code, refused = call("model", "show", "99")

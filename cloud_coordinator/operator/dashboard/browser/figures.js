@@ -17,7 +17,7 @@ function figure(name, value, ...explanation) {
 function scoreFigure() {
   const [newest, before] = shown.versions.map((version) => scoreOf(version.metrics));
   const name = capital(newest?.metric ?? "accuracy");
-  if (!newest || newest.metric !== before?.metric) {
+  if (!isComparable(newest, before)) {
     return figure(name, scoreText(newest), "of the newest version");
   }
   const step = newest.value - before.value;

@@ -13,7 +13,8 @@ const PARTS = [
   [drawRounds, "rounds"],
   [drawFleet, "sites", "devices"],
   [markAwaited, "status"],
-  [drawVersions, "versions"],
+  [drawReleases, "releases"],
+  [drawVersions, "versions", "releases"],
 ];
 let lastAnswer = 0;
 let clockOffset = 0;

@@ -1,4 +1,4 @@
-// The chart of the rounds: the model's score as a line, below it the bytes that a device sent and received as bars.
+// The chart of the rounds: a line for each kind of score, below them the bytes that a device sent and received as bars.
 
 const CHART = { height: 300, left: 44, right: 58, top: 8, scores: 196, bytes: 278 };
 /** Rounds that the chart makes room for while there are fewer. */
@@ -25,10 +25,12 @@ function drawRounds() {
     ...scoreLines(chart),
     ...byteBars(chart),
     ...roundNumbers(chart),
+    ...heldOutCurve(chart),
     ...scoreCurve(chart),
     ...abortedRounds(chart),
   );
-  byId("metric").textContent = chart.metric;
+  byId("metric").textContent = chart.curves[0]?.heldOut ? `held-out ${chart.metric}` : chart.metric;
+  byId("rounds").querySelector(".legend .held-out").hidden = chart.curves.length < 2;
   fill(byId("plot"), element("div", { tabindex: 0, role: "img", "aria-label": label }, drawing));
   tellRounds(byId("plot").firstElementChild, drawing, chart);
 }
@@ -37,8 +39,12 @@ function drawRounds() {
 function measured(rows) {
   const scores = rows.map(scoreOf);
   const metric = scores.findLast(Boolean)?.metric ?? "accuracy";
-  const values = scores.map((score) => (score?.metric === metric ? score.value : null));
-  const known = values.filter((value) => value !== null);
+  // Validation and held-out scores come from different examples, so each kind has its own line.
+  const curves = [false, true].map((heldOut) => ({
+    heldOut,
+    values: rows.map((row) => row[heldOut ? `holdout_${metric}` : metric] ?? null),
+  })).filter(({ values }) => values.some((value) => value !== null));
+  const known = curves.flatMap(({ values }) => values).filter((value) => value !== null);
   const isAccuracy = metric === "accuracy";
   const least = Math.min(...known, isAccuracy ? 0.9 : 0);
   const greatest = isAccuracy ? 1 : Math.max(...known, 0);
@@ -52,7 +58,7 @@ function measured(rows) {
   return {
     rows,
     metric,
-    values,
+    curves,
     step,
     low,
     high,
@@ -126,20 +132,29 @@ function roundNumbers({ rows, slot, x }) {
     .filter((_, index) => index % every === 0);
 }
 
-function scoreCurve({ metric, values, x, y }) {
-  const points = values.flatMap((value, index) => (value === null ? [] : [[x(index), y(value)]]));
-  if (!points.length) return [];
+const pointsOf = (values, { x, y }) => values.flatMap((value, index) => (value === null ? [] : [[x(index), y(value)]]));
+
+const trace = (kind, points) =>
+  shape("polyline", {
+    class: `${kind} trace`,
+    points: points.map((point) => point.map((each) => each.toFixed(1)).join(",")).join(" "),
+  });
+
+/** The main line: the validation scores, or the held-out ones of a fleet without a validation set. */
+function scoreCurve(chart) {
+  if (!chart.curves.length) return [];
+  const [{ values }] = chart.curves;
+  const points = pointsOf(values, chart);
   const [left, top] = points.at(-1);
-  const last = { metric, value: values.findLast((value) => value !== null) };
+  const last = { metric: chart.metric, value: values.findLast((value) => value !== null) };
   return [
-    shape("polyline", {
-      class: "score trace",
-      points: points.map((point) => point.map((each) => each.toFixed(1)).join(",")).join(" "),
-    }),
+    trace("score", points),
     shape("circle", { class: "score", cx: left, cy: top, r: 4.5 }),
     shape("text", { class: "last", x: left + 9, y: top + 4 }, scoreText(last)),
   ];
 }
+
+const heldOutCurve = (chart) => chart.curves.slice(1).map(({ values }) => trace("held-out", pointsOf(values, chart)));
 
 function abortedRounds({ rows, x }) {
   return rows.flatMap((row, index) =>
@@ -182,10 +197,11 @@ function tellRounds(plot, drawing, { rows, slot, x, width }) {
 }
 
 function roundLines(row) {
-  const score = scoreOf(row);
+  const [validated, heldOut] = [scoreOn(row, false), scoreOn(row, true)];
   return [
     `Round ${row.round}: ${row.version ? `version ${row.version}` : row.outcome}`,
-    score && `${score.metric} ${scoreText(score, 2)}`,
+    validated && `${validated.metric} ${scoreText(validated, 2)}`,
+    heldOut && `held-out ${heldOut.metric} before the round ${scoreText(heldOut, 2)}`,
     `${plural(row.contributors ?? 0, "device")}, ${(row.seconds ?? 0).toFixed(1)} s`,
     row.update_bytes && `a device sent ${size(row.update_bytes)}, received ${size(row.patch_bytes)}`,
     row.reason,

@@ -6,9 +6,9 @@ function drawVersions() {
   const versions = shown.versions;
   const scores = versions.map((version) => scoreOf(version.metrics));
   const metric = scores[0]?.metric ?? "accuracy";
-  const values = scores.filter((score) => score?.metric === metric).map((score) => score.value);
+  const values = scores.filter((score) => isComparable(score, scores[0])).map((score) => score.value);
   const best = metric === "accuracy" ? Math.max(...values) : Math.min(...values);
-  const newestBest = scores.findIndex((score) => score?.value === best);
+  const newestBest = scores.findIndex((score) => isComparable(score, scores[0]) && score.value === best);
   byId("versions-count").textContent = versions.length
     ? `${plural(versions.length, "version")}, newest first`
     : "";
@@ -26,6 +26,7 @@ function drawVersions() {
     ["Devices", "number wide"],
     ["Patch", "number wide"],
     ["Age", "number wide"],
+    ["", "promote"],
     ["", "back"],
   ];
   const heads = columns.map(([name, kind]) =>
@@ -39,7 +40,9 @@ function drawVersions() {
 }
 
 function versionRow(version, { score, isNewest, isBest }) {
-  const tags = [isNewest && "in use", isBest && "best"].filter(Boolean).map((tag) =>
+  const uses = usesOf(version.version, isNewest);
+  const mayRelease = shown.releases.every && !uses.includes("released") && version.kept && mayAct();
+  const tags = [...uses, isBest && "best"].filter(Boolean).map((tag) =>
     element("span", { class: "tag" }, tag)
   );
   const parent = version.parent && version.round
@@ -50,10 +53,11 @@ function versionRow(version, { score, isNewest, isBest }) {
     {},
     element("th", { scope: "row" }, version.version, tags),
     element("td", {}, originOf(version), parent),
-    element("td", { class: "number" }, scoreText(score, 2)),
+    element("td", { class: "number" }, scoreText(score, 2), score?.heldOut ? element("span", {}, " held out") : null),
     element("td", { class: "number wide" }, version.contributors || "–"),
     element("td", { class: "number wide" }, version.patch_bytes ? size(version.patch_bytes) : "–"),
     element("td", { class: "number wide" }, age(version.created)),
+    element("td", { class: "promote" }, mayRelease ? releaseButton(version.version) : null),
     element(
       "td",
       { class: "back" },
@@ -75,7 +79,7 @@ const rollBackButton = (version) =>
     line: `fleetfed model rollback ${version}`,
     command: "model.rollback",
     given: () => ({ version }),
-    done: `The fleet goes back to what version ${version} was.`,
+    done: `Training and applications go back to version ${version}.`,
     sure: `Back to version ${version}?`,
     kind: "small",
   });

@@ -41,15 +41,18 @@ function updateAges() {
 // --- Scores: accuracy, or the error of a model of numbers ------------------------------------------------------------
 
 /** The score among named numbers: of the coordinator's validation set, else of the devices' held-out examples. */
-function scoreOf(named) {
-  for (const prefix of ["", "holdout_"]) {
-    for (const metric of ["accuracy", "error"]) {
-      const value = named[prefix + metric];
-      if (typeof value === "number") return { metric, value };
-    }
+const scoreOf = (named) => scoreOn(named, false) ?? scoreOn(named, true);
+
+function scoreOn(named, heldOut) {
+  for (const metric of ["accuracy", "error"]) {
+    const value = named[heldOut ? `holdout_${metric}` : metric];
+    if (typeof value === "number") return { metric, value, heldOut };
   }
   return null;
 }
+
+/** Whether two scores measure the same thing on the same examples. */
+const isComparable = (one, other) => one && one.metric === other?.metric && one.heldOut === other.heldOut;
 
 const scoreText = (score, digits = 1) => {
   if (!score) return "–";

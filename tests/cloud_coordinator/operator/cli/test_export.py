@@ -1,13 +1,17 @@
+import asyncio
+import hashlib
 import json
 
 import numpy as np
 import pytest
+from fleetfed_testing.local_fleet import running
 
 from fleetfed.cloud_coordinator.demo.sources import digits
 from fleetfed.cloud_coordinator.operator.cli.app import run
 from fleetfed.shared.model.card import INFERENCE, ModelCard
 from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.model.table import read_weights, write_weights
+from fleetfed.shared.wire.messages import Command
 
 
 @pytest.fixture
@@ -32,6 +36,22 @@ def test_a_local_file_is_exported_with_its_card_and_measured(folder, capsys):
     (measured,) = said["compared"]
     assert measured["metric"] == "accuracy"
     assert 0 <= measured["value"] <= 0.5
+
+
+async def test_the_current_release_is_exported_unless_a_version_is_named(tmp_path, capsys):
+    # The file is larger than one response of the coordinator.
+    async with running(tmp_path / "fleet", devices=1, width=4000) as fleet:
+        await fleet.ask(Command.RELEASE_HOLD)
+        await fleet.begin(2)
+        await fleet.finished(2)
+        hashes = {row["version"]: row["sha256"] for row in (await fleet.ask(Command.MODEL_LIST))["versions"]}
+        command = ["model", "export", "--trainable", "--json", "--config", str(fleet.folder.path / "operator.toml")]
+        for version, options in {1: [], 2: ["--version", "2"], 3: ["--latest"]}.items():
+            out = tmp_path / f"{version}.tflite"
+            assert await asyncio.to_thread(run, [*command, "--out", str(out), *options]) == 0
+            assert json.loads(capsys.readouterr().out)["version"] == version
+            assert hashlib.sha256(out.read_bytes()).hexdigest() == hashes[version]
+        assert await asyncio.to_thread(run, [*command, "--out", str(tmp_path / "9.tflite"), "--version", "9"]) == 5
 
 
 def test_the_trainable_file_is_copied_byte_for_byte(folder):
@@ -73,6 +93,7 @@ def test_nothing_is_overwritten(folder, capsys):
     [
         ("--int8", "needs --data"),
         ("--int8 --data examples.npz --trainable", "exclude one another"),
+        ("--latest", "exclude one another"),
         ("--keras net.keras", "let --out end in .keras"),
     ],
 )

@@ -14,7 +14,9 @@ from fleetfed_testing.local_fleet import LocalFleet, running
 
 from fleetfed.cloud_coordinator.demo import layout
 from fleetfed.cloud_coordinator.operator.client import ControlClient
+from fleetfed.cloud_coordinator.operator.dashboard.page import saved_copy
 from fleetfed.cloud_coordinator.operator.dashboard.server import Dashboard
+from fleetfed.cloud_coordinator.operator.dashboard.view import View
 from fleetfed.shared.wire.messages import Command
 
 if TYPE_CHECKING:
@@ -73,7 +75,19 @@ async def test_the_buttons_do_what_they_say(shown: Shown) -> None:
 
     versions = page.locator("#versions tbody tr")
     await expect(versions).to_have_count(3)
-    back = versions.nth(1).get_by_role("button")
+    await expect(versions.first.locator(".tag").first).to_have_text("training")
+    await expect(versions.nth(1).locator(".tag").first).to_have_text("released")
+    releases = page.locator("#releases")
+    await releases.get_by_role("button", name="Roll back the release").click()
+    await releases.get_by_role("button", name="Back to release 1?").click()
+    await expect(releases).to_contain_text("Version 1 is released")
+    await versions.first.get_by_role("button", name="Release").click()
+    await versions.first.get_by_role("button", name="Release version 3?").click()
+    await expect(versions.first.locator(".tag").first).to_have_text("released")
+    await releases.get_by_role("button", name="Hold releases").click()
+    await expect(releases).to_contain_text("on hold")
+
+    back = versions.nth(1).locator(".back button")
     await back.click()
     await expect(back).to_have_text("Back to version 2?")
     await back.click()
@@ -114,7 +128,7 @@ async def test_a_copy_opens_offline_and_everything_fits_the_window(shown: Shown,
     await saved.goto(copy.as_uri())
     await expect(saved.locator("#title")).not_to_have_text("…")
     await expect(saved.locator("#connection")).to_contain_text("saved")
-    assert await saved.locator("#actions button, .back button").count() == 0
+    assert await saved.locator("#actions button, #releases button, #versions button").count() == 0
 
     for width in (PHONE, DESKTOP):
         for each in (page, saved):
@@ -131,3 +145,15 @@ async def test_a_copy_opens_offline_and_everything_fits_the_window(shown: Shown,
     await tab.goto(f"{shown.address}-cut-off")
     await expect(tab.locator("#trouble")).to_contain_text("Open the address that fleetfed dashboard printed.")
     assert not said_of_copy
+
+
+async def test_validation_and_held_out_scores_are_two_lines(shown: Shown, tmp_path: Path) -> None:
+    scores = [{"accuracy": 0.5, "holdout_accuracy": 0.1}, {"holdout_accuracy": 0.2}, {"accuracy": 0.7}]
+    rounds = tuple({"round": number, "outcome": "committed", **each} for number, each in enumerate(scores, 1))
+    copy = tmp_path / "copy.html"
+    copy.write_text(saved_copy(View(fleet="demo", operator="alice", rounds=rounds), now=1))
+    page = await shown.browser.new_page(viewport=DESKTOP)
+    await page.goto(copy.as_uri())
+    for line in ("score", "held-out"):
+        points = await page.locator(f"#plot polyline.{line}").get_attribute("points")
+        assert len((points or "").split()) == 2

@@ -1,0 +1,65 @@
+// The releases: which version applications use, and the buttons of `fleetfed release`.
+
+const releaseIn = (state) => shown.releases.releases?.find((release) => release.state === state);
+
+function drawReleases() {
+  const { every, held } = shown.releases;
+  const [current, staged, before] = ["in_force", "staged", "replaced"].map(releaseIn);
+  const section = byId("releases");
+  section.hidden = !every;
+  if (!every) return;
+  section.querySelector("p").textContent = [
+    current ? `Version ${current.version} is released${heldBack(current)}.` : "No version is released yet.",
+    staged && `Version ${staged.version} is staged on ${plural(staged.devices, "device")}${heldBack(staged)}.`,
+    held
+      ? "Automatic releases are on hold."
+      : `Rounds release at most one of every ${plural(every, "version")}, if it is not worse.`,
+  ].filter(Boolean).join(" ");
+  const previous = staged ? current : before;
+  const buttons = [
+    staged && commandButton({
+      label: `Release ${staged.version} to all`,
+      line: "fleetfed release promote",
+      command: "release.promote",
+      done: `All devices get version ${staged.version}.`,
+      sure: "To all devices?",
+    }),
+    previous && commandButton({
+      label: "Roll back the release",
+      line: "fleetfed release rollback",
+      command: "release.rollback",
+      done: `Applications use version ${previous.version} again.`,
+      sure: `Back to release ${previous.version}?`,
+    }),
+    commandButton({
+      label: held ? "End the hold" : "Hold releases",
+      line: `fleetfed release hold${held ? " --off" : ""}`,
+      command: "release.hold",
+      given: () => ({ held: held ? 0 : 1 }),
+      done: held ? "Rounds release versions again." : "Only operators release versions now.",
+    }),
+  ];
+  fill(section.querySelector(".buttons"), mayAct() ? buttons.filter(Boolean) : []);
+}
+
+function heldBack(release) {
+  const count = Object.values(release.held_back).reduce((sum, each) => sum + each, 0);
+  return count ? `, and held back by ${plural(count, "device")}` : "";
+}
+
+/** The tags that say who uses a version. Without releases, applications use the latest one. */
+function usesOf(version, isLatest) {
+  const isReleased = shown.releases.every ? releaseIn("in_force")?.version === version : isLatest;
+  return [isReleased && "released", releaseIn("staged")?.version === version && "staged", isLatest && "training"];
+}
+
+const releaseButton = (version) =>
+  commandButton({
+    label: "Release",
+    line: `fleetfed release promote ${version}`,
+    command: "release.promote",
+    given: () => ({ version }),
+    done: `Applications get version ${version}.`,
+    sure: `Release version ${version}?`,
+    kind: "small",
+  });
