@@ -45,7 +45,7 @@ x-device: &device
   image: fleetfed/device:${FLEETFED_TAG:-0.2.0}
   build: {<<: *build, target: device}
   profiles: [demo]
-  mem_limit: 256m
+  mem_limit: 768m  # data.max_mib, and 256 MiB for the device and its training process
   cpus: 0.5
   pids_limit: 64
 

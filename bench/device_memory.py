@@ -1,8 +1,11 @@
 """Memory of a device while it trains FedKeeper's CNN (582,026 parameters, batch 10): a real process, a real broker.
 
-The device runs as it is installed, over mutual TLS, for some rounds; what is printed is the most that its process ever
-held resident (VmHWM), sampled values while it trained, and the same for a device that waits. Beside it: a Flower 1.42
-client, which holds a NumPy vector and trains nothing.
+The device runs as it is installed, over mutual TLS. The figures are the proportional set size (PSS) of the device and
+its training process together, sampled as often as possible. The training process is one that the device started after
+idle time: the very first one is a fork, and shares more memory. The device is idle once that process has ended, so this
+takes two minutes of waiting. Run no other Python program meanwhile: shared libraries would count for less.
+
+The second part is the peak of a device that trains on 252 MiB of data, for each format.
 
     python bench/device_memory.py --data ../shared/data/mnist.npz
 """
@@ -10,12 +13,14 @@ client, which holds a NumPy vector and trains nothing.
 from __future__ import annotations
 
 import argparse
+import contextlib
 import hashlib
 import json
 import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -31,19 +36,105 @@ from fleetfed.cloud_coordinator.models import zoo
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire.messages import Optimizer, Training
 
-TARGET_MB = 80.0
+LIMITS = {"training_peak_mb": 115, "idle_mb": 55, "data_peak_mib": 370}
+DATA_MIB = 252
+SENSOR = """
+import numpy as np
+
+def batches():
+    rng = np.random.default_rng(0)
+    for _ in range(1000):
+        yield rng.random((1000, 8, 8, 1), "float32"), rng.integers(0, 10, 1000)
+"""
 ANCHORS = (
     ("Flower 1.42 client, 1,000,000 float32 in a NumPy vector, no training", "222 MB"),
     ("Flower 1.42 idle client, two processes", "262 MB"),
 )
 
 
-def resident_mb(pid: int, key: str = "VmRSS") -> float:
-    """``VmRSS`` (now) or ``VmHWM`` (most ever) of a process, in MB."""
-    for line in Path(f"/proc/{pid}/status").read_text().splitlines():
-        if line.startswith(f"{key}:"):
-            return int(line.split()[1]) * 1024 / 1e6
-    raise ProcessLookupError(pid)
+def children(pid: int) -> list[int]:
+    found = []
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        with contextlib.suppress(OSError):
+            if int(stat.read_text().rpartition(")")[2].split()[1]) == pid:
+                found.append(int(stat.parent.name))
+    return found
+
+
+def memory_mb(pid: int, key: str = "Pss", file: str = "smaps_rollup") -> float:
+    """Sum of one figure over a process and its children, in MB."""
+    total = 0
+    for each in (pid, *children(pid)):
+        with contextlib.suppress(OSError):
+            lines = Path(f"/proc/{each}/{file}").read_text().splitlines()
+            total += sum(int(line.split()[1]) for line in lines if line.startswith(f"{key}:"))
+    return total * 1024 / 1e6
+
+
+def write_large_data(directory: Path, kind: str) -> str:
+    """Write a million examples for the model ``digits`` (half as many of float64); return the ``[data]`` table."""
+    rng = np.random.default_rng(0)
+    x, y = rng.random((1_000_000, 8, 8, 1), "float32"), np.arange(1_000_000) % 10
+    np.save(directory / "y.npy", y)
+    match kind:
+        case "npz":
+            np.savez(directory / "data", x=x, y=y)
+        case "npz of float64":
+            np.savez(directory / "data", x=x[::2].astype("float64"), y=y[::2])
+        case "npy":
+            np.save(directory / "x.npy", x)
+            return 'path = "x.npy"\nlabels = "y.npy"'
+        case "idx":
+            header = b"\0\0\x0d\x04" + np.array(x.shape, ">u4").tobytes()
+            (directory / "x.idx").write_bytes(header + x.astype(">f4").tobytes())
+            return 'path = "x.idx"\nlabels = "y.npy"'
+        case "csv":
+            rows = "".join(",".join(f"{value:.1f}" for value in row.flat) + ",1\n" for row in x[:1000])
+            with (directory / "data.csv").open("w") as file:
+                file.writelines([",".join(f"p{n}" for n in range(64)) + ",label\n", *[rows] * 1000])
+            return 'path = "data.csv"'
+        case "function":
+            (directory / "sensor.py").write_text(SENSOR)
+            return 'function = "sensor:batches"'
+    return 'path = "data.npz"'
+
+
+FORMATS = ("npz", "npz of float64", "npy", "idx", "csv", "function")
+
+
+@contextlib.contextmanager
+def running_device(directory: Path, data: str) -> Iterator[tuple[LoneGateway, int]]:
+    """Run a device with this ``[data]`` table; provide its gateway and its process id."""
+    pki = FleetPki(directory / "pki")
+    broker: Any = (Embedded if MOSQUITTO is None else Mosquitto)(directory / "broker", pki)
+    authority = Authority()
+    gateway = LoneGateway(broker.config("g-north", MemberRole.GATEWAY), authority)
+    device = authority.member(Role.DEVICE, "d-1")
+    settings = write_settings(directory, device, broker.config("d-1"), f"[data]\n{data}")
+    program = Path(sys.executable).with_name("fleetfed-device")
+    process = subprocess.Popen([program, "run", "--config", settings, "--log-level", "warning"])
+    try:
+        gateway.wait(lambda: "d-1" in gateway.presence)
+        yield gateway, process.pid
+    finally:
+        process.terminate()
+        process.wait()
+        gateway.close()
+        broker.stop()
+
+
+def data_peak_mib(kind: str) -> float:
+    """Sum of the peak resident sizes of both processes, which counts what they share twice."""
+    loaded = zoo.load("digits")
+    manifest, blobs = manifest_of(loaded.data, loaded.card, version=1, sha256=hashlib.sha256(loaded.data).digest())
+    with (
+        tempfile.TemporaryDirectory() as name,
+        running_device(Path(name), write_large_data(Path(name), kind)) as (gateway, pid),
+    ):
+        gateway.publish_model(manifest, blobs)
+        gateway.publish_plan(plan_for(loaded.card, manifest, round_=1, seconds=900, training=Training(max_steps=1000)))
+        gateway.wait(lambda: gateway.updates, timeout=900)
+        return round(memory_mb(pid, "VmHWM", "status") * 1e6 / 2**20)
 
 
 def write_data(path: Path, source: Path | None, examples: int) -> str:
@@ -62,20 +153,18 @@ def measure(
     directory: Path, *, source: Path | None, examples: int, rounds: int, model: str, split: bool
 ) -> dict[str, Any]:
     loaded = zoo.load(model)
-    pki = FleetPki(directory / "pki")
-    broker: Any = (Embedded if MOSQUITTO is None else Mosquitto)(directory / "broker", pki)
-    authority = Authority()
-    gateway = LoneGateway(broker.config("g-north", MemberRole.GATEWAY), authority)
-    device = authority.member(Role.DEVICE, "d-1")
     what = write_data(directory / "data.npz", source, examples)
-    settings = write_settings(directory, device, broker.config("d-1"), '[data]\npath = "data.npz"')
     manifest, blobs = manifest_of(loaded.data, loaded.card, version=1, sha256=hashlib.sha256(loaded.data).digest())
-    program = Path(sys.executable).with_name("fleetfed-device")
-    process = subprocess.Popen([program, "run", "--config", settings, "--log-level", "warning"])
     samples: list[float] = []
-    try:
-        gateway.wait(lambda: "d-1" in gateway.presence)
-        waiting = resident_mb(process.pid)
+    resident: list[float] = []
+    with running_device(directory, 'path = "data.npz"') as (gateway, pid):
+
+        def idle_mb() -> float:
+            while children(pid):
+                time.sleep(1)
+            return memory_mb(pid)
+
+        waiting = idle_mb()
         gateway.publish_model(manifest, blobs)
         for number in range(1, rounds + 1):
             training = Training(optimizer=Optimizer.ADAM if number % 2 else Optimizer.SGD, learning_rate=0.001)
@@ -86,20 +175,14 @@ def measure(
                 gateway.publish_cosign(plan, plan_hash)
 
             def answered(number: int = number) -> bool:
-                samples.append(resident_mb(process.pid))
+                samples.append(memory_mb(pid))
+                resident.append(memory_mb(pid, "Rss"))
                 return len(gateway.updates) >= number
 
             gateway.wait(answered, timeout=300)
             gateway.end_round(number, plan_hash)
-        time.sleep(0.5)
-        peak, after = resident_mb(process.pid, "VmHWM"), resident_mb(process.pid)
-        process.terminate()
-        process.wait(15)
-        status = json.loads((directory / "state" / "status.json").read_text())
-    finally:
-        process.kill()
-        gateway.close()
-        broker.stop()
+        idle, idle_resident = idle_mb(), memory_mb(pid, "Rss")
+    status = json.loads((directory / "state" / "status.json").read_text())
     return {
         "model": model,
         "mode": "split" if split else "plain",
@@ -114,11 +197,10 @@ def measure(
         "update_bytes_mean": round(float(np.mean([row["update_bytes"] for row in status["rounds"]]))),
         "waiting_mb": round(waiting, 1),
         "training_median_mb": round(float(np.median(samples)), 1),
-        "peak_mb": round(peak, 1),
-        "after_mb": round(after, 1),
-        "status_rss_mb_max": status["rss_mb_max"],
-        "target_mb": TARGET_MB,
-        "met": peak <= TARGET_MB,
+        "training_peak_mb": round(max(samples), 1),
+        "training_peak_rss_mb": round(max(resident), 1),
+        "idle_mb": round(idle, 1),
+        "idle_rss_mb": round(idle_resident, 1),
     }
 
 
@@ -129,6 +211,7 @@ def main() -> int:
     parser.add_argument("--rounds", type=int, default=6)
     parser.add_argument("--model", default="fedkeeper_cnn", choices=zoo.NAMES)
     parser.add_argument("--split", action="store_true", help="masked updates")
+    parser.add_argument("--formats", nargs="+", default=FORMATS, choices=FORMATS, help="of the large data")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:
@@ -140,6 +223,9 @@ def main() -> int:
             model=options.model,
             split=options.split,
         )
+    peaks = {kind: data_peak_mib(kind) for kind in options.formats}
+    result |= {"data_peaks_mib": peaks, "data_peak_mib": max(peaks.values()), "limits": LIMITS}
+    result["met"] = all(result[key] <= limit for key, limit in LIMITS.items())
     if options.json:
         print(json.dumps(result))
     else:
@@ -148,10 +234,17 @@ def main() -> int:
             f"{result['rounds']} {result['mode']} rounds (Adam and SGD in turn), {result['steps']} steps, "
             f"{result['seconds_per_round']} s and {result['update_bytes_mean']:,} bytes per round"
         )
-        print(f"  waiting, without a model     {result['waiting_mb']:6.1f} MB")
-        print(f"  during rounds, median        {result['training_median_mb']:6.1f} MB")
-        print(f"  most ever                    {result['peak_mb']:6.1f} MB   (target {TARGET_MB:.0f} MB)")
-        print(f"  after the rounds             {result['after_mb']:6.1f} MB")
+        for label, key, unit in (
+            ("idle, without a model", "waiting_mb", "MB"),
+            ("during rounds, median", "training_median_mb", "MB"),
+            ("during rounds, peak", "training_peak_mb", "MB"),
+            ("  sum of resident sizes", "training_peak_rss_mb", "MB"),
+            ("idle, after the rounds", "idle_mb", "MB"),
+            ("  resident size", "idle_rss_mb", "MB"),
+            (f"peak for {DATA_MIB} MiB of data", "data_peak_mib", "MiB"),
+        ):
+            print(f"  {label:28} {result[key]:6.1f} {unit}" + (f"   (limit {LIMITS[key]})" if key in LIMITS else ""))
+        print("    " + ", ".join(f"{kind} {peak}" for kind, peak in result["data_peaks_mib"].items()))
         for name, value in ANCHORS:
             print(f"  {name}: {value}")
     return 0 if result["met"] else 1

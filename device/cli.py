@@ -128,7 +128,7 @@ def _parser() -> argparse.ArgumentParser:
         "example: fleetfed-device status --config device.toml --json",
     )
     status.add_argument("--json", action="store_true", help="the whole status as JSON")
-    status.add_argument("--healthy", action="store_true", help="exit 0 if it runs and is connected, else 1 and why")
+    status.add_argument("--healthy", action="store_true", help="exit 0 if it runs, is connected and can train, else 1")
     run.add_argument(
         "--config",
         type=Path,
@@ -188,15 +188,15 @@ def _run(options: argparse.Namespace) -> int:
     if len(options.config) > 1:
         return _run_several(options)
     settings = _load_settings(options.config[0])
-    identity = _load_identity(settings)
     log_format = options.log_format or settings.run.log_format
     configure_logging("device", options.log_level or settings.run.log_level, log_format=log_format)
-    set_log_identity(identity.certificate.id, identity.certificate.site)
-    from fleetfed.device.process import DeviceProcess
-    from fleetfed.device.trainer import make_trainer
+    from fleetfed.device.process import DeviceProcess, open_trainer
 
-    trainer = make_trainer(settings)
-    DeviceProcess(once=options.once, wait=options.wait).run(settings, identity, trainer)
+    # The order matters: a fork must not inherit keys.
+    with open_trainer(settings, options.config[0].parent, fork=True) as trainer:
+        identity = _load_identity(settings)
+        set_log_identity(identity.certificate.id, identity.certificate.site)
+        DeviceProcess(once=options.once, wait=options.wait).run(settings, identity, trainer)
     return 0
 
 
@@ -272,11 +272,11 @@ def _status_lines(status: dict[str, Any]) -> list[str]:
     lines = [
         f"device     {status['id']} ({status['software']}, pid {status['pid']})",
         f"state      {status['state']}",
-        *(f"problem    {status[key]}" for key in ("obstacle", "not_ready") if status.get(key)),
+        *(f"problem    {text}" for text in dict.fromkeys(map(status.get, ("obstacle", "not_ready"))) if text),
         f"model      {model}",
         *_release(status.get("release", {})),
         f"traffic    {wire['sent']} bytes sent, {wire['received']} received",
-        f"memory     {status['rss_mb_max']} MB at most",
+        f"memory     {status['rss_mb_max']} MB at most in one process",
         f"privacy    {privacy_line(status.get('privacy', {}))}",
         f"trust      {_trust(status.get('trust', {}), status.get('updated', 0))}",
         f"refused    {', '.join(f'{k} {v}' for k, v in status['rejected'].items()) or 'nothing'}",

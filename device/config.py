@@ -59,6 +59,7 @@ class RunConfig:
         threads: number of threads of the TFLite runtime.
         seed: makes training and rounding repeatable, for tests; 0 for random numbers of the operating system.
         max_model_mib: largest model file that this device accepts, in MiB.
+        hang_seconds: time for which the data function or the trainer may make no progress before it is killed.
     """
 
     stop_as: StopAs = StopAs.SLEEPING
@@ -68,6 +69,7 @@ class RunConfig:
     threads: Annotated[int, Range(1, 64)] = 1
     seed: Annotated[int, Range(0, 2**63 - 1)] = 0
     max_model_mib: Annotated[int, Range(1, 256)] = 64
+    hang_seconds: Annotated[float, Range(2, 86_400)] = 120.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import signal
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -13,8 +14,9 @@ from fleetfed.device import config
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.runtime import DeviceRuntime
 from fleetfed.device.store import DeviceStore
-from fleetfed.device.trainer import Trainer, make_trainer
-from fleetfed.shared import plugins
+from fleetfed.device.supervisor import AnyTrainer, ProcessFailedError, TrainerProcess, run_on
+from fleetfed.device.trainer import Signals, make_trainer
+from fleetfed.device.work import CheckData
 from fleetfed.shared.clock import SHARING
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.fatal import single_error
@@ -26,6 +28,27 @@ from fleetfed.shared.version import software_version
 _log = logging.getLogger(__name__)
 
 _SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
+
+
+@contextmanager
+def open_trainer(settings: DeviceConfig, directory: Path, *, fork: bool = False) -> Iterator[AnyTrainer]:
+    """Provide a device's trainer in a child process. With ``[faas]`` there is none: nothing trains on this machine.
+
+    Args:
+        settings: the device's settings.
+        directory: where the user's modules are searched, in addition to the installed ones.
+        fork: whether the first child may be a fork. True only while this process has not loaded any key.
+
+    Raises:
+        ConfigError: as `make_trainer`.
+    """
+    if settings.faas is not None:
+        yield make_trainer(settings)
+        return
+    with closing(TrainerProcess(settings, directory.resolve())) as trainer:
+        if fork:
+            trainer.fork()
+        yield trainer
 
 
 class DeviceProcess:
@@ -43,12 +66,16 @@ class DeviceProcess:
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         make_thread(self._stop_at_signal, name="signals").start()
 
-    def run(self, settings: DeviceConfig, identity: Identity, trainer: Trainer) -> None:
+    def run(self, settings: DeviceConfig, identity: Identity, trainer: AnyTrainer) -> None:
         """Run one device in this thread.
 
         Raises:
             FleetFedError, OSError: as `DeviceRuntime.run`.
         """
+        if settings.trainer:
+            # A wrong factory is a wrong setting, and ends the program. The running device reports a crash or a hang.
+            with suppress(ProcessFailedError):
+                run_on(trainer, CheckData(None), Signals(self._stopping.is_set))
         with single_error(settings.state):
             store = DeviceStore(settings.state)
             runtime = DeviceRuntime(settings, identity, store, trainer, software=software_version("device"))
@@ -70,12 +97,12 @@ class DeviceProcess:
 
     def _run_one_of(self, path: Path, devices: int, failed: list[Path]) -> None:
         try:
-            plugins.search_in(path.parent)
             settings = config.load(path)
             identity = Identity.load(settings.identity, role=Role.DEVICE)
             MEMBER.set((identity.certificate.id, identity.certificate.site))
             SHARING.set(devices)
-            self.run(settings, identity, make_trainer(settings))
+            with open_trainer(settings, path.parent) as trainer:
+                self.run(settings, identity, trainer)
         except Exception as error:  # noqa: BLE001 - the other devices go on
             expected = isinstance(error, FleetFedError | OSError)
             _log.error("the device of %s has stopped: %s", path, error, exc_info=not expected)

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.device.config import PowerSource, ReadyConfig
+from fleetfed.shared.clock import processor_seconds
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.files import write_atomic
 from fleetfed.shared.logs import make_thread
@@ -115,7 +116,7 @@ class Hardware:
         first = (self._proc / "stat").read_text().partition("\n")[0].split()
         # proc_stat(5): user, nice, system, idle, iowait, irq, softirq, steal; guests are in user and nice.
         times = [int(field) / os.sysconf("SC_CLK_TCK") for field in first[1:9]]
-        return sum(times) - sum(times[3:5]), sum(times), time.process_time()
+        return sum(times) - sum(times[3:5]), sum(times), processor_seconds()
 
     def celsius(self) -> float:
         """Return the temperature of the hottest sensor.

@@ -1,6 +1,6 @@
 """Release model versions to applications on this device, after a check.
 
-The check runs in the training thread while there is no training, so that there is one interpreter at a time. A round
+The check runs in the training process between trainings, so that there is one interpreter at a time. A round
 that starts interrupts it, and after a training it waits until the update is sent. A device has few examples, and the
 quality of single versions varies. So a version is held back only if it is much worse than the one in use on the same
 examples, and by more than chance explains. Without examples, it must load and return finite numbers.
@@ -40,18 +40,13 @@ from typing import Any, Final
 
 import numpy as np
 
+from fleetfed.device.child import UserCodeError
 from fleetfed.device.config import PersonalConfig, ReleaseConfig
-from fleetfed.device.personal import Tuned, tune
+from fleetfed.device.personal import Tuned
 from fleetfed.device.state import HeldModel
-from fleetfed.device.trainer import (
-    ExampleSource,
-    HeldBackError,
-    InterruptedCheckError,
-    MeasuringTrainer,
-    Scores,
-    Trainer,
-)
-from fleetfed.shared import memory
+from fleetfed.device.supervisor import AnyTrainer, ProcessClosedError, ProcessFailedError, TrainerProcess, run_on
+from fleetfed.device.trainer import HeldBackError, InterruptedCheckError, Scores, Signals
+from fleetfed.device.work import Measure, Tune
 from fleetfed.shared.errors import ConfigError, HeldBack
 from fleetfed.shared.files import Disk
 from fleetfed.shared.logs import make_thread
@@ -111,7 +106,7 @@ class Releases:
         self,
         settings: ReleaseConfig,
         folder: Path,
-        trainer: Trainer,
+        trainer: AnyTrainer,
         on_state: Callable[[ReleaseState], object],
         *,
         personal: PersonalConfig | None = None,
@@ -174,7 +169,7 @@ class Releases:
         except InterruptedCheckError:
             done = False
         # The runtimes raise ValueError and RuntimeError for a graph that they can load but not run.
-        except (ConfigError, OSError, ValueError, RuntimeError) as error:
+        except (ConfigError, OSError, ValueError, RuntimeError, ProcessFailedError, UserCodeError) as error:
             personal = f"not tuned: {error}"
             _log.warning("personal layers: %s", personal)
         self._on_state(ReleaseState(version, personal=personal))
@@ -192,11 +187,11 @@ class Releases:
             current = self.folder.put(current.fleet_model, card.encode(), _describe_untuned(current.about))
         if settings is None:
             return current, ""
-        examples = self._trainer.examples(card) if isinstance(self._trainer, ExampleSource) else None
-        if examples is None:
+        if self._is_failing:
+            return current, "not tuned: the training process has failed"
+        tuned = run_on(self._trainer, Tune(card, current.model, settings), Signals(interrupted))
+        if tuned is None:
             return current, "not tuned: the trainer has no examples for this model yet"
-        tuned = tune(current.model, card, examples, settings, interrupted)
-        memory.trim(card.parameters)
         if tuned.file is not None:
             about = _describe_tuned(current.about, tuned, card)
             current = self.folder.put(current.model, card.encode(), about, personal=tuned.file)
@@ -246,18 +241,25 @@ class Releases:
         return scores
 
     def _measure(self, card: ModelCard, path: Path, interrupted: Callable[[], bool]) -> Scores:
-        if not isinstance(self._trainer, MeasuringTrainer):
-            return np.empty(0)
         try:
-            return np.asarray(self._trainer.measure(card, path, interrupted), dtype=np.float64)
-        except (HeldBackError, InterruptedCheckError):
+            try:
+                return run_on(self._trainer, Measure(card, path, not self._is_failing), Signals(interrupted))
+            except ProcessFailedError:
+                # The cause may be the data or their function. Only a model that fails without them is held back.
+                return run_on(self._trainer, Measure(card, path, read_data=False), Signals())
+        except (HeldBackError, InterruptedCheckError, ProcessClosedError):
             raise
+        except (ProcessFailedError, UserCodeError) as error:
+            raise HeldBackError(HeldBack.UNUSABLE, str(error)[:300]) from error
         # The user's own trainer may raise anything.
         except (Exception, SystemExit) as error:
             _log.exception("measuring the new version failed; it is not released")
             raise HeldBackError(HeldBack.UNUSABLE, f"{type(error).__name__}: {error}"[:300]) from error
-        finally:
-            memory.trim(card.parameters)
+
+    @property
+    def _is_failing(self) -> bool:
+        """Whether the training process has failed since its last training; releases then do not wait for the data."""
+        return isinstance(self._trainer, TrainerProcess) and self._trainer.failed
 
     def _run_command(self, released: Released) -> None:
         """Run the command ``on_model``, unless that was done for this release."""

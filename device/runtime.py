@@ -34,9 +34,9 @@ from fleetfed.device.renewal import CertificateRenewed, Renewal
 from fleetfed.device.state import Answer, AnswerKind, DeviceMachine, DeviceState, Fate
 from fleetfed.device.status import StatusFile, TelemetryReporter, privacy
 from fleetfed.device.store import DeviceStore
+from fleetfed.device.supervisor import AnyTrainer, TrainerProcess
 from fleetfed.device.sync import ChunkArrived, ManifestArrived, ModelSync
-from fleetfed.device.trainer import Trainer
-from fleetfed.device.update import DataState, TrainingWorker
+from fleetfed.device.worker import DataState, RoundLost, TrainingWorker
 from fleetfed.shared.clock import processor_ms, steady_ms, unix_ms
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.fatal import disk_remedy
@@ -63,6 +63,8 @@ _log = logging.getLogger(__name__)
 _SHORTEST_WAIT: Final = 0.001
 _DISK_PROBLEM: Final = "disk_unwritable"
 """Label in the last presence of a device that stopped because its disk is full or broken."""
+_FORGET_FAILURE_AFTER: Final = 10
+"""Updates after which the presence no longer names the last failure of the training process."""
 _LAST_LIFE: Final = {StopAs.SLEEPING: Life.SLEEPING, StopAs.DISCONNECTED: Life.DISCONNECTED}
 
 _Item = (
@@ -74,6 +76,7 @@ _Item = (
     | events.TrainingDone
     | events.TrainingDeclined
     | DataState
+    | RoundLost
     | ReleaseState
     | Readiness
     | CertificateRenewed
@@ -89,7 +92,7 @@ class DeviceRuntime:
         settings: from ``device.toml``.
         identity: this device's.
         store: the open state folder; `run` closes it.
-        trainer: trains on this device's data.
+        trainer: trains on this device's data; `run` closes a `TrainerProcess`.
         software: name and version for presence and status.
         clock: the wall clock, in unix milliseconds.
         steady: a monotonic clock, in milliseconds.
@@ -103,7 +106,7 @@ class DeviceRuntime:
         settings: DeviceConfig,
         identity: Identity,
         store: DeviceStore,
-        trainer: Trainer,
+        trainer: AnyTrainer,
         *,
         software: str,
         clock: Callable[[], int] = unix_ms,
@@ -157,8 +160,9 @@ class DeviceRuntime:
             bound=lambda: step_bound(verifier.policy),
             on_rejection=self._count_rejection,
         )
-        source = settings.data if settings.reads_data else None
-        self._worker = TrainingWorker(trainer, self._queue.put, source=source)
+        self._process = trainer if isinstance(trainer, TrainerProcess) else None
+        self._updates_since_failure = 0
+        self._worker = TrainingWorker(trainer, self._queue.put)
         self._releases = Releases(
             settings.release, store.directory / "release", trainer, self._queue.put, personal=settings.personal
         )
@@ -234,7 +238,7 @@ class DeviceRuntime:
             self._renewal.stop()
             if self._watcher is not None:
                 self._watcher.stop()
-            self._worker.cancel()
+            self._worker.close()
             self._session.close(goodbye)
             self._sender.on_disconnected()
             self._worker.join(timeout=10.0)
@@ -282,6 +286,8 @@ class DeviceRuntime:
                 self._presence.problem = problem
                 self._status.mark_changed()
                 self._announce()
+            case RoundLost():
+                self._on_round_lost(item)
             case ReleaseState():
                 self._on_release_state(item)
             case Readiness():
@@ -402,8 +408,10 @@ class DeviceRuntime:
 
     def _use_newest_model(self) -> None:
         """Check whether the data fits the newest model, and whether there is another one for applications."""
+        models = self._store.models
+        self._worker.newest = (self._store.card(models[0]), self._store.model_path(models[0])) if models else None
         if self._machine.state is not DeviceState.TRAINING:
-            self._worker.check_data(self._store.card(self._store.models[0]) if self._store.models else None)
+            self._worker.check_data()
         self._update_applications()
 
     def _update_applications(self) -> None:
@@ -501,6 +509,16 @@ class DeviceRuntime:
         self._telemetry.on_training_ended(self._clock())
         self._status.usage.on_training_ended(self._steady())
 
+    def _on_round_lost(self, lost: RoundLost) -> None:
+        """Report a failure of the training process in the presence, since a decline counts only in an open round."""
+        answer = self._machine.answer
+        if answer is None or answer.round != lost.round:
+            self._status.record_outcome(lost.round, f"cancelled:{lost.reason}", lost.detail)
+            self._telemetry.count_reason(lost.reason)
+        self._updates_since_failure = 0
+        self._presence.failure, self._presence.failure_round = str(lost.reason), lost.round
+        self._announce()
+
     def _sign_update(self, order: events.SignUpdate) -> Answer:
         made = order.update
         usage = self._status.usage.report(self._status.total_traffic(self._session.meter.snapshot()))
@@ -511,6 +529,10 @@ class DeviceRuntime:
         self._store.store_answer(answer, message.head.encode(), message.body, lost=made.lost, layout=made.layout)
         self._status.on_update_made(answer.round, self._clock(), made, size=answer.size)
         self._report_speed()
+        self._updates_since_failure += 1
+        if self._presence.failure and self._updates_since_failure >= _FORGET_FAILURE_AFTER:
+            self._presence.failure, self._presence.failure_round = "", 0
+            self._announce()
         steps, loss = made.training.steps, made.training.training_loss
         _log.info("round %d: update of %d bytes, %d steps, loss %.4f", answer.round, answer.size, steps, loss)
         return answer
@@ -655,8 +677,8 @@ class DeviceRuntime:
             released_version=self._status.release.version,
             spending=self._machine.spending,
             cpu=processor_ms(),
-            memory=resident_bytes(),
-            peak=round(peak_mb() * 1e6),
+            memory=resident_bytes() + (self._process.resident if self._process else 0),
+            peak=round(peak_mb() * 1e6) + (self._process.peak if self._process else 0),
         )
         self._sender.send(Verb.TELEMETRY, codec.encode(report), qos=0)
 
@@ -672,13 +694,14 @@ class DeviceRuntime:
             return mismatch
         if self._trust.status(self._clock()).get("stale"):
             return "the trust metadata has expired: no update is made"
-        return ""
+        return str(self._worker.data) if self._worker.data.failing else ""
 
     def _write_status(self) -> None:
         models = self._store.models
         facts = {
             "state": "stopped" if self._stopping or self._failure else str(self._machine.state),
             "obstacle": self._problem(),
+            "rss_mb_max": round(max(peak_mb(), self._process.peak / 1e6 if self._process else 0), 1),
             "not_ready": str(self._worker.data) or str(self._readiness),
             "model_version": models[0].version if models else 0,
             "model_sha256": models[0].sha256.hex() if models else "",

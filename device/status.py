@@ -21,7 +21,6 @@ from fleetfed.device.update import PreparedUpdate
 from fleetfed.device.usage import UsageMeter
 from fleetfed.shared.counters import Counters
 from fleetfed.shared.errors import HeldBack
-from fleetfed.shared.memory import peak_mb
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.wire.telemetry import Telemetry
 
@@ -171,9 +170,9 @@ class StatusFile:
         Args:
             now: unix milliseconds.
             wire: bytes on the connections of this run.
-            facts: the state of the program. ``obstacle`` is a problem with the connection or with trust: the device
-                counts as unhealthy. ``not_ready`` is a problem with the data: such a device counts as healthy, so that
-                it does not stop an upgrade.
+            facts: the state of the program. ``obstacle`` is a problem with the connection, with trust, or with a
+                training process that keeps failing: the device counts as unhealthy. A problem with the data is in
+                ``not_ready`` only: such a device counts as healthy, so that it does not stop an upgrade.
         """
         total = self.total_traffic(wire)
         status = {
@@ -186,7 +185,6 @@ class StatusFile:
             "release": dataclasses.asdict(self.release),
             "wire": {"sent": total.sent, "received": total.received},
             "usage": self.usage.state(),
-            "rss_mb_max": round(peak_mb(), 1),
             "rejected": self._rejected.snapshot(),
             "rounds": list(self._rounds.values()),
         }
@@ -266,7 +264,12 @@ class TelemetryReporter:
         label, _, reason = outcome.partition(":")
         self._rounds[label] += 1
         if reason:
-            self._reasons[reason] += 1
+            self.count_reason(reason)
+        self._changed = True
+
+    def count_reason(self, reason: str) -> None:
+        """Count why a round ended without an accepted update."""
+        self._reasons[str(reason)] += 1
         self._changed = True
 
     def count_rejection(self, reason: str) -> None:

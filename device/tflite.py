@@ -79,6 +79,9 @@ class TfliteTrainer:
         settings: the device's settings.
         data: other examples than those of the settings.
         open_model: returns an interpreter with a task's initial weights; by default a new one, which saves memory.
+
+    Attributes:
+        data: the examples.
     """
 
     def __init__(
@@ -89,7 +92,7 @@ class TfliteTrainer:
         open_model: Callable[[TrainingTask], Model] | None = None,
     ) -> None:
         self._settings = settings
-        self._data = data or TrainingData(settings.data)
+        self.data = data or TrainingData(settings.data)
         self._model = open_model or self._open_model
 
     def prepare(self, card: ModelCard) -> str:
@@ -99,7 +102,7 @@ class TfliteTrainer:
                 f"model {card.name} has weights but no graph that TFLite could train: set trainer to "
                 '"module:factory" in device.toml'
             )
-        return self._data.describe(card)
+        return self.data.describe(card)
 
     def train(self, task: TrainingTask) -> Trained:
         """Train the model, as `Trainer.train` specifies."""
@@ -113,13 +116,13 @@ class TfliteTrainer:
 
     def examples(self, card: ModelCard) -> tuple[Dataset, Dataset] | None:
         """Return the examples, as `ExampleSource.examples` specifies."""
-        return self._data.at_hand(card)
+        return self.data.at_hand(card)
 
     @contextmanager
     def _data_for(self, task: TrainingTask) -> Iterator[tuple[Dataset, Dataset]]:
         """Provide the training and the held-out examples; decline the plan if they are too few or the model fails."""
         try:
-            training, holdout = self._data.read(task.card)
+            training, holdout = self.data.read(task.card)
             if len(training) < task.eligibility.minimum_examples:
                 raise TrainingDeclinedError(
                     DeclineReason.TOO_FEW_EXAMPLES, f"{len(training)} of {task.eligibility.minimum_examples}"
@@ -135,8 +138,12 @@ class TfliteTrainer:
     def measure(self, card: ModelCard, model: Path, interrupted: Callable[[], bool]) -> Scores:
         """Measure a version on this device's examples; see `measure`."""
         return measure(
-            model, card, self._data.for_measuring(card), threads=self._settings.run.threads, interrupted=interrupted
+            model, card, self.data.for_measuring(card), threads=self._settings.run.threads, interrupted=interrupted
         )
+
+    def measure_without_data(self, card: ModelCard, model: Path) -> Scores:
+        """Run a version on random numbers; see `measure`."""
+        return measure(model, card, None, threads=self._settings.run.threads, interrupted=lambda: False)
 
     def _train(self, task: TrainingTask, training: Dataset, holdout: Dataset) -> Trained:
         # There is one interpreter at a time, with one purpose: it keeps memory for every graph that it ran.
@@ -414,7 +421,7 @@ class TrainingData:
         return self._parts
 
     def at_hand(self, card: ModelCard) -> tuple[Dataset, Dataset] | None:
-        """Return the training and the held-out examples without reading a sensor: of one, those of the last round.
+        """Return the training and the held-out examples; a sensor is read only if that was never done.
 
         Args:
             card: card of the model that the examples must fit.
@@ -422,7 +429,7 @@ class TrainingData:
         Returns:
             None if there are no examples, or they do not fit.
         """
-        if self._settings.function:
+        if self._settings.function and self._origin[-1:] not in ((), (None,)):
             return self._parts if self._origin[-1:] == (card,) else None
         try:
             return self.read(card)

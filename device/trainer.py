@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol, cast, runtime_checkable
+from typing import Any, NamedTuple, Protocol, TypeVar, cast, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -23,7 +23,6 @@ from fleetfed.shared.errors import ConfigError, FleetFedError, HeldBack
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.tensors import flat_weights, read_tensors
 from fleetfed.shared.plugins import load_function
-from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
 from fleetfed.shared.wire.projection import Projection
 
@@ -230,6 +229,23 @@ class ExampleSource(Protocol):
         """Return the training and the held-out examples, the oldest first; None if there are none for this model."""
 
 
+class Signals(NamedTuple):
+    """Requests of the device to work in progress.
+
+    Attributes:
+        cancelled: returns whether to stop without a result.
+        finish: returns whether to stop and return what is done.
+    """
+
+    cancelled: Callable[[], bool] = lambda: False
+    finish: Callable[[], bool] = lambda: False
+
+
+_T = TypeVar("_T")
+Work = Callable[[Trainer, Signals], _T]
+"""A function that uses a trainer; `fleetfed.device.work` has them all."""
+
+
 def make_trainer(settings: DeviceConfig) -> Trainer:
     """Return the trainer that the settings name.
 
@@ -238,6 +254,7 @@ def make_trainer(settings: DeviceConfig) -> Trainer:
     """
     if settings.faas is not None:
         from fleetfed.device.faas.trainer import FunctionTrainer
+        from fleetfed.shared.trust.identity import Identity
 
         return FunctionTrainer(settings.faas, Identity.load(settings.identity).certificate.id)
     if not settings.trainer:

@@ -1,13 +1,11 @@
 """One update from top to bottom: train from the plan's model, quantize, pack, then mask and sign.
 
-`TrainingWorker` trains in a thread of its own, so that the device can react to the end of a round meanwhile. The same
-thread checks the device's data, and works for applications while there is nothing to train. To save memory, most steps
-work in place: beside the delta there are one more float vector, the quantization error, and one of small integers.
+The trainer may be in a child process; all later steps run in the device's own process. To save memory, most steps work
+in place: beside the delta there are one more float vector, the quantization error, and one of small integers.
 """
 
 from __future__ import annotations
 
-import logging
 import math
 import threading
 import time
@@ -18,42 +16,28 @@ from typing import Final, Self
 
 import numpy as np
 
-from fleetfed.device.events import SignUpdate, Train, TrainingDeclined, TrainingDone
+from fleetfed.device import work
+from fleetfed.device.events import SignUpdate, Train
 from fleetfed.device.modes import Residual, SignedPlan
 from fleetfed.device.state import Answer, AnswerKind
 from fleetfed.device.store import DeviceStore
-from fleetfed.device.survey import compare_versions, profile_data
-from fleetfed.device.trainer import (
-    EvaluatingTrainer,
-    Trained,
-    Trainer,
-    TrainingCancelledError,
-    TrainingDeclinedError,
-    TrainingTask,
-)
-from fleetfed.shared import dataset, memory
+from fleetfed.device.supervisor import AnyTrainer, run_on
+from fleetfed.device.trainer import Signals, Trained
+from fleetfed.shared import memory
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.aggregate.projection import check_projection
-from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
 from fleetfed.shared.aggregate.scheme import derive_scheme
-from fleetfed.shared.datasource import DataConfig
-from fleetfed.shared.errors import ConfigError, DataError, DataProblem, LocalProtocolError, StorageError
-from fleetfed.shared.logs import make_thread
+from fleetfed.shared.errors import LocalProtocolError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust.signer import SignedMessage, Signer
 from fleetfed.shared.wire.envelope import MessageKind, digest
 from fleetfed.shared.wire.messages import Decline, DeclineReason, Optimizer, Plan, Training
 from fleetfed.shared.wire.update import UpdateExtension, Usage
 
-_log = logging.getLogger(__name__)
-
+_TRAINING, _ROUNDING = range(2)
 _NO_DELTA: Final = np.empty(0, dtype=np.float32)
 MOST_SCALE: Final = 5.0
 """Most times that the delta of an unfinished training is scaled up: more would mostly be noise."""
-_FOR_COMPARING: Final = 0.25
-"""Part of the training time after which a device gives up comparing two versions."""
-LOOK_AGAIN = 10.0
-"""Seconds until data that could not be used are checked again."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,6 +80,22 @@ class TrainingJob:
             until=time.monotonic() + order.time / 1000 if order.time else math.inf,
         )
 
+    def rng(self, stream: int) -> np.random.Generator:
+        """Return one of the job's independent random streams, from its start."""
+        return np.random.default_rng(np.random.SeedSequence(self.seed, spawn_key=(stream,)))
+
+    def work(self) -> work.Train:
+        """Return the trainer's part of the job."""
+        return work.Train(
+            plan=self.plan.plan,
+            training=self.plan.plan.training_of(self.labels),
+            card=self.card,
+            model=self.model,
+            rng=self.rng(_TRAINING),
+            until=self.until,
+            compared=self.compared,
+        )
+
 
 def seed_of(seed: int, round_: int, device: str) -> list[int]:
     """Return the seed of a training; it has the device's id, so that two devices do not make the same noise."""
@@ -128,235 +128,7 @@ class PreparedUpdate:
     training: Trained
 
 
-# --- The training thread ----------------------------------------------------------------------------------------------
-
-
-@dataclass(frozen=True, slots=True)
-class DataState:
-    """The state of the device's data.
-
-    Attributes:
-        problem: why it cannot be trained on, as a stable label; empty if it can.
-        detail: the reason for the person at the device, with what to do. It never leaves the device.
-    """
-
-    problem: str = ""
-    detail: str = ""
-
-    def __str__(self) -> str:
-        return f"not ready: {self.detail}" if self.problem else ""
-
-
-TrainingEnd = TrainingDone | TrainingDeclined
-
-
-class TrainingWorker:
-    """Runs one job at a time; a new job cancels the one before it and waits until that has stopped.
-
-    If the data cannot be used, the worker reports that and tries the job again until it is cancelled: the file may
-    arrive later. A trainer that never stops (because a sensor does not answer) blocks one thread, however many rounds
-    pass.
-
-    Args:
-        trainer: trains.
-        on_result: called in the worker's thread when a job ended, and when the state of the data changes.
-        source: data that can be checked before there is a model; None if only the trainer can read it.
-
-    Attributes:
-        data: the state of the data.
-    """
-
-    def __init__(
-        self,
-        trainer: Trainer,
-        on_result: Callable[[TrainingEnd | DataState], None],
-        *,
-        source: DataConfig | None = None,
-    ) -> None:
-        self._trainer = trainer
-        self._on_result = on_result
-        self._source = source
-        self._checked: list[ModelCard | None] = []
-        self._thread: threading.Thread | None = None
-        self._cancel = threading.Event()
-        self._finish = threading.Event()
-        self._lock = threading.Lock()
-        self._next: tuple[TrainingJob | Callable[[], object], threading.Event] | None = None
-        self._idle_work: Callable[[Callable[[], bool]], bool] | None = None
-        self._update_first = False
-        self.data = DataState()
-
-    def start(self, job: TrainingJob | Callable[[], object]) -> None:
-        """Start a job, or a check of the data (a function that raises `ConfigError`); cancel the job before it."""
-        self.cancel()
-        self._cancel = threading.Event()
-        if isinstance(job, TrainingJob):
-            # A training reads the data, too. If they do not fit its model, they are checked further for that model.
-            self._checked = [job.card]
-            self._finish = job.finish
-        with self._lock:
-            self._next = (job, self._cancel)
-            self._start_thread()
-
-    def check_data(self, card: ModelCard | None) -> None:
-        """Check whether the data can be trained on, unless that was done for this kind of model.
-
-        Args:
-            card: card of the newest model; None before the first.
-        """
-        if self._checked != [card]:
-            self._checked = [card]
-            self.start(self._read_data)
-
-    def _read_data(self) -> None:
-        (card,) = self._checked
-        if card is not None:
-            self._trainer.prepare(card)
-        elif self._source is not None:
-            dataset.load(self._source)
-
-    def finish_training(self) -> None:
-        """End the training after the current batch, with a result."""
-        self._finish.set()
-
-    def end_training(self) -> None:
-        """Cancel the training; data that cannot be used is checked further."""
-        self.cancel()
-        if self.data.problem:
-            self.start(self._read_data)
-
-    @property
-    def is_working(self) -> bool:
-        """Whether the thread has anything to do."""
-        return self._thread is not None
-
-    def when_idle(self, work: Callable[[Callable[[], bool]], bool]) -> None:
-        """Run ``work`` while there is no job, in place of an earlier call.
-
-        A job interrupts it, and it starts again later: after an update was made, with `resume_idle_work`.
-
-        Args:
-            work: called in the worker's thread with a function that returns whether to stop; returns False if it
-                stopped.
-        """
-        with self._lock:
-            self._idle_work = work
-            self._start_thread()
-
-    def resume_idle_work(self) -> None:
-        """Go on with the work for idle time: the update that was made last is sent."""
-        with self._lock:
-            self._update_first = False
-            if self._idle_work is not None:
-                self._start_thread()
-
-    def _start_thread(self) -> None:
-        if self._thread is None:
-            self._thread = make_thread(self._run, name="training")
-            self._thread.start()
-
-    def cancel(self) -> None:
-        """Ask the job to stop."""
-        self._cancel.set()
-
-    def join(self, timeout: float) -> None:
-        """Wait until the thread ends, for at most so many seconds; work for idle time is discarded."""
-        with self._lock:
-            thread = self._thread
-            self._idle_work = None
-        if thread is not None:
-            thread.join(timeout)
-
-    def _run(self) -> None:
-        while True:
-            with self._lock:
-                if self._next is None and (self._idle_work is None or self._update_first):
-                    self._thread = None
-                    return
-                job, cancel = self._next or (None, self._cancel)
-                self._next = None
-            if job is None:
-                self._run_idle_work()
-                continue
-            if cancel.is_set():
-                continue
-            result: TrainingEnd | DataState | None = None
-            while not cancel.is_set():
-                result = self._run_job(job, cancel)
-                if cancel.is_set():
-                    break
-                data = result if isinstance(result, DataState) else DataState()
-                if data != self.data:
-                    self.data = data
-                    if data.problem:
-                        _log.warning("%s", data, extra={"reason": data.problem})
-                    else:
-                        _log.info("ready: the data can be trained on")
-                    self._on_result(data)
-                if isinstance(result, TrainingEnd):
-                    self._update_first = True
-                    self._on_result(result)
-                if not data.problem:
-                    break
-                self._run_idle_work()
-                cancel.wait(LOOK_AGAIN)
-            # A result is as large as the model, and this thread may wait for a long time.
-            del job, result
-
-    def _run_idle_work(self) -> None:
-        work = self._idle_work
-        if work is None:
-            return
-        try:
-            done = work(lambda: self._next is not None or self._idle_work is not work)
-        # An error there must not end this thread, which trains as well.
-        except Exception:  # noqa: BLE001
-            _log.exception("work in idle time failed; training is not affected")
-            done = True
-        with self._lock:
-            if done and self._idle_work is work:
-                self._idle_work = None
-
-    def _run_job(
-        self, job: TrainingJob | Callable[[], object], cancel: threading.Event
-    ) -> TrainingEnd | DataState | None:
-        if not isinstance(job, TrainingJob):
-            return _check_data(job)
-        try:
-            return TrainingDone(job.plan, make_update(self._trainer, job, cancel.is_set))
-        except DataError as error:
-            return DataState(str(error.problem), str(error))
-        except TrainingCancelledError:
-            return None
-        except TrainingDeclinedError as error:
-            return TrainingDeclined(job.plan, error.reason, error.detail)
-        except NonFiniteDeltaError as error:
-            return TrainingDeclined(job.plan, DeclineReason.DIVERGED, str(error))
-        except (LocalProtocolError, StorageError) as error:
-            return TrainingDeclined(job.plan, DeclineReason.TRAINING_FAILED, str(error))
-        # The user's data source, processing function or trainer may raise anything. Only this round fails, with the
-        # traceback in the log. SystemExit would end this thread, and with it all training.
-        except (Exception, SystemExit) as error:  # noqa: BLE001
-            _log.exception("round %d: training failed", job.plan.plan.round)
-            return TrainingDeclined(job.plan, DeclineReason.TRAINING_FAILED, f"{type(error).__name__}: {error}"[:500])
-
-
-def _check_data(check: Callable[[], object]) -> DataState:
-    try:
-        check()
-    except ConfigError as error:
-        return DataState(str(error.problem if isinstance(error, DataError) else DataProblem.UNREADABLE), str(error))
-    # A trainer of the user's own may raise anything.
-    except (Exception, SystemExit) as error:  # noqa: BLE001
-        _log.exception("checking the data failed")
-        return DataState(str(DataProblem.UNREADABLE), f"{type(error).__name__}: {error}")
-    return DataState()
-
-
-# --- Training, quantizing, signing ------------------------------------------------------------------------------------
-
-
-def make_update(trainer: Trainer, job: TrainingJob, cancelled: Callable[[], bool]) -> PreparedUpdate:
+def make_update(trainer: AnyTrainer, job: TrainingJob, cancelled: Callable[[], bool]) -> PreparedUpdate:
     """Train for a plan, or evaluate its model; answer its survey; and quantize the result.
 
     Raises:
@@ -364,58 +136,17 @@ def make_update(trainer: Trainer, job: TrainingJob, cancelled: Callable[[], bool
         NonFiniteDeltaError: the trainer's delta is not finite.
         DataError: there is no data that can be trained on.
         LocalProtocolError: the plan does not fit the model.
+        ProcessFailedError, ProcessClosedError, UserCodeError: as `TrainerProcess.run`.
     """
     plan = job.plan.plan
     check_plan(plan, job.card)
-    training_rng, rounding_rng = (np.random.default_rng(seed) for seed in np.random.SeedSequence(job.seed).spawn(2))
-    task = TrainingTask(
-        training=plan.training_of(job.labels),
-        eligibility=plan.eligibility,
-        card=job.card,
-        model=job.model,
-        rng=training_rng,
-        cancelled=cancelled,
-        since=plan.since,
-        projection=plan.projection,
-        until=job.until,
-        time_is_up=lambda needed: job.finish.is_set() or time.monotonic() + needed >= job.until,
-    )
-    comparison = None
-    if job.compared:
-        # This comes before the training, which takes all the time that is left.
-        reserved = 0.0 if plan.evaluation else (1 - _FOR_COMPARING) * plan.training.seconds
-        comparison = compare_versions(trainer, job.card, job.compared, lambda: cancelled() or task.time_is_up(reserved))
-    trained = evaluate_model(trainer, task) if plan.evaluation else trainer.train(task)
-    # A device without held-out examples has compared the versions on examples that they were trained on.
-    if comparison is not None and trained.holdout_examples:
-        trained = replace(trained, comparison=comparison)
-    if plan.survey is not None and plan.survey.features:
-        trained = replace(trained, profile=profile_data(trainer, job.card, plan.survey))
-    scale_delta(trained, task.training, job.card)
-    update = prepare(trained, job.plan, job.card, rng=rounding_rng, residual=job.residual())
+    training = job.work()
+    trained = run_on(trainer, training, Signals(cancelled, job.finish.is_set))
+    scale_delta(trained, training.training, job.card)
+    update = prepare(trained, job.plan, job.card, rng=job.rng(_ROUNDING), residual=job.residual())
     del trained
     memory.trim(job.card.parameters)
     return update
-
-
-def evaluate_model(trainer: Trainer, task: TrainingTask) -> Trained:
-    """Measure the plan's model; return that as a training without steps, with a zero for each tensor as its delta."""
-    if not isinstance(trainer, EvaluatingTrainer):
-        detail = f"{type(trainer).__name__} has no method evaluate; see docs/trainers.md"
-        raise TrainingDeclinedError(DeclineReason.TRAINING_FAILED, detail)
-    measured = trainer.evaluate(task)
-    if not math.isfinite(measured.loss + measured.score):
-        raise TrainingDeclinedError(DeclineReason.DIVERGED, "a holdout loss that is not finite")
-    return Trained(
-        delta=np.zeros(len(task.card.tensors), dtype=np.float32),
-        examples=0,
-        seen=0,
-        steps=0,
-        training_loss=0.0,
-        holdout_examples=measured.examples,
-        holdout_score=measured.score,
-        holdout_loss=measured.loss,
-    )
 
 
 def scale_delta(trained: Trained, training: Training, card: ModelCard) -> None:

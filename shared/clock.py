@@ -28,9 +28,23 @@ SHARING: Final = ContextVar("sharing", default=1)
 """Number of members that this process runs; each counts an equal part of its processor time."""
 
 
+_of_children = 0.0
+
+
+def add_processor_time(seconds: float) -> None:
+    """Count processor time that a child process has used as that of this program."""
+    global _of_children  # noqa: PLW0603
+    _of_children += seconds
+
+
+def processor_seconds() -> float:
+    """Return the processor time that this program has used."""
+    return time.process_time_ns() / 1e9 + _of_children
+
+
 def processor_ms() -> int:
-    """Return the milliseconds of processor time that this process has used for one member."""
-    return time.process_time_ns() // 1_000_000 // SHARING.get()
+    """Return the milliseconds of processor time that this program has used for one member."""
+    return int(1000 * processor_seconds()) // SHARING.get()
 
 
 class ProcessorMeter:

@@ -18,6 +18,7 @@ from typing import IO, Any, Final, NamedTuple, cast
 
 import numpy as np
 
+from fleetfed.shared import progress
 from fleetfed.shared.arrays import Array
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
@@ -318,6 +319,7 @@ class _Rows:
         known = {"": 0.0} if self._label is None else {}
         most = min(self._config.max_examples, self._config.max_mib * MIB // (values.itemsize * width))
         for line, cells in table.rows():
+            progress.advance()
             label = "" if self._label is None else cells[self._label]
             for index in self._dropped:
                 del cells[index]

@@ -6,24 +6,18 @@ batches one after the other, and for a model that learns its own input ``x`` alo
 
 from __future__ import annotations
 
-import logging
-import threading
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
 from typing import Any, Final
 
 import numpy as np
 
+from fleetfed.shared import progress
 from fleetfed.shared.datafile import MIB, Content, choose_arrays, count, size_error
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.plugins import load_function
 from fleetfed.shared.targets import Targets
 
-_log = logging.getLogger(__name__)
-
-_PATIENCE: Final = 30.0
-"""Seconds that a sensor's function may take until a warning is logged."""
 _MOST_EMPTY: Final = 1000
 """Batches without examples, one after the other, after which a sensor has no more."""
 
@@ -35,16 +29,15 @@ def read(config: DataConfig, targets: Targets) -> Content:
         DataError: it fails, or gives no examples, or too many.
         ConfigError: there is no such function.
     """
-    with _impatience(config.function):
-        value = _call(config.function)
-        if isinstance(value, tuple | Mapping | np.ndarray):
-            return as_content(value, config, targets, config.function)
-        if not isinstance(value, Iterable):
-            raise DataError(
-                DataProblem.UNREADABLE,
-                f"{config.function}: returned {type(value).__name__}, expected (x, y) or an iterable of such",
-            )
-        return _joined(list(_batches(iter(value), config, targets)), config.function)
+    value = _call(config.function)
+    if isinstance(value, tuple | Mapping | np.ndarray):
+        return as_content(value, config, targets, config.function)
+    if not isinstance(value, Iterable):
+        raise DataError(
+            DataProblem.UNREADABLE,
+            f"{config.function}: returned {type(value).__name__}, expected (x, y) or an iterable of such",
+        )
+    return _joined(list(_batches(iter(value), config, targets)), config.function)
 
 
 def process(config: DataConfig, content: Content, targets: Targets) -> Content:
@@ -75,6 +68,7 @@ def _batches(values: Iterator[Any], config: DataConfig, targets: Targets) -> Ite
             raise DataError(
                 DataProblem.MISSING, f"{config.function}: gives nothing but empty batches; return when it has no more"
             )
+        progress.advance()
         examples += more
         size += sum(part.nbytes for part in batch.x.values())
         # Checked while reading: a sensor's generator may well have no end.
@@ -128,16 +122,3 @@ def _call(reference: str, *arguments: Any) -> Any:
 
 def _failure(reference: str, error: BaseException) -> DataError:
     return DataError(DataProblem.UNREADABLE, f"{reference} failed: {type(error).__name__}: {error}")
-
-
-@contextmanager
-def _impatience(reference: str) -> Iterator[None]:
-    """Say who is waited for where a sensor does not answer: nothing can end its function."""
-    message = "%s has given no data for %d seconds: is the sensor there? Without it this device cannot train"
-    timer = threading.Timer(_PATIENCE, _log.warning, (message, reference, _PATIENCE))
-    timer.daemon = True
-    timer.start()
-    try:
-        yield
-    finally:
-        timer.cancel()

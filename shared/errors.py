@@ -164,6 +164,10 @@ class DataError(ConfigError):
         self.problem = problem
         super().__init__(message)
 
+    def __reduce__(self) -> tuple[type[DataError], tuple[DataProblem, str]]:
+        """Support pickling, by which the error leaves a child process."""
+        return type(self), (self.problem, str(self))
+
 
 class LocalProtocolError(FleetFedError):
     """We asked for something that the protocol forbids."""

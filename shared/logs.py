@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import partial
 from typing import Any, Final
 
 from fleetfed.shared.console import printable, printable_block, to_json
@@ -170,16 +171,33 @@ _EXTRAS: Final = ("round", "device", "gateway", "reason")
 
 def configure_logging(role: str, level: str = "info", *, log_format: str = LogFormat.TEXT) -> None:
     """Log to stderr as ``time level role logger: message``, or as JSON; for programs, once, at their start."""
-    handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(
+    formatter = (
         JsonFormatter(role)
         if log_format == LogFormat.JSON
         else TextFormatter(f"%(asctime)s %(levelname)s {role} %(name)s: %(message)s", "%Y-%m-%dT%H:%M:%S%z")
     )
+    _install(formatter, level.upper())
+
+
+def _install(formatter: logging.Formatter, level: int | str) -> None:
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(formatter)
     handler.addFilter(RefusalLimit())
     root = logging.getLogger()
     root.handlers[:] = [handler]
-    root.setLevel(level.upper())
+    root.setLevel(level)
+
+
+def current_configuration() -> Callable[[], None]:
+    """Return a function that can be pickled, and that makes a child process log like this thread."""
+    root = logging.getLogger()
+    own = (each.formatter for each in root.handlers if isinstance(each.formatter, JsonFormatter | TextFormatter))
+    return partial(_configure_like, next(own, TextFormatter()), root.level, MEMBER.get())
+
+
+def _configure_like(formatter: logging.Formatter, level: int, member: tuple[str, str]) -> None:
+    _install(formatter, level)
+    MEMBER.set(member)
 
 
 def set_log_identity(id: str, site: str) -> None:

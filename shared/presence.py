@@ -25,7 +25,7 @@ class OwnPresence:
         problem: why the member takes no part at present, although it is connected; no round waits for it then.
         resting: the condition for which a device rests; empty if it does not.
         held_back: why applications on a device do not get its newest model.
-        work_time: as in `MemberState`.
+        failure, failure_round, work_time: as in `MemberState`.
         on_demand: as in `Presence`.
     """
 
@@ -36,6 +36,7 @@ class OwnPresence:
         self.problem = ""
         self.resting = ""
         self.held_back = ""
+        self.failure, self.failure_round = "", 0
         self.work_time = 0
         self.on_demand = False
         self._clock = clock
@@ -71,6 +72,8 @@ class OwnPresence:
                 clock_offset=self._clock.offset,
                 problem=problem,
                 held_back=self.held_back if life is not Life.LOST else "",
+                failure=self.failure,
+                failure_round=self.failure_round,
                 work_time=self.work_time,
                 on_demand=self.on_demand,
             )

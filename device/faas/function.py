@@ -26,7 +26,7 @@ from fleetfed.device.faas.messages import (
     unpack_rng,
 )
 from fleetfed.device.trainer import TrainingDeclinedError, TrainingTask, make_trainer
-from fleetfed.device.update import evaluate_model
+from fleetfed.device.work import evaluate_model
 from fleetfed.shared import config
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem, LocalProtocolError, RemoteProtocolError

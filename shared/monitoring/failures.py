@@ -103,6 +103,9 @@ DECLINED: Final[dict[D, Failure]] = {
     D.SUITE: _F.VERSION_SKEW,
     D.PRIVACY_BUDGET: _F.PRIVACY,
     D.TOO_SOON: _F.PRIVACY,
+    D.TRAINING_HUNG: _F.DROPOUT,
+    D.TRAINING_CRASHED: _F.DROPOUT,
+    D.OUT_OF_MEMORY: _F.OVERLOAD,
 }
 
 OUTCOMES: Final[dict[str, Failure]] = {

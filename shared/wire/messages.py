@@ -405,9 +405,24 @@ class DeclineReason(StrEnum):
     """The device has taken part as often as its privacy ledger allows."""
     TOO_SOON = "too_soon"
     """The device's last part in a round is nearer than the plan's privacy allows."""
+    TRAINING_HUNG = "training_hung"
+    """The device's training process made no progress, and was killed."""
+    TRAINING_CRASHED = "training_crashed"
+    """The device's training process crashed, for example with a segmentation fault."""
+    OUT_OF_MEMORY = "out_of_memory"
+    """The device's training process ran out of memory."""
 
 
-DATA_REASONS: Final = frozenset({DeclineReason.TOO_FEW_EXAMPLES, DeclineReason.TRAINING_FAILED, DeclineReason.DIVERGED})
+DATA_REASONS: Final = frozenset(
+    {
+        DeclineReason.TOO_FEW_EXAMPLES,
+        DeclineReason.TRAINING_FAILED,
+        DeclineReason.DIVERGED,
+        DeclineReason.TRAINING_HUNG,
+        DeclineReason.TRAINING_CRASHED,
+        DeclineReason.OUT_OF_MEMORY,
+    }
+)
 """Reasons that tell something of a device's data: how many examples there are, or how far a loss went."""
 
 
@@ -510,7 +525,7 @@ class Life(StrEnum):
     RESTING = "resting"
     """Connected, but one of its own conditions does not hold; `Presence.problem` says which. No round waits for it."""
     NOT_READY = "not_ready"
-    """Connected, but its data or its disk are unusable; `Presence.problem` says how. No round waits for it."""
+    """Connected, but its data, trainer or disk are unusable; `Presence.problem` says how. No round waits for it."""
     DISCONNECTED = "disconnected"
     """Went offline on purpose, and no round waits for it."""
     LOST = "lost"
@@ -525,8 +540,11 @@ class MemberState:
         since: when the state began; 0 in a will.
         software: name and version of the program.
         clock_offset: milliseconds that the member's clock is ahead of the fleet's, as it measured; 0 also for unknown.
-        problem: why a device takes no part, as a stable label: a `DataProblem`, ``disk_unwritable`` if it stopped
-            because its disk is full or broken, or the condition for which it rests; empty for no problem.
+        problem: why a device takes no part, as a stable label: a `DataProblem`, the `DeclineReason` of a training
+            process that keeps failing, ``disk_unwritable`` if it stopped because its disk is full or broken, or the
+            condition for which it rests; empty for no problem.
+        failure: the `DeclineReason` with which a device's training process last failed; empty after ten updates since.
+        failure_round: the round that this failure cost the device.
         held_back: why applications on a device do not get its newest model, as a stable label; empty if they do.
         work_time: milliseconds that a device needs for the whole work of a plan, about, from its last training; 0 for
             unknown, and once it has a privacy ledger, since that tells how many examples it has.
@@ -538,6 +556,8 @@ class MemberState:
     software: Annotated[str, Length(0, 100)] = ""
     clock_offset: Offset = 0
     problem: Annotated[str, Length(0, 40)] = ""
+    failure: Annotated[str, Length(0, 40)] = ""
+    failure_round: Count = 0
     held_back: Annotated[str, Length(0, 40)] = ""
     work_time: Millis = 0
     labels: Annotated[dict[str, str], Length(0, 32)] = field(default_factory=dict)

@@ -90,7 +90,7 @@ def test_temperature_is_the_hottest_sensors(board: Board) -> None:
 def test_the_devices_own_work_is_no_load(board: Board, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of 200 seconds of two processors, they are busy for 120, of which this program takes 80."""
     second, own = os.sysconf("SC_CLK_TCK"), 0.0
-    monkeypatch.setattr(time, "process_time", lambda: own)
+    monkeypatch.setattr(readiness, "processor_seconds", lambda: own)
     monkeypatch.setattr(time, "sleep", lambda _: None)
     machine = Hardware(board.root)
     board.write("proc/stat", "cpu  0 0 0 0 0 0 0 0 0 0\ncpu0 9\n")

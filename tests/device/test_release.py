@@ -26,7 +26,7 @@ from fleetfed.device.status import StatusFile
 from fleetfed.device.store import DeviceStore
 from fleetfed.device.tflite import TfliteTrainer
 from fleetfed.device.trainer import InterruptedCheckError
-from fleetfed.device.update import TrainingWorker
+from fleetfed.device.worker import TrainingWorker
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.errors import HeldBack
 from fleetfed.shared.metric import Metric
@@ -203,7 +203,7 @@ def test_a_training_interrupts_the_check_which_is_done_afterwards(tmp_path: Path
         def measure(self, card: ModelCard, model: Path, interrupted: Callable[[], bool]) -> Any:
             story.append("check")
             if len(story) == 1:
-                harness.worker.start(lambda: story.append("training"))
+                harness.worker.start(lambda *_: story.append("training"))
             if interrupted():
                 raise InterruptedCheckError
             return np.ones(1)

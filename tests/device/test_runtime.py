@@ -18,7 +18,7 @@ import pytest
 from fleetfed_testing.device_site import CARD, MODEL, Site, digest, end, next_version
 from fleetfed_testing.lone_gateway import Authority, signer_of
 
-from fleetfed.device import config, readiness, update
+from fleetfed.device import config, readiness, worker
 from fleetfed.device.renewal import CertificateRenewed
 from fleetfed.device.runtime import DeviceRuntime
 from fleetfed.device.store import DeviceStore
@@ -363,7 +363,7 @@ def test_operators_learn_that_a_disk_is_full_and_no_round_waits_for_it(site: Sit
 
 
 def test_a_device_without_data_is_not_ready_until_they_come(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(update, "LOOK_AGAIN", 0.05)
+    monkeypatch.setattr(worker, "LOOK_AGAIN", 0.05)
     data, away = site.directory / "data.npz", site.directory / "away"
     data.rename(away)
     site.thread()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import threading
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -305,13 +304,6 @@ def endless_nothing() -> Iterator[Any]:
         yield X[:0], Y[:0]
 
 
-def answers_after_the_warning() -> Any:
-    for thread in threading.enumerate():
-        if isinstance(thread, threading.Timer):
-            thread.join(60)
-    return X, Y
-
-
 def uneven() -> Iterator[Any]:
     yield X[:3], Y[:2]
     yield X[3:], Y[2:]
@@ -350,12 +342,6 @@ def test_a_sensor(name: str) -> None:
     data = load(DataConfig(function=f"sensor_of_this_test:{name}"))
     np.testing.assert_array_equal(data.x, X)
     assert data.y.tolist() == Y.tolist()
-
-
-def test_a_sensor_that_does_not_answer_is_named(monkeypatch: pytest.MonkeyPatch, caplog: Any) -> None:
-    monkeypatch.setattr("fleetfed.shared.datafunction._PATIENCE", 0.0)
-    assert len(load(DataConfig(function="sensor_of_this_test:answers_after_the_warning"))) == len(X)
-    assert "sensor_of_this_test:answers_after_the_warning has given no data" in caplog.text
 
 
 def test_processing(tmp_path: Path) -> None:

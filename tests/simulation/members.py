@@ -8,7 +8,6 @@ import itertools
 import queue
 import threading
 from collections import deque
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +23,7 @@ from fleetfed.device.mqtt import ConnectionLost, ConnectionOpened, PublishDone, 
 from fleetfed.device.runtime import DeviceRuntime
 from fleetfed.device.state import DeviceMachine
 from fleetfed.device.store import DeviceStore
-from fleetfed.device.update import TrainingJob, TrainingWorker
+from fleetfed.device.worker import Job, TrainingWorker
 from fleetfed.gateway.config import GatewayConfig
 from fleetfed.gateway.runtime import Gateway
 from fleetfed.shared.mqtt.config import ConnectionConfig
@@ -235,9 +234,9 @@ class SimulatedDeviceSession:
 class SimulatedWorker(TrainingWorker):
     """Ends a training when the world says so."""
 
-    job: TrainingJob | Callable[[], object] | None = None
+    job: Job | None = None
 
-    def start(self, job: TrainingJob | Callable[[], object]) -> None:
+    def start(self, job: Job) -> None:
         self.cancel()
         self._cancel = threading.Event()
         self.job = job

@@ -65,7 +65,7 @@ class DeviceQuery:
             (not self.site or self.site == device.site)
             and (not self.state or self.state == device.life)
             and (not self.outcome or self.outcome == device.outcome)
-            and (not self.reason or self.reason in (device.reason, device.problem, device.held_back))
+            and (not self.reason or self.reason in (device.reason, device.problem, device.held_back, device.failure))
             and (not self.labels or self.labels.items() <= device.labels.items())
         )
 
@@ -77,6 +77,8 @@ def notes(device: DeviceSummary, *, quarantined: Container[str], now: int) -> li
         found.append(f"{OTHER_FORMAT}: runs {device.software}, install {VERSION}")
     elif device.problem:
         found.append(f"{'resting' if device.life is Life.RESTING else 'not ready'}: {device.problem}")
+    if device.failure:
+        found.append(f"lost round {device.failure_round}: {device.failure}")
     if device.held_back:
         found.append(f"newest model held back: {device.held_back}")
     if device.id in quarantined:
@@ -104,6 +106,7 @@ def _is_well(device: DeviceSummary, now: int) -> bool:
         device.life in _TROUBLED
         or device.outcome in _BAD
         or device.held_back
+        or device.failure
         or _is_contested(device.contested, now)
         or abs(device.clock_offset) >= _CLOCK
     )
@@ -139,7 +142,9 @@ def list_devices(
     counts: dict[str, Counter[str]] = {
         "state": Counter(device.life for _, _, device in found),
         "outcome": Counter(device.outcome for _, _, device in found),
-        "reason": Counter(device.reason or device.problem or device.held_back for _, _, device in found),
+        "reason": Counter(
+            device.reason or device.problem or device.held_back or device.failure for _, _, device in found
+        ),
     }
     del counts["reason"][""]
     rows: list[dict[str, Any]] = []

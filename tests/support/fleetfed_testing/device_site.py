@@ -20,7 +20,8 @@ from fleetfed.cloud_coordinator.models import zoo
 from fleetfed.device import config
 from fleetfed.device.runtime import DeviceRuntime
 from fleetfed.device.store import DeviceStore
-from fleetfed.device.trainer import Trainer, make_trainer
+from fleetfed.device.supervisor import AnyTrainer
+from fleetfed.device.trainer import make_trainer
 from fleetfed.shared.model.patch import make_patch
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire.blobs import Publishable, make_publishable
@@ -71,7 +72,7 @@ class Site:
     def settings(self, text: str = '[data]\npath = "data.npz"\n[run]\nlog_level = "debug"') -> Path:
         return write_settings(self.directory, self.device, self.broker.config("d-1"), text)
 
-    def thread(self, *, text: str | None = None, trainer: Trainer | None = None) -> Callable[[], None]:
+    def thread(self, *, text: str | None = None, trainer: AnyTrainer | None = None) -> Callable[[], None]:
         """Run the device in a thread of this process; returns what stops it."""
         settings = config.load(self.settings() if text is None else self.settings(text))
         runtime = DeviceRuntime(

@@ -11,4 +11,4 @@ device_settings: {}
 device_accelerators: []
 device_readers: []
 device_application: ""
-device_memory: 512M
+device_memory: 768M

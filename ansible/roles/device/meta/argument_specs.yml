@@ -63,5 +63,7 @@ argument_specs:
         description: A systemd unit to reload or restart after each release, such as C(vision.service).
       device_memory:
         type: str
-        default: 512M
-        description: Most memory.
+        default: 768M
+        description: >-
+          Most memory of the device and its training process together. Allow 256 MiB more than C(data.max_mib), and more
+          for a model of several million weights.

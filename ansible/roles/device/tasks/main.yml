@@ -66,6 +66,8 @@
       state_mode: "0710"
       service:
         - CPUWeight=50
+        # The OOM killer takes the training process. That costs one round, and must not stop the service.
+        - OOMPolicy=continue
       notify: Restart the device
 
 - name: Let applications use the model

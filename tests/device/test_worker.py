@@ -1,4 +1,4 @@
-"""Covers `TrainingWorker` in `update.py`: whatever a trainer or its data do, the device goes on."""
+"""Covers `TrainingWorker` in `worker.py`: whatever a trainer or its data do, the device goes on."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ import pytest
 from fleetfed_testing.training_jobs import Fixed, job, trained
 from fleetfed_testing.waiting import PATIENCE, wait_until
 
-from fleetfed.device import update
+from fleetfed.device import worker
 from fleetfed.device.events import TrainingDeclined
 from fleetfed.device.trainer import Trained, TrainingDeclinedError, TrainingTask
-from fleetfed.device.update import DataState, TrainingWorker
+from fleetfed.device.worker import DataState, TrainingWorker
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.messages import DeclineReason
@@ -24,7 +24,7 @@ from fleetfed.shared.wire.messages import DeclineReason
 
 @pytest.fixture
 def said(monkeypatch: pytest.MonkeyPatch) -> queue.Queue[Any]:
-    monkeypatch.setattr(update, "LOOK_AGAIN", 0.001)
+    monkeypatch.setattr(worker, "LOOK_AGAIN", 0.001)
     return queue.Queue()
 
 
@@ -33,7 +33,7 @@ def test_data_are_looked_at_until_they_can_be_used(said: queue.Queue[Any]) -> No
     fault = ValueError("a fault of the user's code")
     wrong = [missing, missing, missing, ConfigError("no such function"), fault, SystemExit(1)]
 
-    def look() -> None:
+    def look(*_: object) -> None:
         if wrong:
             raise wrong.pop(0)
 
@@ -51,7 +51,7 @@ def test_data_are_looked_at_until_they_can_be_used(said: queue.Queue[Any]) -> No
 
 
 def test_looking_ends_when_it_is_cancelled(said: queue.Queue[Any]) -> None:
-    def look() -> None:
+    def look(*_: object) -> None:
         raise DataError(DataProblem.MISSING, "no file")
 
     looking = TrainingWorker(None, said.put)  # type: ignore[arg-type]
@@ -59,7 +59,7 @@ def test_looking_ends_when_it_is_cancelled(said: queue.Queue[Any]) -> None:
     said.get(timeout=PATIENCE)
     looking.cancel()
     looking.join(PATIENCE)
-    looking.start(lambda: None)
+    looking.start(lambda *_: None)
     assert said.get(timeout=PATIENCE) == DataState()
 
 
@@ -113,7 +113,7 @@ def test_data_that_do_not_fit_the_first_model_stay_a_problem_between_rounds(said
             raise unfit
 
     running = TrainingWorker(Unfit(unfit), said.put)
-    running.check_data(None)
+    running.check_data()
     running.join(PATIENCE)
     # A plan may wait for the first model, and its training begins before anything else is done with that model.
     running.start(job())
