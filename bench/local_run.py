@@ -31,6 +31,8 @@ class LocalRun:
         labels: labels by the device's index.
         tables: further tables of the coordinator's.
         test: file for every second validation example, which the coordinator then does not have; None for none.
+        seed: of the first weights and of the partition.
+        more_data: by the device's index, how many noisy copies of its examples it has.
     """
 
     devices: int
@@ -41,6 +43,14 @@ class LocalRun:
     labels: Mapping[int, Mapping[str, str]] = field(default_factory=dict)
     tables: Mapping[str, Any] = field(default_factory=dict)
     test: Path | None = None
+    seed: int = 1
+    more_data: Mapping[int, int] = field(default_factory=dict)
+
+
+def _multiply(path: Path, times: int) -> None:
+    with np.load(path) as data:
+        x, y = np.concatenate([data["x"]] * times), np.concatenate([data["y"]] * times)
+    np.savez(path, x=np.clip(x + np.random.default_rng(0).normal(0, 0.05, x.shape), 0, 1).astype(x.dtype), y=y)
 
 
 def _halve(validation: Path, test: Path) -> None:
@@ -53,8 +63,8 @@ def _halve(validation: Path, test: Path) -> None:
 async def lay_out(wanted: LocalRun, fleet: FleetProcesses) -> int:
     """Write keys, data and settings, and start the broker; return its port."""
     folder, tree = fleet.folder, fleet.topology
-    model = zoo.load("digits", 1)
-    deal = sources.Deal(devices=wanted.devices, split=wanted.split, alpha=wanted.alpha, seed=1, per_device=0)
+    model = zoo.load("digits", wanted.seed)
+    deal = sources.Deal(devices=wanted.devices, split=wanted.split, alpha=wanted.alpha, seed=wanted.seed, per_device=0)
     keyring = layout.make_keys(folder, tree, now=unix_ms())
     port = await fleet.start_broker(keyring)
     first = folder.role(COORDINATOR) / "model.tflite"
@@ -62,6 +72,8 @@ async def lay_out(wanted: LocalRun, fleet: FleetProcesses) -> int:
     first.write_bytes(model.data)
     first.with_suffix(".card").write_bytes(model.card.encode())
     write_data(sources.load("digits", deal, model.card), folder, tree)
+    for index, times in wanted.more_data.items():
+        _multiply(folder.role(tree.devices[index].id) / "data.npz", times)
     if wanted.test is not None:
         _halve(folder.role(COORDINATOR) / "validation.npz", wanted.test)
     settings = Settings(

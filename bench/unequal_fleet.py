@@ -41,7 +41,8 @@ from fleetfed.cloud_coordinator.coordinator.training.step import (
 from fleetfed.cloud_coordinator.models.builder.tensors import build_from_tensors
 from fleetfed.device.modes import SignedPlan
 from fleetfed.device.trainer import Floats, Trained, TrainingTask
-from fleetfed.device.update import prepare, scale_delta
+from fleetfed.device.update import prepare
+from fleetfed.device.weighting import weigh
 from fleetfed.gateway.events import UpdateArrived, UpdatePayload
 from fleetfed.gateway.round import GatewayContext, RoundMachine, RoundState, SavedRound
 from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum
@@ -143,7 +144,7 @@ class Device:
         times = [plan.opened + round(1000 * each) for each in ends[: trained.steps]]
         if silent:
             return Work(self.name, times[: len(times) // 2], b"")
-        scale_delta(trained, plan.training, card)
+        trained = weigh(trained, plan, plan.training, card)
         return Work(self.name, times, bytes(prepare(trained, signed, card, rng=rng, residual=None).body))
 
     def train(self, task: TrainingTask) -> Trained:

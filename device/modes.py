@@ -27,7 +27,7 @@ from fleetfed.shared.trust.signer import SignedMessage, Signer
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import Digest, KeyId, MessageKind
 from fleetfed.shared.wire.fields import Count
-from fleetfed.shared.wire.messages import DeclineReason, Mode, Plan, Weighting
+from fleetfed.shared.wire.messages import DeclineReason, Mode, Plan
 from fleetfed.shared.wire.update import PLAIN, UpdateExtension
 
 if TYPE_CHECKING:
@@ -246,8 +246,7 @@ class NoPrivacy:
     ) -> QuantizedUpdate:
         """Quantize the result of a training, as `fleetfed.device.update.prepare` describes it."""
         settings, grid = self._plan.quantization, scheme.grid
-        uniform = self._plan.weighting is Weighting.UNIFORM
-        weight = settings.weight_cap if uniform else min(max(trained.examples, 1), settings.weight_cap)
+        weight = trained.weight or self._plan.weight_of(trained.examples)
         if not settings.error_feedback:
             residual = None
         elif residual is None:

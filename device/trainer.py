@@ -116,13 +116,14 @@ class Trained:
         examples: distinct training examples of the whole work: the weight of the update, before the plan's cap.
         seen: examples trained on, over all epochs.
         steps: batches trained.
-        planned: batches of the whole work, if the time was up before; the device then scales the delta up. 0 otherwise.
+        planned: batches of the whole work, if the time was up before; the device makes up for the rest. Else 0.
         training_loss: mean over ``seen``.
         holdout_examples, holdout_score, holdout_loss: number of held-out examples, and the trained model's mean metric
             and loss on them; zeros for none.
         before_score, before_loss: the same for the model before training, which the update reports to the fleet. If the
             loss is None, the update reports the trained model instead.
         comparison, profile: answers to the plan's survey; the device adds them.
+        weight: the weight of the update, which the device adds; 0 for that of ``examples``.
     """
 
     delta: Floats
@@ -138,6 +139,7 @@ class Trained:
     before_loss: float | None = None
     comparison: Comparison | None = None
     profile: tuple[float, ...] = ()
+    weight: int = 0
 
     @classmethod
     def from_tensors(

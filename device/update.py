@@ -23,6 +23,7 @@ from fleetfed.device.state import Answer, AnswerKind
 from fleetfed.device.store import DeviceStore
 from fleetfed.device.supervisor import AnyTrainer, run_on
 from fleetfed.device.trainer import Signals, Trained
+from fleetfed.device.weighting import weigh
 from fleetfed.shared import memory
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.aggregate.projection import check_projection
@@ -31,13 +32,11 @@ from fleetfed.shared.errors import LocalProtocolError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust.signer import SignedMessage, Signer
 from fleetfed.shared.wire.envelope import MessageKind, digest
-from fleetfed.shared.wire.messages import Decline, DeclineReason, Optimizer, Plan, Training
+from fleetfed.shared.wire.messages import Decline, DeclineReason, Plan
 from fleetfed.shared.wire.update import UpdateExtension, Usage
 
 _TRAINING, _ROUNDING = range(2)
 _NO_DELTA: Final = np.empty(0, dtype=np.float32)
-MOST_SCALE: Final = 5.0
-"""Most times that the delta of an unfinished training is scaled up: more would mostly be noise."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -142,39 +141,11 @@ def make_update(trainer: AnyTrainer, job: TrainingJob, cancelled: Callable[[], b
     check_plan(plan, job.card)
     training = job.work()
     trained = run_on(trainer, training, Signals(cancelled, job.finish.is_set))
-    scale_delta(trained, training.training, job.card)
+    trained = weigh(trained, plan, training.training, job.card)
     update = prepare(trained, job.plan, job.card, rng=job.rng(_ROUNDING), residual=job.residual())
     del trained
     memory.trim(job.card.parameters)
     return update
-
-
-def scale_delta(trained: Trained, training: Training, card: ModelCard) -> None:
-    """Scale a delta in place: to `Training.effective_steps`, or else to the whole work if the time was up.
-
-    Moving statistics are not scaled: they are estimates that do not grow with the work.
-    """
-    if training.effective_steps and trained.steps:
-        factor = _reach(training, training.effective_steps) / _reach(training, trained.steps)
-    elif trained.planned > trained.steps:
-        factor = min(trained.planned / max(trained.steps, 1), MOST_SCALE)
-    else:
-        return
-    for index, part in enumerate(card.table.splits()):
-        if index not in card.statistics:
-            trained.delta[part] *= np.float32(factor)
-
-
-def _reach(training: Training, steps: int) -> float:
-    """Return how far a constant gradient moves a weight, in steps of plain descent: FedNova's norm of ``a``."""
-    if training.optimizer is not Optimizer.SGD:
-        return steps
-    moved = velocity = 0.0
-    for _ in range(steps):
-        gradient = 1 - training.learning_rate * training.proximal * moved
-        velocity = training.momentum * velocity + gradient
-        moved += training.momentum * velocity + gradient if training.nesterov else velocity
-    return moved
 
 
 def check_plan(plan: Plan, card: ModelCard) -> None:

@@ -4,6 +4,8 @@ It also leaves out updates that are far longer than the others of their site. Le
 device with ten times the examples may move the model further. An update is left out if it is `Defence.proportion` times
 as long as the median of the others, and also fills a good part of the round's grid, whose scale follows from earlier
 rounds. So no device is left out because all others have converged, or because all updates grow with the learning rate.
+A device with much more data than the others lowers its own weight until its update is short enough
+(`fleetfed.device.weighting`), so the gateway does not have to believe how much work a device reports.
 `bench/collapse.py` measures which honest devices with unusual data, and which attackers, this leaves out.
 """
 
@@ -23,6 +25,7 @@ from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, decode_words
 from fleetfed.shared.aggregate.body import decode_body, max_body
 from fleetfed.shared.aggregate.lanes import Values, Words
 from fleetfed.shared.aggregate.meta import MetaSum
+from fleetfed.shared.aggregate.quantize import HARMLESS_FILL
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.defence import Defence, Rule
 from fleetfed.shared.wire.envelope import Head, Header, MessageId, decode_signed, open_body, parse_head
@@ -35,8 +38,6 @@ _HEAD_ROOM: Final = 4096
 """Bytes of a reveal beside its words."""
 _IN_MEMORY: Final = 1 << 25
 """Most bytes of a matrix of updates that is kept in memory; larger ones are mapped from a file."""
-_FILLS: Final = 0.25
-"""Least part of the grid's longest update that can do harm; usual updates fill a fifteenth."""
 _NAMED: Final = 8
 """Number of longest updates that a proposal names."""
 
@@ -240,7 +241,9 @@ def compare(lengths: Mapping[str, UpdateLength], *, proportion: float) -> SiteCo
     usual = max(sorted(per_weight.values())[(len(lengths) - 1) // 2], 1e-12)
     times = {device: value / usual for device, value in per_weight.items()}
     outliers = {
-        device: each for device, each in times.items() if 0 < proportion < each and lengths[device].fills > _FILLS
+        device: each
+        for device, each in times.items()
+        if 0 < proportion < each and lengths[device].fills > HARMLESS_FILL
     }
     others = sorted((device for device in times if device not in outliers), key=lambda name: (-times[name], name))
     return SiteComparison(outliers=outliers, longest={device: times[device] for device in others[:_NAMED]})

@@ -821,6 +821,8 @@ def _quantization(settings: RoundSettings, base: PlanBase, card: ModelCard, *, l
         weight_cap=1 if settings.weighting is Weighting.UNIFORM else settings.weight_cap,
         error_feedback=settings.error_feedback,
         statistics=card.statistics,
+        # The clips of a projected round are those of the subspace, in which devices do not measure their updates.
+        usual_work=0.0 if settings.update_bytes else base.clips.work,
     )
 
 

@@ -11,6 +11,7 @@ training_loss         mean training loss times w, in units of 2**-16
 holdout_examples      examples held out
 holdout_score         sum of their metrics for the version that the round starts from, in units of 2**-16
 holdout_loss          sum of their losses, in units of 2**-16
+log2_work             log2 of w times examples, in units of 2**-8, within 0..64
 clipped  (T words)    per tensor, clipped coordinates
 log2_rms (T words)    per tensor, log2 of the weighted delta's rms plus 24, in units of 2**-8, within 0..32
 survey                the answers to the plan's survey, if it has one (`fleetfed.shared.aggregate.survey`)
@@ -47,7 +48,9 @@ _LOG_UNIT: Final = 1 << 8
 _LOG_LOW: Final = -24
 _LOG_SPAN: Final = 32
 _WORD_CAP: Final = (1 << 46) - 1
-_SCALARS: Final = 7
+_HOLDOUT: Final = slice(4, 7)
+_SCALARS: Final = 8
+_WORK_SPAN: Final = 64
 _PRIVATE: Final = 2
 _MODULUS: Final = 1 << 64
 
@@ -95,6 +98,7 @@ class MetaSum:
         holdout_loss: mean over all held-out examples; None if there are none.
         clipped: per tensor, the fraction of the coordinates of all contributions that were clipped.
         log2_rms: per tensor, mean over the contributions.
+        work: geometric mean of ``examples * weight / weight_cap``.
         beyond: under differential privacy with a clip that adapts: the noised fraction of the contributions that were
             longer than it, perhaps below 0 or above 1; None elsewhere.
         comparison, profile: answers to the plan's survey; None if no device gave one.
@@ -109,6 +113,7 @@ class MetaSum:
     holdout_loss: float | None
     clipped: tuple[float, ...]
     log2_rms: tuple[float, ...]
+    work: float = 0.0
     beyond: float | None = None
     comparison: Comparison | None = None
     profile: ProfileSum | None = None
@@ -194,6 +199,7 @@ class MetaLayout:
             c.holdout_examples,
             _fixed(c.holdout_score * c.holdout_examples),
             _fixed(c.holdout_loss * c.holdout_examples),
+            round(min(math.log2(max(c.weight * c.examples, 1)), _WORK_SPAN) * _LOG_UNIT),
             *c.clipped,
             *(_log_word(value) for value in c.log2_rms),
             *(() if self.survey is None else encode_survey(self.survey, c.comparison, c.profile)),
@@ -217,13 +223,14 @@ class MetaLayout:
         if self.private is not None:
             return self._decode_private(int(words[0]), int(words[1]), count, self.private)
         values = [int(word) for word in words]
-        n, weight, examples, training, held, score, loss = values[:_SCALARS]
+        n, weight, examples, training, held, score, loss, work = values[:_SCALARS]
         t = len(self.sizes)
         clipped, logs = values[_SCALARS : _SCALARS + t], values[_SCALARS + t : meta_words(t)]
         _check_count(n, count)
         _check("weight", weight, n, n * self.weight_cap)
         for name, value in (("examples", examples), ("training_loss", training), ("holdout_loss", loss)):
             _check(name, value, 0, n * _WORD_CAP)
+        _check("log2_work", work, 0, n * _WORK_SPAN * _LOG_UNIT)
         _check("holdout_examples", held, 0, n * _WORD_CAP)
         _check("holdout_score", score, 0, held * _FIXED if self.metric is Metric.ACCURACY else n * _WORD_CAP)
         for i, (size, value, log) in enumerate(zip(self.sizes, clipped, logs, strict=True)):
@@ -242,6 +249,7 @@ class MetaLayout:
             holdout_loss=loss / _FIXED / held if held else None,
             clipped=tuple(value / (n * size) for value, size in zip(clipped, self.sizes, strict=True)),
             log2_rms=tuple(log / _LOG_UNIT / n + _LOG_LOW for log in logs),
+            work=2.0 ** (work / _LOG_UNIT / n) / self.weight_cap,
             comparison=comparison,
             profile=profile,
         )
@@ -256,20 +264,20 @@ class MetaLayout:
             total: sum of the words, uint64 of shape (words,).
             each: the words of every contribution in it.
         """
-        held = _SCALARS - 3
+        held = _HOLDOUT.start
         counts = sorted(int(words[held]) for words in each if words[held])
         if len(counts) < 2:
             return total
         most = counts[(len(counts) - 1) // 2]
-        sums = [int(value) for value in total[held:_SCALARS]]
+        sums = [int(value) for value in total[_HOLDOUT]]
         for words in each:
-            examples, *said = (int(value) for value in words[held:_SCALARS])
+            examples, *said = (int(value) for value in words[_HOLDOUT])
             if examples > most:
                 sums[0] -= examples - most
                 for place, value in enumerate(said, start=1):
                     sums[place] -= value - value * most // examples
         levelled = total.copy()
-        levelled[held:_SCALARS] = np.array(sums, dtype=np.uint64)
+        levelled[_HOLDOUT] = np.array(sums, dtype=np.uint64)
         return levelled
 
     def _decode_private(self, n: int, word: int, count: int | None, private: PrivateMeta) -> MetaSum:

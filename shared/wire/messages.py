@@ -185,8 +185,8 @@ class Training:
         proximal: FedProx's mu (Li et al. 2020, "Federated Optimization in Heterogeneous Networks", eq. 2).
         samples: most examples to train on, drawn anew in each round; 0 for all.
         max_steps: stop after so many batches; 0 for no limit.
-        seconds: from the plan's arrival until a device stops training; it then scales what it has done up to the whole
-            work. 0 for no limit.
+        seconds: from the plan's arrival until a device stops training; it then sends its partial work.
+            0 for no limit.
         effective_steps: FedNova (Wang et al. 2020, "Tackling the Objective Inconsistency Problem", eq. 6): each device
             scales its delta as if it had trained so many batches, so that more work buys no more influence. The paper
             takes the devices' mean. 0 for none.
@@ -270,6 +270,8 @@ class Quantization:
         error_feedback: devices keep what quantization lost and add it next time they take part.
         statistics: tensors of the card that hold moving statistics. They are averaged, and no update is judged by them:
             an odd but honest sensor has odd ones.
+        usual_work: the work that the clips fit: a typical device's examples over all epochs, times its
+            weight / weight_cap. A device that does more lowers its weight until its update fits. 0 for no such rule.
     """
 
     bits: Annotated[int, Range(2, 16)]
@@ -280,6 +282,7 @@ class Quantization:
     statistics: Annotated[
         tuple[Annotated[int, Range(0, limits.MAX_TENSORS - 1)], ...], Length(0, limits.MAX_TENSORS)
     ] = ()
+    usual_work: Annotated[float, Range(0.0, 1e30)] = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -354,6 +357,11 @@ class Plan:
     policy: Count = 0
     survey: Survey | None = None
     evaluation: bool = False
+
+    def weight_of(self, examples: int) -> int:
+        """Return the weight of an update that was trained on so many distinct examples."""
+        cap = self.quantization.weight_cap
+        return cap if self.weighting is Weighting.UNIFORM else min(max(examples, 1), cap)
 
     def training_of(self, labels: Mapping[str, str]) -> Training:
         """Return the training settings for a device with these labels."""

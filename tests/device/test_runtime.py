@@ -210,7 +210,7 @@ def test_error_feedback_of_an_accepted_update_reaches_the_next(site: Site) -> No
     for number in (1, 2):
         plan, _ = site.next_plan(clip=0.07)
         _, body = site.update(number)
-        values, _ = decode_body(body, dimension=plan.dimension, limit=7, meta_words=7 + 2 * len(CARD.tensors))
+        values, _ = decode_body(body, dimension=plan.dimension, limit=7, meta_words=8 + 2 * len(CARD.tensors))
         sums.append(values.astype(int))
         site.wait_status(lambda s: s["rounds"][number - 1]["outcome"] == "accepted")  # noqa: B023
     # Grid steps are 0.01: a tenth of them rounds up, nothing else; the lost tenths add up to nearly nothing.

@@ -13,7 +13,6 @@ from fleetfed.device import update
 from fleetfed.device.trainer import Trained, TrainingTask
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.errors import LocalProtocolError
-from fleetfed.shared.model.card import TensorKind
 from fleetfed.shared.wire.messages import Quantization, Training, TrainingFor, Weighting
 
 
@@ -35,19 +34,6 @@ def test_weight_follows_the_plan() -> None:
     few = update.prepare(trained(examples=20), signed(plan()), CARD, rng=rng, residual=None)
     same = update.prepare(trained(examples=20), signed(plan(weighting=Weighting.UNIFORM)), CARD, rng=rng, residual=None)
     assert (few.weight, same.weight) == (20, 50)
-
-
-@pytest.mark.parametrize(("steps", "planned", "scale"), [(10, 0, 1), (5, 10, 2), (1, 100, update.MOST_SCALE)])
-def test_an_unfinished_trainings_delta_is_scaled_to_the_whole_work(steps: int, planned: int, scale: float) -> None:
-    result = dataclasses.replace(trained(), steps=steps, planned=planned)
-    before = result.delta.copy()
-    rest = (TensorKind.TRAINED,) * (len(CARD.table.splits()) - 1)
-    card = dataclasses.replace(CARD, kinds=(TensorKind.VARIANCE, *rest))
-    update.scale_delta(result, Training(), card)
-    statistics, *weights = card.table.splits()
-    np.testing.assert_array_equal(result.delta[statistics], before[statistics])
-    for part in weights:
-        np.testing.assert_allclose(result.delta[part], scale * before[part])
 
 
 def test_a_device_trains_as_the_plan_asks_for_its_labels() -> None:

@@ -171,12 +171,15 @@ class ClipState:
         norm: under differential privacy, the largest L2 norm of a delta in units of the weights, if it adapts. It
             replaces the clips, which would reveal more about the devices than the budget covers. 0 if nothing is known
             yet.
+        work: the usual work in the last round (`MetaSum.work`). Before the first round it is a low guess, so that
+            a device with much data is not an outlier there either.
     """
 
     bits: Annotated[int, Range(2, 16)]
     clips: Annotated[tuple[_Positive, ...], Length(1, limits.MAX_TENSORS)]
     multipliers: Annotated[tuple[_Positive, ...], Length(1, limits.MAX_TENSORS)]
     norm: Annotated[float, Range(0.0, sys.float_info.max)] = 0.0
+    work: Annotated[float, Range(0.0, 1e30)] = 100.0
 
 
 def first_clips(
@@ -261,7 +264,7 @@ def next_clips(
         wanted = multiplier * 2.0**log2_rms
         clips.append(_bound(min(max(wanted, clip / _MOST_PER_ROUND), clip * _MOST_PER_ROUND)))
         multipliers.append(multiplier)
-    return ClipState(bits=config.bits, clips=tuple(clips), multipliers=tuple(multipliers))
+    return ClipState(bits=config.bits, clips=tuple(clips), multipliers=tuple(multipliers), work=meta.work)
 
 
 def _bound(clip: float) -> float:

@@ -102,7 +102,7 @@ def test_a_state_that_cannot_be_kept_is_not_lost_in_silence() -> None:
 )
 def test_robust_rules_withstand_a_device_that_turns_the_mean(rule: dict[str, Any], step: float) -> None:
     def trainer(device: str, data: Any) -> Fixed:
-        return Fixed(trained(-0.2 if device == "d-01" else 0.01))
+        return Fixed(trained(-0.2 if device == "d-01" else 0.01, examples=50))
 
     result = run(1, trainer=trainer, weighting="uniform", patch={"bits": 16}, **rule)
     assert step_of(result) == pytest.approx(step, abs=0.002)

@@ -25,7 +25,7 @@ ONE = Contribution(
     log2_rms=(-7.5, -3.0),
 )
 #: Position of every word, as the module's table lists them.
-COUNT, WEIGHT, EXAMPLES, TRAINING, HELD, SCORE, LOSS, CLIPPED, RMS = 0, 1, 2, 3, 4, 5, 6, 7, 9
+COUNT, WEIGHT, EXAMPLES, TRAINING, HELD, SCORE, LOSS, WORK, CLIPPED, RMS = 0, 1, 2, 3, 4, 5, 6, 7, 8, 10
 
 
 def test_a_lie_about_held_out_examples_has_one_devices_say() -> None:
@@ -54,7 +54,7 @@ def test_a_lie_about_held_out_examples_has_one_devices_say() -> None:
 
 
 def test_words_are_as_the_table_says() -> None:
-    assert LAYOUT.words == meta_words(2) == 11
+    assert LAYOUT.words == meta_words(2) == 12
     assert LAYOUT.encode(ONE).tolist() == [
         1,
         4,
@@ -63,6 +63,7 @@ def test_words_are_as_the_table_says() -> None:
         20,
         15 * 65536,
         5 * 65536,
+        round(math.log2(4 * 600) * 256),
         1,
         0,
         int(16.5 * 256),
@@ -181,6 +182,7 @@ def test_nonsense_is_not_encoded(bad: dict) -> None:
         (HELD, 2**46, "holdout_examples"),
         (SCORE, 20 * 65536 + 1, "holdout_score"),
         (LOSS, 2**64 - 1, "holdout_loss"),
+        (WORK, 64 * 256 + 1, "log2_work"),
         (CLIPPED, 11, r"clipped\[0\]"),
         (CLIPPED + 1, 5, r"clipped\[1\]"),
         (RMS + 1, 32 * 256 + 1, r"log2_rms\[1\]"),
