@@ -1,6 +1,6 @@
 """Covers a device and a gateway on ARM processors in a fleet on this one: what they send and hold is bit-identical.
 
-Real roles and a real TFLite runtime, installed from wheels for that processor and run by emulation.
+Real roles and a real TFLite runtime, from wheels for that processor, under QEMU 10.
 """
 
 from __future__ import annotations
@@ -9,15 +9,19 @@ import dataclasses
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
-from fleetfed_testing.emulation import EmulatedSystem, program
+from fleetfed_testing import few_steps
+from fleetfed_testing.emulation import EmulatedSystem
 from fleetfed_testing.enrolment import EnrolmentHarness
 from fleetfed_testing.local_fleet import LocalFleet, prepared
 
 from fleetfed.cloud_coordinator.demo import sources
 from fleetfed.cloud_coordinator.models import zoo
 from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.wire import compression
 
 pytestmark = [
     pytest.mark.emulated,
@@ -30,11 +34,7 @@ SPLIT: dict[str, Any] = {"mode": "split", "minimum_cohort": 2, "minimum_owners":
 
 def learn_digits(fleet: LocalFleet) -> None:
     """Give a fleet a model that is really trained, and its devices examples."""
-    ready = zoo.load("digits")
-    fleet.model = fleet.folder.path / "digits.tflite"
-    fleet.model.write_bytes(ready.data)
-    fleet.model.with_suffix(".card").write_bytes(ready.card.encode())
-    fleet.card = ready.card
+    fleet.model, fleet.card = unpack("digits", fleet.folder.path), zoo.load_card("digits")
     split = sources.load("digits", sources.Deal(devices=len(fleet.devices), per_device=64))
     for name, examples in zip(fleet.devices, split.devices, strict=True):
         examples.save(fleet.folder.path / f"{name}.npz")
@@ -50,10 +50,9 @@ async def start(fleet: LocalFleet, foreign: EmulatedSystem | None, *names: str) 
             await foreign.start(fleet, name)
 
 
+@pytest.mark.smoke
 async def test_a_device_there_trains_and_is_counted(tmp_path: Path, arch: str) -> None:
-    if arch == "arm64":
-        pytest.skip("LiteRT's training crashes in QEMU's 64-bit ARM: docs/limits.md")
-    foreign = EmulatedSystem(arch, tmp_path)
+    foreign = EmulatedSystem(arch)
     async with prepared(tmp_path / "fleet", devices=2, rounds=SPLIT) as fleet:
         learn_digits(fleet)
         await start(fleet, foreign, "d-02")
@@ -63,6 +62,37 @@ async def test_a_device_there_trains_and_is_counted(tmp_path: Path, arch: str) -
         await fleet.held_by_all(2)
         (row,) = fleet.folder.status("d-02")["rounds"]
         assert row["outcome"] == "accepted"
+
+
+def unpack(name: str, folder: Path) -> Path:
+    """Write the built-in CNN, or a model of `tests/vectors`, with its card."""
+    path, stored = folder / f"{name}.tflite", Path(__file__).parents[1] / "vectors" / f"task_{name}"
+    if name == "digits":
+        card, data = zoo.load_card(name), zoo.load(name).data
+    else:
+        card = ModelCard.decode(stored.with_suffix(".card").read_bytes())
+        data = compression.decompress(stored.with_suffix(".tflite.zst").read_bytes(), size=card.file_bytes)
+    path.write_bytes(data)
+    path.with_suffix(".card").write_bytes(card.encode())
+    return path
+
+
+@pytest.mark.parametrize("name", ["digits", "lstm", "depthwise"])
+def test_a_model_trains_there_to_the_same_numbers(tmp_path: Path, arch: str, name: str) -> None:
+    model = unpack(name, tmp_path)
+    EmulatedSystem(arch).run("-m", "fleetfed_testing.few_steps", model, tmp_path / "there.npz")
+    card, here = ModelCard.decode(model.with_suffix(".card").read_bytes()), few_steps.updates(model)
+    # Batch normalization cancels the bias in front of it, so its true gradient is 0 and the computed one is rounding
+    # noise, which Adam scales up to whole steps. The moving mean follows that bias, so the model's output stays.
+    drifts = [slot.name == "depthwise/bias" or slot.name.endswith("moving_mean") for slot in card.tensors]
+    noise = np.repeat(drifts, [slot.size for slot in card.tensors])
+    with np.load(tmp_path / "there.npz") as there:
+        for rule, wanted in here.items():
+            error = (there[rule] - wanted) / np.linalg.norm(wanted)
+            print(
+                f"{arch} {name} {rule}: {np.linalg.norm(error):.1e}, without that bias {np.linalg.norm(error[~noise]):.1e}"
+            )
+            assert np.linalg.norm(error[~noise] if "Adam" in rule else error) < 1e-4, rule
 
 
 async def models(path: Path, foreign: EmulatedSystem | None) -> list[str]:
@@ -78,14 +108,14 @@ async def models(path: Path, foreign: EmulatedSystem | None) -> list[str]:
 
 
 async def test_a_gateway_there_makes_the_same_models(tmp_path: Path, arch: str) -> None:
-    foreign = EmulatedSystem(arch, tmp_path)
+    foreign = EmulatedSystem(arch)
     assert await models(tmp_path / "there", foreign) == await models(tmp_path / "here", None)
 
 
 def test_a_device_there_enrols(tmp_path: Path, arch: str) -> None:
-    foreign = EmulatedSystem(arch, tmp_path)
+    foreign = EmulatedSystem(arch)
     enrolment = EnrolmentHarness(tmp_path)
-    command: tuple[str | Path, ...] = (*program("device"), "enroll", "--identity", tmp_path / "identity")
+    command: tuple[str | Path, ...] = ("-m", "fleetfed.device", "enroll", "--identity", tmp_path / "identity")
     request, answer = tmp_path / "d.request", tmp_path / "d.answer"
     foreign.run(*command, "--hardware", "SN-1", "--token", "-", "--request", request, given=enrolment.token())
     answer.write_bytes(enrolment.enroller.answer(request.read_bytes(), now=unix_ms()))

@@ -42,6 +42,22 @@ def labels() -> keras.Model:
     return _compiled(x, layers.Dense(3, activation="sigmoid")(hidden), "binary_crossentropy")
 
 
+def lstm() -> keras.Model:
+    """A sequence to one of four classes."""
+    x = keras.Input((6, 3))
+    return _compiled(x, layers.Dense(4, "softmax")(layers.LSTM(8)(x)), "sparse_categorical_crossentropy")
+
+
+def depthwise() -> keras.Model:
+    """An image to one of four classes, with a bias in front of batch normalization."""
+    x = keras.Input((10, 10, 3))
+    hidden = layers.DepthwiseConv2D(3, strides=2, padding="same", name="depthwise")(
+        layers.Conv2D(8, 3, activation="relu")(x)
+    )
+    hidden = layers.Flatten()(layers.BatchNormalization()(hidden))
+    return _compiled(x, layers.Dense(4, "softmax")(hidden), "sparse_categorical_crossentropy")
+
+
 def _compiled(inputs: object, outputs: object, loss: str) -> keras.Model:
     model = keras.Model(inputs, outputs)
     model.compile(loss=loss)
@@ -49,7 +65,7 @@ def _compiled(inputs: object, outputs: object, loss: str) -> keras.Model:
 
 
 def main() -> None:
-    tasks = {number: "", autoencoder: "reconstruction", binary: "", labels: "multi_label"}
+    tasks = {number: "", autoencoder: "reconstruction", binary: "", labels: "multi_label", lstm: "", depthwise: ""}
     for make, task in tasks.items():
         keras.utils.set_random_seed(1)
         made = build(make(), name=make.__name__, task=task)
