@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from fleetfed_testing.waiting import PATIENCE
 
 from tests.ansible.bed import DEVICES, GATEWAY, HOSTS, HUB, SECRET, SITE, Bed, Play, why_not
 
@@ -25,7 +26,7 @@ SERVICES = {
 }
 PROBE = """
 import pathlib, queue, sys
-from fleetfed.device.mqtt import DeviceSession
+from fleetfed.device.mqtt import ConnectionOpened, DeviceSession
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.tls import TlsFiles
 tls = pathlib.Path("/var/lib/fleetfed-device/identity/tls")
@@ -33,11 +34,7 @@ files = TlsFiles(tls / "ca.pem", tls / "cert.pem", tls / "key.pem")
 events = queue.Queue()
 session = DeviceSession(ConnectionConfig(host="hub", client_id=sys.argv[1], tls=files), events=events)
 session.start()
-try:
-    events.get(timeout=5)
-    print("in")
-except queue.Empty:
-    print("out")
+print("in" if isinstance(events.get(timeout=100), ConnectionOpened) else "out")
 session.close()
 """
 
@@ -76,7 +73,7 @@ def _nothing(play: Play) -> None:
         pytest.fail("\n".join(changed)[-6000:])
 
 
-def _round(bed: Bed, expected: int, seconds: float = 120) -> dict[str, Any]:
+def _round(bed: Bed, expected: int, seconds: float = 3 * PATIENCE) -> dict[str, Any]:
     """Run one round as soon as so many devices are ready; the coordinator's facts about it."""
     end = time.monotonic() + seconds
     while (seen := bed.fleetfed("fleet", "list"))["devices_ready"] != expected:
@@ -98,6 +95,11 @@ def _version(bed: Bed, host: str) -> str:
     return bed.shell(
         host, f"tr '\\0' '\\n' < /proc/{pid}/cmdline | head -n 1 | xargs dirname | xargs dirname | xargs basename"
     )
+
+
+def _used(bed: Bed, device: str) -> int:
+    """The version that the application has read; 0 while it is reading."""
+    return int(json.loads(bed.shell(device, "cat /var/lib/vision/model.json", check=False) or "{}").get("version", 0))
 
 
 def _probe(bed: Bed, device: str) -> str:
@@ -135,9 +137,11 @@ def test_an_application_is_told_of_each_release_and_reads_nothing_else(bed: Bed)
     bed.shell(device, "cat > /etc/systemd/system/vision.service && systemctl start vision", stdin=APPLICATION)
     for _ in range(3):
         _round(bed, 2)
-        newest = bed.fleetfed("model", "list")["versions"][0]
-        end = time.monotonic() + 60
-        while (used := json.loads(bed.shell(device, "cat /var/lib/vision/model.json"))["version"]) != newest["version"]:
+        newest = bed.fleetfed("model", "list")["versions"][0]["version"]
+        # Rounds release only some versions.
+        bed.fleetfed("release", "promote", str(newest))
+        end = time.monotonic() + PATIENCE
+        while (used := _used(bed, device)) != newest:
             assert time.monotonic() < end, (used, newest)
             time.sleep(1)
     readable = "while read -r file; do test -r $file && echo $file; done; true"
@@ -233,7 +237,7 @@ def test_what_the_vault_holds_is_in_one_file_and_in_no_output(bed: Bed) -> None:
 
 def test_prometheus_sees_every_host_and_knows_the_alerts(bed: Bed) -> None:
     ask = "python3 -c 'import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().decode())' "
-    end = time.monotonic() + 60
+    end = time.monotonic() + PATIENCE
     while True:
         found = json.loads(bed.shell(HUB, ask + "http://127.0.0.1:9090/api/v1/targets"))["data"]["activeTargets"]
         up = {(each["labels"]["job"], each["labels"].get("role", "")) for each in found if each["health"] == "up"}

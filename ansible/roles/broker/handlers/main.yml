@@ -8,6 +8,6 @@
 
 - name: Tell the broker of new lists
   ansible.builtin.systemd_service:
-    name: fleetfed-broker-reload
-    state: started
+    name: fleetfed-broker
+    state: reloaded
     daemon_reload: true
