@@ -14,10 +14,11 @@ export PIP_DISABLE_PIP_VERSION_CHECK := 1
 
 .PHONY: help
 help: ## Show this help
-	@awk 'BEGIN {FS = ":.*## "} /^[a-z-]+:.*## / {printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk 'BEGIN {FS = ":.*## "} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
 $(VENV)/.demo: pyproject.toml hatch_build.py
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "FleetFed needs Python 3.11 or newer; set PYTHON=python3.11")'
+	@$(PYTHON) -c 'import sys, importlib.util as u; sys.exit(not u.find_spec("ensurepip") and "This Python cannot create environments: run `sudo apt install python%d.%d-venv`, then make again." % sys.version_info[:2])'
 	@echo "Installing what the demo needs into $(VENV): about 600 MB, some minutes"
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --editable '.[demo]'
@@ -57,26 +58,40 @@ generated: $(VENV)/.dev ## Rewrite the example messages, the list of formats and
 brokers: ## Unpack RabbitMQ and NATS, which slow tests need, into .brokers; SUITE=trixie for newer ones
 	tests/brokers/install.sh $(if $(SUITE),--suite $(SUITE))
 
+.brokers:
+	if command -v apt-get >/dev/null; then $(MAKE) brokers; fi
+
 .PHONY: test-all
-test-all: $(VENV)/.dev ## Run the default, the slow and the container tests
-	$(BIN)/python -m pytest $(PARALLEL) -m "not tensorflow and not docker and not emulated"
-	$(MAKE) test-executors test-docker
+test-all: $(VENV)/.dev ## Run every suite, and write a table of the results to runs/test-all.txt
+	.ci/packages
+	$(BIN)/python tests/run_all.py
 
-# In one process: they share one engine, one set of images and one fleet.
-.PHONY: test-docker
-test-docker: $(VENV)/.dev ## Run the container tests, which skip where there is no engine
-	$(BIN)/python -m pytest -m docker -rs
+.PHONY: test-slow
+test-slow: $(VENV)/.dev | .brokers ## Run the slow tests: whole fleets, other brokers, long simulations
+	$(BIN)/python -m pytest $(PARALLEL) -m "slow and not tensorflow and not docker and not emulated"
 
-ARM ?= arm64 armhf
+# Each in one process: the tests share one fleet.
+.PHONY: test-docker test-containers test-ansible
+test-docker: test-containers test-ansible
+test-containers: $(VENV)/.dev ## Test the images and docker-compose.yml; needs a container engine
+	$(BIN)/python -m pytest -m docker -rs --ignore tests/ansible
+test-ansible: $(VENV)/.dev ## Run the Ansible roles on four containers; needs a container engine and root
+	$(BIN)/python -m pytest -m docker -rs tests/ansible
+
+.arm/%/usr/bin/emulated-python: tests/arm/install.sh pyproject.toml | $(VENV)/.dev
+	if command -v mmdebstrap >/dev/null; then PYTHON=$(BIN)/python tests/arm/install.sh $*; fi
 
 .PHONY: arm
-arm: ## Make a Debian for arm64 and one for armhf in .arm, with a device and a gateway (Debian, root)
-	for arch in $(ARM); do PYTHON=$(PYTHON) tests/arm/install.sh $$arch || exit; done
+arm: .arm/arm64/usr/bin/emulated-python .arm/armhf/usr/bin/emulated-python
 
 .PHONY: test-arm
-test-arm: export FLEETFED_PATIENCE ?= 900
-test-arm: $(VENV)/.dev ## Run a device and a gateway in there, emulated, in a fleet that is not
+test-arm test-smoke: export FLEETFED_PATIENCE ?= 600
+test-arm: arm ## Run a device and a gateway on emulated arm64 and armv7; needs Debian's mmdebstrap
 	$(BIN)/python -m pytest -m emulated -rs tests/arm
+
+.PHONY: test-smoke
+test-smoke: .venv-tf/.ready .arm/arm64/usr/bin/emulated-python ## Run a short test of the builder, of containers and of ARM
+	.venv-tf/bin/python -m pytest -m smoke -k "not armhf" -rs tests/cloud_coordinator/models tests/containers tests/arm
 
 .venv-tf/.ready: pyproject.toml hatch_build.py
 	$(PYTHON) -m venv .venv-tf
@@ -90,11 +105,14 @@ test-arm: $(VENV)/.dev ## Run a device and a gateway in there, emulated, in a fl
 		'hypothesis>=6.100' 'pytest>=8.3' 'pytest-asyncio>=0.25' 'pytest-timeout>=2.3'
 	@touch $@
 
-.PHONY: test-models
-test-models: export FLEETFED_MODEL_CASES := $(CURDIR)/runs/model-cases
-test-models: .venv-tf/.ready .venv-tflite/.ready ## Prove the model builder against TensorFlow, on both TFLite runtimes
+.PHONY: test-models test-builder test-tflite-runtime
+test-models: test-builder test-tflite-runtime ## Verify the model builder against TensorFlow, on both TFLite runtimes
+test-builder test-tflite-runtime: export FLEETFED_MODEL_CASES := $(CURDIR)/runs/model-cases
+test-builder: .venv-tf/.ready
 	rm -rf runs/model-cases
-	.venv-tf/bin/python -m pytest -m tensorflow tests/cloud_coordinator tests/shared/model
+	.venv-tf/bin/python -m pytest -m tensorflow
+# It runs the files that test-builder has left.
+test-tflite-runtime: .venv-tflite/.ready
 	PYTHONPATH=tests/support .venv-tflite/bin/python -m pytest --noconftest tests/cloud_coordinator/models/test_zoo.py \
 		tests/cloud_coordinator/models/builder/rules/test_runtimes.py \
 		tests/shared/model/test_card.py tests/shared/model/test_cases.py tests/shared/model/test_interpreter.py \
@@ -120,6 +138,7 @@ lint: $(VENV)/.dev ## Check style
 types: $(VENV)/.dev ## Check types
 	$(BIN)/mypy
 	$(BIN)/mypy bench
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin --package fleetfed
 
 .PHONY: clean
 clean: ## Remove environments and caches

@@ -89,10 +89,9 @@ def test_a_model_trains_there_to_the_same_numbers(tmp_path: Path, arch: str, nam
     with np.load(tmp_path / "there.npz") as there:
         for rule, wanted in here.items():
             error = (there[rule] - wanted) / np.linalg.norm(wanted)
-            print(
-                f"{arch} {name} {rule}: {np.linalg.norm(error):.1e}, without that bias {np.linalg.norm(error[~noise]):.1e}"
-            )
-            assert np.linalg.norm(error[~noise] if "Adam" in rule else error) < 1e-4, rule
+            whole, rest = np.linalg.norm(error), np.linalg.norm(error[~noise])
+            print(f"{arch} {name} {rule}: relative error {whole:.1e}, without that bias {rest:.1e}")
+            assert (rest if "Adam" in rule else whole) < 1e-4, rule
 
 
 async def models(path: Path, foreign: EmulatedSystem | None) -> list[str]:

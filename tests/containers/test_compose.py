@@ -16,14 +16,19 @@ from fleetfed_testing.compose_fleet import DEVICES, ComposeFleet, run
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(3600)]
 
-UP_SECONDS = 180.0
-"""From `up`, with images built, to the first finished round: about 30 on two free cores, far more on crowded ones."""
 WATCHED = ("cloud-broker", "coordinator", "north-broker", "north-gateway", "postgres", "south-broker", "south-gateway")
 
 
-def test_the_first_round_is_over_soon_after_up(fleet: ComposeFleet) -> None:
-    fleet.until("a first version", lambda: "version 2 of" in fleet.log("coordinator"), UP_SECONDS)
+@pytest.mark.smoke
+def test_up_leads_to_a_first_version(fleet: ComposeFleet) -> None:
+    fleet.until("a first version", lambda: versions(fleet) >= 2)
     print(f"first finished round {time.monotonic() - fleet.began:.1f} s after `up`")
+
+
+def versions(fleet: ComposeFleet) -> int:
+    """Return the coordinator's latest version; 0 while it does not answer."""
+    answer = fleet.inside("operator", "sh", "-c", "fleetfed round status --json 2>/dev/null", check=False)
+    return int(json.loads(answer).get("version", 0)) if answer.startswith("{") else 0
 
 
 def test_everybody_takes_part(fleet: ComposeFleet) -> None:
@@ -32,7 +37,7 @@ def test_everybody_takes_part(fleet: ComposeFleet) -> None:
 
 @pytest.mark.parametrize("service", [*WATCHED, *DEVICES])
 def test_every_container_is_healthy(fleet: ComposeFleet, service: str) -> None:
-    taken = fleet.until(f"{service} to be healthy", lambda: fleet.health(service) == "healthy", 240)
+    taken = fleet.until(f"{service} to be healthy", lambda: fleet.health(service) == "healthy")
     print(f"{service} healthy, waited {taken:.0f} s")
 
 

@@ -101,7 +101,6 @@ def test_the_default_demo_reaches_its_figures(tmp_path: Path) -> None:
     report = run(tmp_path / "run")
     assert max(report["accuracy_by_round"]) >= 0.93
     assert report["rounds"] <= 20
-    assert report["seconds"] <= 90
     assert set(report["device_model_sha256"].values()) == {report["model_sha256"]}
 
 

@@ -5,21 +5,28 @@ from __future__ import annotations
 import functools
 import json
 import os
-import re
 import shutil
 import subprocess
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
+import msgpack
 import pytest
+
+from fleetfed_testing.waiting import PATIENCE
 
 ROOT = Path(__file__).parents[3]
 CONTAINERS = ROOT / "tests" / "containers"
 PROJECT = "fleetfed-test"
 DEVICES = tuple(f"{site}-device-{number}" for site in ("north", "south") for number in (1, 2, 3))
 NORTH = DEVICES[:3]
+_CONTRIBUTORS = """
+import json, sys, fleetfed
+fleet = fleetfed.Fleet("/etc/fleetfed/operator.toml")
+print(json.dumps({each: fleet.request("round.contributors", round=int(each))["devices"] for each in sys.argv[1:]}))
+"""
 
 
 def run(*command: str, check: bool = True, timeout: float = 120, environment: dict[str, str] | None = None) -> str:
@@ -111,20 +118,28 @@ class ComposeFleet:
         """Return the results of a round; None until it is over."""
         return next((dict(row) for row in self.round()["history"] if row["round"] == number), None)
 
-    def device(self, name: str) -> dict[str, Any]:
-        command = ("fleetfed-device", "status", "--config", "/etc/fleetfed/device.toml", "--json")
-        answer: dict[str, Any] = json.loads(self.inside(name, *command))
-        return answer
+    def status(self, service: str) -> dict[str, Any]:
+        """Return the status file of a device or a gateway."""
+        return dict(json.loads(self.inside(service, "cat", "/var/lib/fleetfed/status.json")))
 
     def accepted(self, name: str) -> set[int]:
-        """Return the rounds in which a device's update was accepted; from its log, as its status lists only fifty."""
-        return {int(number) for number in re.findall(r"round (\d+): accepted", self.log(name))}
+        """Return those of a device's last fifty rounds in which it got a receipt for its update."""
+        return {row["round"] for row in self.status(name)["rounds"] if row["outcome"] == "accepted"}
 
-    def counted(self) -> dict[str, int]:
-        """Return how many versions contain each device's update, from the coordinator's database."""
-        query = "select id, contributions from devices"
+    def has_open(self, gateway: str, number: int, *, since: float = 0.0) -> bool:
+        """Return whether a gateway has reported this round after ``since``, in unix seconds."""
+        status = self.status(gateway)
+        return bool(status["round"] == number and status["updated"] > 1000 * since)
+
+    def query(self, query: str) -> list[list[str]]:
+        """Return the rows of a query of the coordinator's database."""
         rows = self.inside("postgres", "psql", "-U", "fleetfed", "-d", "fleetfed", "-AtF", " ", "-c", query)
-        return {name: int(count) for name, count in (line.split() for line in rows.splitlines())}
+        return [line.split(" ") for line in rows.splitlines()]
+
+    def contributors(self, numbers: Iterable[int]) -> dict[int, list[str]]:
+        """Return the devices that count in each of these rounds."""
+        found = json.loads(self.inside("operator", "python3", "-c", _CONTRIBUTORS, *map(str, numbers)))
+        return {int(number): names for number, names in found.items()}
 
     def newest(self) -> str:
         """Return the SHA-256 of the coordinator's newest version."""
@@ -132,20 +147,20 @@ class ComposeFleet:
 
     def held(self, name: str) -> str:
         """Return the SHA-256 of the model file that a device uses."""
-        path = f"/var/lib/fleetfed/models/{self.device(name)['model_sha256']}.tflite"
+        path = f"/var/lib/fleetfed/models/{self.status(name)['model_sha256']}.tflite"
         return self.inside(name, "sha256sum", path, check=False).split()[0]
 
     def pause(self) -> None:
         """Pause the coordinator, and wait for the open round to end."""
         self.operator("round", "pause")
-        self.until("no open round", lambda: self.round()["state"] == "paused", 180)
+        self.until("no open round", lambda: self.round()["state"] == "paused")
 
     def open_round(self) -> int:
         """Open a round with no device of the north awake, after a pause; return its number when the site has it."""
         number = int(self.round()["round"]) + 1
         run("docker", "pause", *map(self.container, NORTH))
         self.operator("round", "resume")
-        self.until("the plan at the site", lambda: f"round {number} opens" in self.log("north-gateway"))
+        self.until("the plan at the site", lambda: self.has_open("north-gateway", number))
         return number
 
     def wake(self, *names: str) -> None:
@@ -162,8 +177,9 @@ class ComposeFleet:
 
     def awaited(self) -> dict[int, set[str]]:
         """Return the sites that each round waited for when it opened."""
-        found = re.findall(r"round (\d+): opened, waiting for (.*)", self.log("coordinator"))
-        return {int(number): {gateway.removeprefix("g-") for gateway in names.split(", ")} for number, names in found}
+        rows = self.query("select number, encode(awaited, 'hex') from rounds")
+        gateways = {int(number): msgpack.unpackb(bytes.fromhex(packed)) for number, packed in rows}
+        return {number: {name.removeprefix("g-") for name in names} for number, names in gateways.items()}
 
     def cut(self, site: str) -> None:
         """Disconnect a site's uplink: packets are lost, connections are not closed."""
@@ -180,7 +196,7 @@ class ComposeFleet:
     def log(self, service: str) -> str:
         return run("docker", "logs", self.container(service), check=False)
 
-    def until(self, what: str, condition: Callable[[], Any], seconds: float = 60.0) -> float:
+    def until(self, what: str, condition: Callable[[], Any], seconds: float = 3 * PATIENCE) -> float:
         """Wait until a condition holds; return how long it took, in seconds."""
         began = time.monotonic()
         while not condition():

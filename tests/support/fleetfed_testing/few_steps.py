@@ -1,4 +1,4 @@
-"""Train a model for four steps, to compare processors: ``python -m fleetfed_testing.few_steps MODEL.tflite OUT.npz``."""
+"""Train for four steps, to compare processors: ``python -m fleetfed_testing.few_steps MODEL.tflite OUT.npz``."""
 
 from __future__ import annotations
 

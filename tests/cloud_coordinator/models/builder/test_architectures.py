@@ -59,7 +59,10 @@ def patients() -> Any:
 
 @pytest.mark.parametrize(
     "make",
-    [flowers, patients, "auto_mpg", "edge_impulse_motion", "sonar", "tensorflow_on_device", "wide_and_deep"],
+    [
+        *(pytest.param(each, marks=pytest.mark.smoke) for each in (patients, "auto_mpg", "tensorflow_on_device")),
+        *(flowers, "edge_impulse_motion", "sonar", "wide_and_deep"),
+    ],
     ids=lambda make: getattr(make, "__name__", make),
 )
 def test_a_built_model_learns(make: Any, monkeypatch: pytest.MonkeyPatch) -> None:

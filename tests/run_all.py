@@ -1,0 +1,96 @@
+"""Run every suite for `make test-all`, and write a table of the results to ``runs/test-all.txt``.
+
+Each suite is a target of the Makefile; its output is in ``runs/test-all/``. The run fails if a test fails, and also if
+a suite passes no test, so that a machine without containers cannot report success.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import shlex
+import subprocess
+import sys
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+from xml.etree import ElementTree
+
+ROOT: Final = Path(__file__).parents[1]
+LOGS: Final = ROOT / "runs" / "test-all"
+CHECKS: Final = ("lint", "types")
+"""Targets that pass or fail as a whole."""
+LANES: Final = (
+    (*CHECKS, "test", "test-slow", "test-executors"),
+    ("test-builder", "test-tflite-runtime", "test-arm"),
+    ("test-containers", "test-ansible"),
+)
+"""The lanes run side by side, because containers mostly wait."""
+
+
+@dataclass
+class Result:
+    """The outcome of one suite; ``skipped`` counts tests by reason."""
+
+    suite: str
+    minutes: float
+    passed: int = 0
+    failed: int = 0
+    skipped: Counter[str] = field(default_factory=Counter)
+
+    @property
+    def is_good(self) -> bool:
+        return self.passed > 0 and not self.failed
+
+    def lines(self) -> list[str]:
+        counts = f"{self.passed:>7} {self.failed:>7} {self.skipped.total():>8} {self.minutes:>8.1f}"
+        reasons = [f"    {count} skipped: {reason}" for reason, count in self.skipped.most_common()]
+        return [f"{self.suite:<20} {counts}{'' if self.is_good else f'  see runs/test-all/{self.suite}.log'}", *reasons]
+
+
+def run(suite: str) -> Result:
+    report, began = LOGS / f"{suite}.xml", time.monotonic()
+    report.unlink(missing_ok=True)
+    options = {"PYTEST_ADDOPTS": shlex.join([f"--junitxml={report}", "--durations=25"])}
+    with (LOGS / f"{suite}.log").open("w") as log:
+        done = subprocess.run(["make", suite], cwd=ROOT, env=os.environ | options, stdout=log, stderr=log, check=False)
+    result = Result(suite, (time.monotonic() - began) / 60, passed=int(suite in CHECKS and not done.returncode))
+    for case in ElementTree.parse(report).iter("testcase") if report.exists() else ():
+        if case.find("failure") is not None or case.find("error") is not None:
+            result.failed += 1
+        elif (skip := case.find("skipped")) is not None:
+            result.skipped[skip.get("message", "")] += 1
+        else:
+            result.passed += 1
+    if done.returncode:
+        result.failed = max(result.failed, 1)
+    print(result.lines()[0], flush=True)
+    return result
+
+
+def main() -> int:
+    LOGS.mkdir(parents=True, exist_ok=True)
+    describe = ["git", "describe", "--always", "--dirty", "--exclude=*"]
+    commit = subprocess.run(describe, cwd=ROOT, capture_output=True, text=True, check=False).stdout.strip()
+    began = time.monotonic()
+    with ThreadPoolExecutor(len(LANES)) as pool:
+        results = [each for lane in pool.map(lambda lane: [run(suite) for suite in lane], LANES) for each in lane]
+    good = all(result.is_good for result in results)
+    machine = f"Python {platform.python_version()}, {os.cpu_count()} cores ({platform.machine()})"
+    table = [
+        f"commit {commit or 'unknown'}, {machine}",
+        f"{'suite':<20} {'passed':>7} {'failed':>7} {'skipped':>8} {'minutes':>8}",
+        *(line for result in results for line in result.lines()),
+        f"{'PASSED' if good else 'FAILED'} in {(time.monotonic() - began) / 60:.0f} minutes",
+    ]
+    text = "\n".join(table) + "\n"
+    LOGS.with_suffix(".txt").write_text(text)
+    print(f"\n{text}", end="")
+    return 0 if good else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())
