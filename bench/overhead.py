@@ -45,9 +45,8 @@ TARGETS = {2: 0.1, 10: 0.25}
 WARM_UP = 2
 
 
-def write_model(path: Path, parameters: int) -> None:
+def write_model(path: Path, parameters: int, *, head: int = 4096) -> None:
     """A file with weights at fixed offsets and its card: all that a round without training needs of a model."""
-    head = 4096
     sizes = (parameters - parameters // 10, parameters // 10)
     slots = (
         TensorSlot(name="noise/kernel", shape=(sizes[0],), dtype=FLOAT32, offset=head),

@@ -114,13 +114,14 @@ class Bridge:
         port: TCP port.
         tls: the bridge's own identity (``fleetfed keys issue --role bridge``); ``crl`` is not checked.
         keepalive: seconds of silence until a probe; after one and a half times this the connection counts as lost.
+            It must exceed the time that the link needs for 120 KiB: give 60 for 32 kbit/s.
         reconnect_cap: most seconds between two attempts to connect.
     """
 
     host: str
     port: int = 8883
     tls: TlsFiles
-    keepalive: int = field(default=15, metadata=CONSTANT)
+    keepalive: int = 15
     reconnect_cap: int = field(default=30, metadata=CONSTANT)
 
     def __post_init__(self) -> None:

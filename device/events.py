@@ -151,6 +151,11 @@ class Disconnected:
 
 
 @dataclass(frozen=True, slots=True)
+class LinkBusy:
+    """A large message is arriving, and others may wait behind it."""
+
+
+@dataclass(frozen=True, slots=True)
 class NodeReady:
     """The site's gateway reports that it is ready: it started or connected again.
 
@@ -181,6 +186,7 @@ Event = (
     | ResultsArrived
     | Connected
     | Disconnected
+    | LinkBusy
     | NodeReady
     | ReadinessChanged
     | TimerFired
@@ -256,9 +262,17 @@ class SendAnswer:
 
 @dataclass(frozen=True, slots=True)
 class AskForReceipt:
-    """Publish the first bytes of an answer whose round is over; the gateway replies whether it had accepted it."""
+    """Publish the head of an update without a receipt; the gateway replies with one, or with what it lacks."""
 
     answer: Answer
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeSending:
+    """Publish an update from the byte ``start`` on, since the gateway has the bytes before it."""
+
+    answer: Answer
+    start: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -320,6 +334,7 @@ Instruction = (
     | SignDecline
     | SendAnswer
     | AskForReceipt
+    | ResumeSending
     | AbandonSending
     | SettleAnswer
     | RecordRound

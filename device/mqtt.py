@@ -29,7 +29,7 @@ import itertools
 import logging
 import queue
 from collections import deque
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -38,15 +38,17 @@ from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.connection import check_topic
 from fleetfed.shared.mqtt.errors import PublishRefusedError, SessionLostError, SubscribeRefusedError
 from fleetfed.shared.mqtt.packets import WillMessage
+from fleetfed.shared.mqtt.probe import probe
 from fleetfed.shared.mqtt.session import Session
-from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.chunks import split
+from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire.chunks import FRAME_SIZE, inquiry, split
 from fleetfed.shared.wire.messages import Need
+from fleetfed.shared.wire.progress import LONG, Progress
 from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
 
 _log = logging.getLogger(__name__)
-_WINDOW: Final = 8
-"""Chunks handed to the session and not confirmed; about 1 MB."""
+_WINDOW: Final = 2
+"""Chunks handed to the session and not confirmed. They cannot be taken back, and other messages wait behind them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +79,13 @@ class PublishDone:
 
 
 @dataclass(frozen=True, slots=True)
+class LinkProbed:
+    """Everything has arrived that was on the link when `DeviceSession.probe` was called with ``sent``."""
+
+    sent: int
+
+
+@dataclass(frozen=True, slots=True)
 class ReceivedMessage:
     """A message from the broker; call `DeviceSession.ack` once it is handled.
 
@@ -89,7 +98,7 @@ class ReceivedMessage:
     retained: bool
 
 
-Event = ConnectionOpened | ConnectionLost | ConnectFailed | ReceivedMessage | PublishDone
+Event = ConnectionOpened | ConnectionLost | ConnectFailed | ReceivedMessage | PublishDone | LinkProbed
 
 
 class DeviceSession:
@@ -158,6 +167,10 @@ class DeviceSession:
         """Unsubscribe from filters for good."""
         self._submit(self._unsubscribe(filters))
 
+    def probe(self, sent: int) -> None:
+        """Probe the link (`fleetfed.shared.mqtt.probe`); a `LinkProbed` or a `ConnectionLost` follows."""
+        self._submit(self._probe(sent))
+
     def ack(self) -> None:
         """Confirm the last `ReceivedMessage`, which was handled."""
         self._loop.call_soon_threadsafe(self._handled.set)
@@ -217,6 +230,11 @@ class DeviceSession:
         with contextlib.suppress(SessionLostError):
             await self._session.unsubscribe(filters)
 
+    async def _probe(self, sent: int) -> None:
+        with contextlib.suppress(SessionLostError):
+            await probe(self._session)
+            self._events.put(LinkProbed(sent))
+
     async def _on_connect(self, session_present: bool) -> None:
         self._events.put(ConnectionOpened(session_present))
 
@@ -236,25 +254,42 @@ class Sender:
     """Publishes the device's messages: small ones at once, updates in chunks, a window of them at a time.
 
     It also subscribes to chunks of the model's files. Nothing here is durable or repeated: a disconnect discards
-    everything that is unconfirmed, and the machine sends again what still matters.
+    everything that is unconfirmed, and the machine asks for what still matters. No chunk is sent while an earlier copy
+    of it may be on its way.
 
     Args:
         session: started by the caller.
         topics: of the device's site.
         device: this device's id.
+        clock: milliseconds of a monotonic clock.
+        on_progress: called while an upload takes long, or is likely to; with None at its end.
 
     Attributes:
         online: whether there is a connection.
         refused: messages that the broker refused since the start.
     """
 
-    def __init__(self, session: DeviceSession, topics: SiteTopics, device: str) -> None:
+    def __init__(
+        self,
+        session: DeviceSession,
+        topics: SiteTopics,
+        device: str,
+        *,
+        clock: Callable[[], int],
+        on_progress: Callable[[Progress | None], None],
+    ) -> None:
         self._session = session
+        self._clock = clock
+        self._on_progress = on_progress
         self._topics = topics
         self._device = device
         self._waiting_chunks: deque[bytes] = deque()
         self._message_id = b""
-        self._unconfirmed: set[int] = set()
+        # Bytes of the update in each frame that the broker has not confirmed, by token.
+        self._unconfirmed: dict[int, int] = {}
+        self._progress: Progress | None = None
+        self._may_be_slow = True
+        self._asked = False
         self.online = False
         self.refused = 0
 
@@ -266,17 +301,45 @@ class Sender:
         if self.online:
             self._session.publish(self._topic(verb), payload, qos=qos, retain=retain)
 
-    def send_update(self, message_id: bytes, message: bytes) -> None:
-        """Publish an update in chunks, from the first one on, in place of the update that is being sent."""
-        if self.online:
-            self._message_id = message_id
-            self._waiting_chunks = deque(split(message_id, message))
+    def send_update(self, message_id: bytes, message: bytes, *, start: int = 0) -> None:
+        """Publish an update in chunks, from the byte ``start`` on, in place of the update that is being sent."""
+        if not self.online:
+            return
+        self._message_id, self._asked = message_id, False
+        self._waiting_chunks = deque(split(message_id, message)[start // limits.CHUNK_DATA :])
+        self._progress = Progress(len(message), done=min(start, len(message)), now=self._clock())
+        if self._may_be_slow and len(message) > limits.SHORT_MESSAGE:
+            # A later report would wait behind the chunks.
+            self._on_progress(self._progress)
+        self._fill_window()
+
+    def ask(self, message_id: bytes, message: bytes, *, pending: bool) -> None:
+        """Ask the gateway what became of an update.
+
+        Args:
+            message_id, message: the update.
+            pending: whether its round is open. The inquiry then follows its last chunk, and `resume` takes the answer.
+        """
+        if not pending:
+            self.send(Verb.UPDATE, inquiry(message))
+        elif self.online and not (self._asked and self._unconfirmed):
+            self._message_id, self._asked = message_id, True
+            self._waiting_chunks.append(inquiry(message))
             self._fill_window()
+
+    def resume(self, message_id: bytes, message: bytes, *, start: int) -> None:
+        """Send the part of an update that the gateway lacks. Of several answers to inquiries only the first counts."""
+        if self._asked:
+            self.send_update(message_id, message, start=start)
 
     def abandon(self, message_id: bytes) -> None:
         """Stop publishing chunks of this update."""
         if message_id == self._message_id:
             self._waiting_chunks.clear()
+
+    def probe(self, sent: int) -> None:
+        """Probe the link, as `DeviceSession.probe`."""
+        self._session.probe(sent)
 
     def subscribe_chunk(self, digest: bytes, index: int) -> None:
         """Subscribe to a chunk of an object, even if there is a subscription: the broker then sends it again."""
@@ -295,14 +358,23 @@ class Sender:
         self.online = False
         self._waiting_chunks.clear()
         self._unconfirmed.clear()
+        self._progress = None
 
     def on_publish_done(self, event: PublishDone) -> None:
         """Continue after the broker confirmed or refused a message."""
         if event.refused_code is not None:
             self.refused += 1
-        self._unconfirmed.discard(event.token)
+        size, progress = self._unconfirmed.pop(event.token, None), self._progress
         self._fill_window()
+        if size is None or progress is None:
+            return
+        if progress.advance(size, self._clock()):
+            self._on_progress(progress)
+        if not self._unconfirmed:
+            self._may_be_slow, self._progress = progress.elapsed >= LONG, None
+            self._on_progress(None)
 
     def _fill_window(self) -> None:
         while self._waiting_chunks and len(self._unconfirmed) < _WINDOW:
-            self._unconfirmed.add(self._session.publish(self._topic(Verb.UPDATE), self._waiting_chunks.popleft()))
+            frame = self._waiting_chunks.popleft()
+            self._unconfirmed[self._session.publish(self._topic(Verb.UPDATE), frame)] = len(frame) - FRAME_SIZE

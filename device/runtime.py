@@ -23,6 +23,7 @@ from fleetfed.device.mqtt import (
     ConnectionLost,
     ConnectionOpened,
     DeviceSession,
+    LinkProbed,
     PublishDone,
     ReceivedMessage,
     Sender,
@@ -53,14 +54,16 @@ from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.sequence import SequenceFile
 from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.chunks import first_chunk
 from fleetfed.shared.wire.messages import Life
 from fleetfed.shared.wire.presence import format_mismatch
+from fleetfed.shared.wire.progress import Progress
 from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
 
 _log = logging.getLogger(__name__)
 
 _SHORTEST_WAIT: Final = 0.001
+_ARRIVING: Final = 1024
+"""Bytes received since the last message from which another one is taken to be on its way; pings are fewer."""
 _DISK_PROBLEM: Final = "disk_unwritable"
 """Label in the last presence of a device that stopped because its disk is full or broken."""
 _FORGET_FAILURE_AFTER: Final = 10
@@ -70,6 +73,7 @@ _LAST_LIFE: Final = {StopAs.SLEEPING: Life.SLEEPING, StopAs.DISCONNECTED: Life.D
 _Item = (
     ReceivedMessage
     | PublishDone
+    | LinkProbed
     | ConnectionOpened
     | ConnectionLost
     | ConnectFailed
@@ -152,13 +156,17 @@ class DeviceRuntime:
                 self._topics.all_down(MemberKind.DEVICE, self._id),
             ],
         )
-        self._sender = Sender(self._session, self._topics, self._id)
+        self._sender = Sender(
+            self._session, self._topics, self._id, clock=steady, on_progress=partial(self._report_transfer, "upload")
+        )
+        self._received = 0
         self._sync = ModelSync(
             store,
             self._sender,
             largest=settings.run.max_model_mib << 20,
             bound=lambda: step_bound(verifier.policy),
             on_rejection=self._count_rejection,
+            on_progress=partial(self._report_transfer, "download"),
         )
         self._process = trainer if isinstance(trainer, TrainerProcess) else None
         self._updates_since_failure = 0
@@ -250,7 +258,7 @@ class DeviceRuntime:
     def _run_once(self) -> None:
         """Wait for the next item, handle it, and fire the timers that are due."""
         item = self._next_item()
-        if self._idle_watch is not None and item is not None:
+        if self._idle_watch is not None and item is not None and not isinstance(item, LinkProbed):
             self._idle_watch.record_activity(steady_ms())
         self._systemd.alive()
         match item:
@@ -259,6 +267,9 @@ class DeviceRuntime:
             case ReceivedMessage(topic, payload, retained):
                 self._on_message(topic, payload, retained=retained)
                 self._session.ack()
+                self._received = self._session.meter.snapshot().received
+            case LinkProbed(sent):
+                self._sync.on_probed(sent, self._clock())
             case PublishDone():
                 self._sender.on_publish_done(item)
             case ConnectionOpened():
@@ -267,6 +278,7 @@ class DeviceRuntime:
                 _log.info("connection lost: %s", reason)
                 self._sender.on_disconnected()
                 self._sync.on_disconnected()
+                self._report_transfer("upload", None)
                 self._systemd.status("not connected")
                 self._handle(events.Disconnected())
                 self._status.mark_changed()
@@ -354,6 +366,9 @@ class DeviceRuntime:
     def _fire_timers(self) -> None:
         deadline, now = self.next_deadline(), self._clock()
         if deadline is not None and deadline <= now:
+            before, self._received = self._received, self._session.meter.snapshot().received
+            if self._received - before >= _ARRIVING:
+                self._handle(events.LinkBusy())
             self._on_model(self._sync.on_timer(now))
             self._handle(TimerFired())
             # If this sent an update again, its gateway is away, perhaps for long: nothing else waits for the receipt.
@@ -468,7 +483,10 @@ class DeviceRuntime:
                     self._sender.send(Verb.DECLINE, self._store.message(answer))
             case events.AskForReceipt(answer):
                 if self._store.has_message(answer):
-                    self._sender.send(Verb.UPDATE, first_chunk(answer.message_id, self._store.message(answer)))
+                    pending = answer.fate is Fate.PENDING
+                    self._sender.ask(answer.message_id, self._store.message(answer), pending=pending)
+            case events.ResumeSending(answer, start):
+                self._sender.resume(answer.message_id, self._store.message(answer), start=start)
             case events.AbandonSending(message_id):
                 self._sender.abandon(message_id)
             case events.SettleAnswer(answer):
@@ -551,6 +569,18 @@ class DeviceRuntime:
         new, old = 0 if self._machine.spending.most else self._status.work_time, self._presence.work_time
         if abs(new - old) > old / 4:
             self._presence.work_time = new
+            self._announce()
+
+    def _report_transfer(self, transfer: str, progress: Progress | None) -> None:
+        """Log and announce how far a long ``download`` or ``upload`` is; None at its end."""
+        presence = self._presence
+        if progress is None and presence.transfer != transfer:
+            return
+        if progress is not None and progress.elapsed:
+            _log.info("%s: %s", transfer, progress)
+        state = ("", 0) if progress is None else (transfer, progress.percent)
+        if state != (presence.transfer, presence.transfer_percent):
+            presence.transfer, presence.transfer_percent = state
             self._announce()
 
     def _record_round(self, round_: int, outcome: str, detail: str) -> None:

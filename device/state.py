@@ -12,10 +12,11 @@ receipt, end of the round, results    `SettleAnswer`: is the update accepted, an
 
 Rules (`docs/protocol.md`, "Device"):
 
-1. One answer per plan, ever: an update or a decline. It is durable before it is sent, and sent again as the same bytes
-   after every connect, whenever the gateway announces itself, and with back-off, until its receipt or its round's end.
+1. One answer per plan, ever: an update or a decline. It is durable before it is sent. Until its receipt or its round's
+   end, the device asks for the receipt after every connect, whenever the gateway announces itself, and with back-off.
+   It sends the same bytes again where the gateway lacks them.
 2. A plan waits for its model, which may be the newest one or the one before it. A plan that newer trust metadata may
-   allow waits for that metadata, for `TRUST_WAIT` at most.
+   allow waits for that metadata, until the link has been idle for `TRUST_WAIT`.
 3. A later plan, the end of the round, or the plan's deadline stops training; the device then does not answer the plan.
 4. A rejection is final, except for `RejectReason.OVERLOADED`, which asks the device to try later. Until the result of
    an update is known, it is taken as counted if it has a receipt, and as not counted if it has none; the device asks
@@ -47,6 +48,7 @@ from fleetfed.device.events import (
     Event,
     FinishTraining,
     Instruction,
+    LinkBusy,
     ModelInstalled,
     ModelUnavailable,
     NodeReady,
@@ -57,6 +59,7 @@ from fleetfed.device.events import (
     RecordResult,
     RecordRound,
     ResultsArrived,
+    ResumeSending,
     RoundEnded,
     SendAnswer,
     SettleAnswer,
@@ -70,6 +73,7 @@ from fleetfed.device.modes import PrivacySpending, SignedPlan
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.schema import Length
+from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import Digest, MessageId
 from fleetfed.shared.wire.fields import Bytes16, Bytes32, Count, Millis, Positive
 from fleetfed.shared.wire.messages import DeclineReason, Outcome, Plan, Receipt, RoundEnd
@@ -179,9 +183,9 @@ SLOW_CLOCK: Final = 300_000
 """Milliseconds by which this device's clock may be behind the coordinator's. A plan that opens within that time counts
 as open: otherwise the device would hold up every round by the error of its clock."""
 FIRST_RESEND: Final = 20_000
-"""Milliseconds without a receipt until an answer is sent again; the interval doubles each time.
+"""Milliseconds without a receipt until the device asks for it; the interval doubles each time.
 
-After a reconnect, or a restart of the gateway, an answer is sent again at once; this interval is for messages that got
+After a reconnect, or a restart of the gateway, the device asks at once; this interval is for messages that got
 lost unnoticed. When a thousand devices answer at the same moment, a slow gateway needs ten seconds for their receipts:
 devices that repeated themselves earlier would double its work."""
 LONGEST_RESEND: Final = 300_000
@@ -258,6 +262,9 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
                 return self._on_cosign(event, now)
             case ModelInstalled(models):
                 self._models = models
+                if self._plan is not None and now - self._plan_arrived >= 1000 * self._plan.plan.training.seconds:
+                    # The download took all the time for training. A round that still waits wants more than one step.
+                    self._plan_arrived = now
                 return self._start_if_waiting(now)
             case ModelUnavailable():
                 self._unavailable = event
@@ -280,6 +287,9 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
                 return [Announce(), *self._resend_answer(now)]
             case Disconnected():
                 self._online = False
+                return []
+            case LinkBusy():
+                self._trust_deadline = now + TRUST_WAIT
                 return []
             case NodeReady(retained):
                 # The retained copy arrives after each connect, when the device has just sent everything. A live message
@@ -479,10 +489,10 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         self.answer = answer
         if answer.kind is AnswerKind.UPDATE:
             self.state = DeviceState.SENDING
-        return self._resend_answer(now)
+        return self._resend_answer(now, first=True)
 
-    def _resend_answer(self, now: int) -> list[Instruction]:
-        """Send the newest answer from its beginning, and ask for the receipts that older updates lack."""
+    def _resend_answer(self, now: int, *, first: bool = False) -> list[Instruction]:
+        """Send the newest answer if it is new or short, and ask for the receipts that all others lack."""
         answer = self.answer
         if answer is None or not self._online:
             return []
@@ -491,7 +501,8 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         if answer.fate is not Fate.PENDING or (self.state is not DeviceState.SENDING and now >= answer.expires):
             return asked
         self._resend_at, self._resend_interval = now + FIRST_RESEND, FIRST_RESEND
-        return [*asked, SendAnswer(answer)]
+        whole = first or answer.size <= limits.SHORT_MESSAGE
+        return [*asked, SendAnswer(answer) if whole else AskForReceipt(answer)]
 
     def _schedule_resend(self, now: int) -> None:
         self._resend_at = now + self._resend_interval
@@ -505,10 +516,11 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         if receipt.head != answer.head:
             detail = "a receipt with our update's message id, but another hash"
             return [CountRejection(RejectReason.CONFLICT, detail)]
-        if receipt.reason is RejectReason.OVERLOADED:
-            if self.state is DeviceState.SENDING and answer is self.answer:
-                self._schedule_resend(now)
-            return []
+        if receipt.reason in (RejectReason.OVERLOADED, RejectReason.INCOMPLETE):
+            if self.state is not DeviceState.SENDING or answer is not self.answer:
+                return []
+            self._schedule_resend(now)
+            return [ResumeSending(answer, receipt.held)] if receipt.reason is RejectReason.INCOMPLETE else []
         if receipt.reason is None:
             if answer is self.answer and self.state is DeviceState.SENDING and self._training_done:
                 self._delivery_time = now - self._training_done
@@ -615,7 +627,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
                 return self._stop_sending(now)
             if self._online and self._resend_at is not None and now >= self._resend_at:
                 self._schedule_resend(now)
-                return [SendAnswer(self.answer)]
+                return [AskForReceipt(self.answer)]
         elif self.state is DeviceState.TRAINING and self._plan is not None and now >= self._plan.plan.deadline:
             return self._abandon_plan()
         return self._start_if_waiting(now)

@@ -28,8 +28,18 @@ from fleetfed.device.store import DeviceStore
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.step import StepBound
 from fleetfed.shared.wire.blobs import check_ref
-from fleetfed.shared.wire.download import Action, Download, ForgetChunk, RequestChunk, RequestRepublish, WriteChunk
+from fleetfed.shared.wire.download import (
+    Action,
+    Download,
+    ForgetChunk,
+    ProbeLink,
+    ReportProgress,
+    RequestChunk,
+    RequestRepublish,
+    WriteChunk,
+)
 from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Release
+from fleetfed.shared.wire.progress import Progress
 
 _log = logging.getLogger(__name__)
 
@@ -69,6 +79,7 @@ class ModelSync:
         largest: bytes of the largest model file that this device accepts.
         bound: returns the policy's limit on the step from one version to the next.
         on_rejection: counts a message or an object that cannot be used.
+        on_progress: called while a download takes long; with None at its end.
 
     Attributes:
         releases: those of the last valid manifest; None before the first.
@@ -82,7 +93,9 @@ class ModelSync:
         largest: int,
         bound: Callable[[], StepBound],
         on_rejection: Callable[[RejectReason, str], None],
+        on_progress: Callable[[Progress | None], None],
     ) -> None:
+        self._on_progress = on_progress
         self._store = store
         self._sender = sender
         self._largest = largest
@@ -127,10 +140,15 @@ class ModelSync:
         self.releases = None
         self._end_fetching()
 
-    def _end_fetching(self) -> None:
+    def _end_download(self) -> None:
         if self._download is not None:
             self._perform(self._download, self._download.cancel())
-        self._manifest = self._base = self._download = self._retry_at = None
+            self._download = None
+            self._on_progress(None)
+
+    def _end_fetching(self) -> None:
+        self._end_download()
+        self._manifest = self._base = self._retry_at = None
         self._chain = ()
         self._fetched.clear()
 
@@ -146,7 +164,8 @@ class ModelSync:
             self._on_rejection(error.reason, f"manifest {manifest.version}: {error.detail}")
             lasting = error.reason in (RejectReason.TOO_LARGE, RejectReason.MALFORMED)
             return ModelUnavailable(manifest.version, str(error)[:200]) if lasting else None
-        self._end_fetching()
+        self._retry_at = None
+        self._fetched.clear()
         self._store.raise_floor(manifest.version, event.signer)
         self._manifest = manifest
         self._pause = _FIRST_PAUSE
@@ -269,9 +288,13 @@ class ModelSync:
 
     def _is_here(self, ref: BlobRef, now: int) -> bool:
         """Return whether an object is on disk as a whole; fetch its missing chunks if it is not."""
+        # A newer manifest often needs the same file. To begin anew would request the chunks that are on their way.
+        if self._download is not None and self._download.ref == ref:
+            return False
         if ref.digest not in self._fetched:
             download = Download(ref, have=self._store.downloads.find_chunks(ref))
             if not download.complete:
+                self._end_download()
                 self._download = download
                 if self._online:
                     self._perform(download, download.begin(now))
@@ -294,6 +317,7 @@ class ModelSync:
     ) -> ModelInstalled | ModelUnavailable | None:
         """Count an object that cannot be used, and try another way to the version, or the same one later."""
         self._on_rejection(error.reason, error.detail)
+        self._end_download()
         if error.reason is RejectReason.LARGE_STEP:
             # Every way leads to the same file. The objects are kept for a retry: the owners may change the policy.
             _log.error("%s", _LARGE_STEP)
@@ -324,8 +348,13 @@ class ModelSync:
         if not download.complete:
             return None
         self._fetched.add(download.ref.digest)
-        self._download = None
+        self._end_download()
         return self._go_on(now)
+
+    def on_probed(self, sent: int, now: int) -> None:
+        """Take the answer to a probe of the link."""
+        if self._download is not None and self._online:
+            self._perform(self._download, self._download.probed(sent, now))
 
     def on_timer(self, now: int) -> ModelInstalled | ModelUnavailable | None:
         """Retry what is due at `next_deadline`."""
@@ -349,6 +378,10 @@ class ModelSync:
                     self._store.downloads.write_chunk(ref, offset, data)
                 case RequestRepublish(missing):
                     self._sender.request_chunks(ref.digest, missing)
+                case ProbeLink(sent):
+                    self._sender.probe(sent)
+                case ReportProgress(progress):
+                    self._on_progress(progress)
                 case _:
                     assert_never(action)
 

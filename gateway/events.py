@@ -76,6 +76,7 @@ class MemberChanged:
     kind: MemberKind
     member: str
     life: Life | None
+    transferring: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -159,6 +160,14 @@ class DeclineArrived(MemberMessage):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ChildProposalRepeated(MemberMessage):
+    """The head of a proposal that was accepted before; its gateway lacks the receipt or the commit."""
+
+    KIND = MemberKind.GATEWAY
+    WHAT = "proposal"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class ChildProposalArrived(MemberMessage):
     """The proposal of a gateway below, which has closed its part of the round.
 
@@ -233,6 +242,7 @@ class UpstreamReceiptArrived:
     message_id: bytes
     reason: RejectReason | None
     detail: str = ""
+    held: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -297,6 +307,7 @@ _Shared = (
     UpdateArrived
     | DeclineArrived
     | ChildProposalArrived
+    | ChildProposalRepeated
     | ChildRevealArrived
     | CommitArrived
     | OutliersFound
@@ -520,12 +531,19 @@ class Reject:
 
 @dataclass(frozen=True, slots=True)
 class SendProposal:
-    """Send the stored proposal upstream."""
+    """Send the stored proposal upstream, or ask for its answer if it was sent before."""
 
 
 @dataclass(frozen=True, slots=True)
 class SendReveal:
-    """Send the stored reveal upstream."""
+    """Send the stored reveal upstream, or ask for its receipt if it was sent before."""
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeUpload:
+    """Send the proposal or the reveal from the byte ``start`` on, since the tier above has the bytes before it."""
+
+    start: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -603,6 +621,7 @@ Instruction = (
     | Reject
     | SendProposal
     | SendReveal
+    | ResumeUpload
     | RelayCommit
     | RelayPlan
     | PublishResults

@@ -12,11 +12,11 @@ import asyncio
 import functools
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Executor
 from dataclasses import dataclass, replace
 from itertools import islice
-from typing import Any, Final, Protocol, TypeVar, assert_never
+from typing import Any, Final, TypeVar, assert_never
 
 from fleetfed.gateway import events as ev
 from fleetfed.gateway import journal as rows
@@ -24,6 +24,7 @@ from fleetfed.gateway.journal import Journal, JournalContents, Rows
 from fleetfed.gateway.modes import Summation
 from fleetfed.gateway.round import RoundMachine, RoundState
 from fleetfed.gateway.state import GatewayMachine
+from fleetfed.gateway.upload import Connection, Upload, publish_frames
 from fleetfed.shared.clock import ProcessorMeter
 from fleetfed.shared.counters import Counters
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError
@@ -55,15 +56,6 @@ _DETAIL: Final = 500
 """Most characters of a rejection's detail that are sent, however many tiers have added to it."""
 _EXPANDED: Final = 8
 """Highest compression ratio of a device list; half of what receivers accept."""
-_WINDOW: Final = 16
-"""Chunks of one message that are sent before the broker confirms the first."""
-
-
-class Connection(Protocol):
-    """The part of a connection that the executor uses."""
-
-    async def publish(self, topic: str, payload: bytes, *, qos: int = 1) -> None: ...  # noqa: D102
-    def retain(self, topic: str, payload: bytes) -> None: ...  # noqa: D102
 
 
 class InstructionExecutor:
@@ -115,6 +107,7 @@ class InstructionExecutor:
         self._on_round_over = on_round_over
         self._sum: Summation | None = None
         self._tasks: set[asyncio.Task[None]] = set()
+        self._upload: Upload | None = None
         self._processor = ProcessorMeter()
         self._cosign = b""
         self.accepted = 0
@@ -183,9 +176,11 @@ class InstructionExecutor:
         head: Digest,
         reason: RejectReason | None,
         detail: str = "",
+        *,
+        held: int = 0,
     ) -> None:
         """Sign a receipt and send it once everything decided before is durable."""
-        receipt = self._receipt(message_id, head, reason, detail)
+        receipt = self._receipt(message_id, head, reason, detail, held)
         self._writer.send(lambda: self._publish_receipt(kind, member, receipt))
 
     def send_stored_receipt(self, kind: MemberKind, member: str, message_id: MessageId, head: Digest) -> None:
@@ -214,21 +209,37 @@ class InstructionExecutor:
 
     def _publish(self, side: Connection, topic: str, frames: list[bytes]) -> None:
         """Publish the frames of one message in the background."""
-        task = asyncio.get_running_loop().create_task(self._publish_all(side, topic, frames))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._spawn(publish_frames(side, topic, frames))
 
-    async def _publish_all(self, side: Connection, topic: str, frames: list[bytes]) -> None:
+    def _spawn(self, publication: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = asyncio.get_running_loop().create_task(publication)
+        self._tasks.add(task)
+        task.add_done_callback(self._on_published)
+        return task
+
+    def _on_published(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
         try:
-            for start in range(0, len(frames), _WINDOW):
-                sent = (side.publish(topic, frame) for frame in frames[start : start + _WINDOW])
-                for result in await asyncio.gather(*sent, return_exceptions=True):
-                    if isinstance(result, BaseException):
-                        raise result
+            if not task.cancelled():
+                task.result()
         except SessionLostError:
-            _log.debug("could not send on %s: no connection", topic)
+            _log.debug("could not send a message: no connection")
         except PublishRefusedError as error:
             _log.warning("the broker rejected a message: %s", error)
+
+    def _send_up(self, name: str, verb: Verb) -> None:
+        """Send this round's proposal or reveal, once everything before it is on disk."""
+        topic = self._topic_above(verb)
+        if self._upload is None or self._upload.topic != topic:
+            self._end_upload()
+            read = functools.partial(self._journal.fact, name)
+            self._upload = Upload(self._above, topic, read=read, spawn=self._spawn, clock=self._clock)
+        self._writer.send(self._upload.send)
+
+    def _end_upload(self) -> None:
+        if self._upload is not None:
+            self._upload.cancel()
+            self._upload = None
 
     def _send_stored(self, name: str, side: Connection, topic: str) -> None:
         """Send a message of this round that is on disk, once everything before it is on disk, too."""
@@ -244,8 +255,10 @@ class InstructionExecutor:
     def _topic_above(self, verb: Verb) -> str:
         return self._upstream.up(MemberKind.GATEWAY, self._gateway, verb)
 
-    def _receipt(self, message_id: MessageId, head: Digest, reason: RejectReason | None, detail: str = "") -> bytes:
-        receipt = Receipt(message_id=message_id, head=head, reason=reason, detail=detail[:_DETAIL])
+    def _receipt(
+        self, message_id: MessageId, head: Digest, reason: RejectReason | None, detail: str = "", held: int = 0
+    ) -> bytes:
+        receipt = Receipt(message_id=message_id, head=head, reason=reason, detail=detail[:_DETAIL], held=held)
         return self._sign(MessageKind.RECEIPT, receipt).encode()
 
     def _sign(self, kind: MessageKind, body: object) -> SignedMessage:
@@ -288,9 +301,13 @@ class InstructionExecutor:
             case ev.StoreProposal(raw):
                 writer.store(rows.fact_rows("proposal", raw))
             case ev.SendProposal():
-                self._send_stored("proposal", self._above, self._topic_above(Verb.PROPOSE))
+                self._send_up("proposal", Verb.PROPOSE)
+            case ev.ResumeUpload(start):
+                if self._upload is not None:
+                    self._upload.resume(start)
             # The coordinator commits.
             case ev.StoreCommit(raw):
+                self._end_upload()
                 writer.store(rows.fact_rows("commit", raw))
             case ev.RelayCommit(gateway):
                 self._send_stored("commit", self._below, self._site.down(MemberKind.GATEWAY, gateway, Verb.COMMIT))
@@ -306,12 +323,14 @@ class InstructionExecutor:
             case ev.StoreReveal(raw):
                 writer.store(rows.reveal_rows(raw))
             case ev.SendReveal():
-                self._send_stored("reveal", self._above, self._topic_above(Verb.REVEAL))
+                self._send_up("reveal", Verb.REVEAL)
             # The round is over.
             case ev.StoreAnswered():
+                self._end_upload()
                 self._sum = None
                 writer.store(rows.answered_rows())
             case ev.ForgetRound(round=round):
+                self._end_upload()
                 self._sum, self._cosign = None, b""
                 writer.store(rows.forget_rows(instruction))
                 self._on_round_over(round)

@@ -90,7 +90,7 @@ class Members:
             if old.presence.session != presence.session:
                 raise RemoteProtocolError(RejectReason.REPLAYED, f"a will of {member}'s session before the last")
             # A will is fixed when its connection begins, so all but the state comes from the last presence.
-            presence = replace(old.presence, life=Life.LOST, since=presence.since, problem="")
+            presence = replace(old.presence, life=Life.LOST, since=presence.since, problem="", transfer="")
         if presence.serial in self._revoked:
             return self.remove(kind, member)
         if old is None and len(known) >= self._limit:
@@ -161,6 +161,10 @@ class Members:
     def invited(self, kind: MemberKind) -> Iterator[str]:
         """Return the members that a round invites if it opens now, sleeping ones included."""
         return (name for name, member in self._known[kind].items() if member.life in _INVITED)
+
+    def delayed(self) -> Iterator[str]:
+        """Return the devices whose time for a round begins later: they are asleep, or in a long transfer."""
+        return (name for name, each in self.devices() if each.life is Life.SLEEPING or each.presence.transfer)
 
     @property
     def level(self) -> int:

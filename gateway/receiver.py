@@ -15,13 +15,19 @@ from fleetfed.gateway.state import GatewayMachine
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.fleet_clock import clock_answer
 from fleetfed.shared.member_limits import MemberLimits
-from fleetfed.shared.reassembler import CompleteMessage, MessageReassembler, RejectedMessage, RepeatedMessage
+from fleetfed.shared.reassembler import (
+    CompleteMessage,
+    IncompleteMessage,
+    MessageReassembler,
+    RejectedMessage,
+    RepeatedMessage,
+)
 from fleetfed.shared.trust.certificates import Certificate, Role
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.trust.waiting import PendingBroadcasts
 from fleetfed.shared.uplinks import Uplinks, parse_link
 from fleetfed.shared.wire import codec, limits
-from fleetfed.shared.wire.chunks import Assembler, parse_chunk
+from fleetfed.shared.wire.chunks import Assembler, parse_chunk, parse_inquiry
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.envelope import Head, MessageKind, decode_signed, parse_head
 from fleetfed.shared.wire.messages import (
@@ -250,7 +256,9 @@ class GatewayReceiver:
             self._member_limits.check(where, payload, now)
         except RemoteProtocolError as error:
             if where.verb in _NEEDS_RECEIPT and self._member_limits.answer_due(where, now):
-                head = parse_head(payload if where.verb is Verb.DECLINE else parse_chunk(payload).data)
+                head = parse_inquiry(payload) or parse_head(
+                    payload if where.verb is Verb.DECLINE else parse_chunk(payload).data
+                )
                 self._executor.send_receipt(
                     where.kind, where.member, head.header.message_id, head.hash, error.reason, error.detail
                 )
@@ -281,8 +289,10 @@ class GatewayReceiver:
         if rnd is None or header.round != rnd.record.plan.round:
             late = header.round == self._machine.previous.round
             raise RemoteProtocolError(RejectReason.LATE if late else RejectReason.WRONG_ROUND, str(header.round))
+        child = rnd.record.children.get(certificate.id)
+        if child and header.message_id == (child.reveal if header.kind is MessageKind.REVEAL else child.proposal):
+            return False
         if header.kind is MessageKind.REVEAL:
-            child = rnd.record.children.get(certificate.id)
             limit = rnd.rules.reveal_limit(len(child.members) if child else 0)
         else:
             limit = limits.max_proposal(rnd.record.plan.quorum.cohort_cap)
@@ -304,6 +314,15 @@ class GatewayReceiver:
                 pass
             case CompleteMessage():
                 complete(result)
+            case IncompleteMessage(head, held):
+                reason = RejectReason.INCOMPLETE
+                self._executor.send_receipt(kind, member, head.header.message_id, head.hash, reason, held=held)
+            case RepeatedMessage(head) if reassembler is self._proposals:
+                assert self._machine.round is not None, "admitted without a round"
+                plan, message_id = self._machine.round.record.hash, head.header.message_id
+                self._on_event(
+                    ev.ChildProposalRepeated(member=member, plan=plan, message_id=message_id, head=head.hash)
+                )
             case RepeatedMessage(head):
                 self._executor.send_stored_receipt(kind, member, head.header.message_id, head.hash)
             case RejectedMessage(reason, detail, head):
@@ -488,7 +507,9 @@ class GatewayReceiver:
         self._check_node_above(certificate, "a receipt")
         self._on_receipt(receipt.head, head.header.issued_at)
         self._on_event(
-            ev.UpstreamReceiptArrived(message_id=receipt.message_id, reason=receipt.reason, detail=receipt.detail)
+            ev.UpstreamReceiptArrived(
+                message_id=receipt.message_id, reason=receipt.reason, detail=receipt.detail, held=receipt.held
+            )
         )
 
     def _check_node_above(self, certificate: Certificate, what: str) -> None:

@@ -26,9 +26,19 @@ from fleetfed.shared.clock import steady_ms
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.mqtt.errors import BrokerRefusedError, SessionLostError
+from fleetfed.shared.mqtt.probe import probe
 from fleetfed.shared.mqtt.retained import Payload
 from fleetfed.shared.wire.blobs import check_ref, part_count
-from fleetfed.shared.wire.download import Action, Download, ForgetChunk, RequestChunk, RequestRepublish, WriteChunk
+from fleetfed.shared.wire.download import (
+    Action,
+    Download,
+    ForgetChunk,
+    ProbeLink,
+    ReportProgress,
+    RequestChunk,
+    RequestRepublish,
+    WriteChunk,
+)
 from fleetfed.shared.wire.envelope import KeyId, decode_message, parse_head
 from fleetfed.shared.wire.messages import BlobRef, Manifest, Need
 from fleetfed.shared.wire.topics import BlobTopic, Broadcast, SiteTopics
@@ -118,6 +128,7 @@ class Relay:
         self._progress = asyncio.Event()
         self._urgent = False
         self._republished: dict[tuple[bytes, int], int] = {}
+        self._unconfirmed: set[tuple[bytes, int]] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._published: dict[str, int] = self._load_published()
         self._load_current()
@@ -157,6 +168,11 @@ class Relay:
         self._target = offer
         self._interrupt()
 
+    def disconnected(self) -> None:
+        """End the subscriptions to chunks until `reconnected`, so that the session does not renew them as well."""
+        for digest, download in self._downloads.items():
+            self._perform(digest, download, download.cancel())
+
     def reconnected(self) -> None:
         """Subscribe to missing chunks again after a new upstream connection."""
         for digest, download in self._downloads.items():
@@ -181,7 +197,7 @@ class Relay:
             self._progress.set()
 
     def need(self, need: Need) -> None:
-        """Publish chunks again that a member lacks, each at most every two seconds."""
+        """Publish chunks again that a member lacks, each at most every two seconds, and none that is on its way."""
         offers = [offer for offer in (self._current, self._target) if offer]
         ref = next((ref for offer in offers for ref in offer.all if ref.digest == need.digest), None)
         if ref is None or ref.digest not in self._complete:
@@ -192,7 +208,9 @@ class Relay:
         wanted = [
             index
             for index in need.missing
-            if index < part_count(ref) and now - self._republished.get((ref.digest, index), -_NEED_EVERY) >= _NEED_EVERY
+            if index < part_count(ref)
+            and (ref.digest, index) not in self._unconfirmed
+            and now - self._republished.get((ref.digest, index), -_NEED_EVERY) >= _NEED_EVERY
         ]
         self._republished.update({(ref.digest, index): now for index in wanted})
         self._publish_chunks(ref, wanted)
@@ -286,10 +304,19 @@ class Relay:
                     done.append(self._upstream.blob(key, index))
                 case RequestRepublish(missing):
                     self._spawn(self._request_chunks(Need(digest=download.ref.digest, missing=missing)))
+                case ProbeLink(sent):
+                    self._spawn(self._probe(key, download, sent))
+                case ReportProgress(progress):
+                    _log.info("download: %s", progress)
         if wanted:
             self._spawn(self._above.subscribe(wanted))
         if done:
             self._spawn(self._above.unsubscribe(done))
+
+    async def _probe(self, key: bytes, download: Download, sent: int) -> None:
+        await probe(self._above)
+        if self._downloads.get(key) is download:
+            self._perform(key, download, download.probed(sent, steady_ms()))
 
     def _spawn(self, work: Awaitable[None]) -> None:
         async def until_disconnected() -> None:
@@ -315,7 +342,9 @@ class Relay:
     def _publish_chunks(self, ref: BlobRef, indices: Iterable[int], *, later: bool = False) -> None:
         for index in indices:
             topic = self._site.blob(ref.digest, index)
-            self._below.retain(topic, partial(self._blobs.chunk, ref, index), later=later)
+            self._unconfirmed.add((ref.digest, index))
+            done = partial(self._unconfirmed.discard, (ref.digest, index))
+            self._below.retain(topic, partial(self._blobs.chunk, ref, index), later=later, done=done)
 
     def _clear_obsolete(self, offer: _Offer) -> None:
         current = {ref.digest[:16].hex() for ref in offer.all}
@@ -326,6 +355,7 @@ class Relay:
                 done = partial(self._cleared, name) if index == count - 1 else None
                 self._below.retain(self._site.blob(bytes.fromhex(name), index), b"", done=done)
         self._retained &= {ref.digest for ref in offer.all}
+        self._unconfirmed -= {each for each in self._unconfirmed if each[0] not in self._retained}
         for key in [key for key in self._downloads if key.hex() not in current]:
             download = self._downloads.pop(key)
             self._perform(key, download, download.cancel())

@@ -6,7 +6,8 @@ Rules (docs/protocol.md, Gateway 2 to 7):
   and the quorum's fraction of the expected devices has answered, at `close_time`, or once the tier above accepts no
   more proposals. If the plan limits the time for training, a quorum waits until slow devices have had that time.
   No quorum closes a site that lacks updates or owners for a minimum, while its awaited devices can still bring them.
-  A site without a quorum closes with fewer answers once devices that are awake have had that time twice.
+  A site without a quorum closes with fewer answers once devices have had that time twice, unless they are asleep or
+  in a long transfer.
   `Participants` has the expected members.
 - ``proposed``: the set is fixed; the proposal is sent again until the coordinator's commit.
 - ``committed``: waits for the reveals of the gateways below that have members in the commit.
@@ -207,7 +208,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         context: position of the gateway in the fleet.
         devices: the site's devices that are ready or asleep now.
         gateways: the gateways below that are ready or asleep now.
-        sleeping: those of the devices that are asleep.
+        delayed: those of the devices that are asleep, or in a long transfer.
         attendance: by kind, which members missed the last rounds; updated when this round closes.
         now: unix milliseconds.
         connected: whether there is a connection to the tier above.
@@ -232,7 +233,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         *,
         devices: Iterable[str],
         gateways: Iterable[str],
-        sleeping: Iterable[str] = (),
+        delayed: Iterable[str] = (),
         attendance: Mapping[MemberKind, Attendance] | None = None,
         now: int,
         connected: bool = False,
@@ -246,7 +247,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self.rejected: Counter[str] = Counter()
         self._rejected_devices: dict[str, str] = {}
         self._opened = now
-        self._sleeping = set(sleeping)
+        self._delayed = set(delayed)
         self._lost: set[str] = set()
         self._connected = connected
         self._closed_above = False
@@ -277,6 +278,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
                 return self._take_decline(event, now)
             case ev.ChildProposalArrived():
                 return self._take_child_proposal(event, now)
+            case ev.ChildProposalRepeated():
+                return self._answer_child_again(event)
             case ev.MemberChanged():
                 return self._update_participants(event, now)
             case ev.SiteConnected(settled, awake):
@@ -393,9 +396,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
     def _take_child_proposal(self, event: ev.ChildProposalArrived, now: int) -> list[ev.Instruction]:
         old, members = self.record.children.get(event.member), frozenset(event.members)
         if old is not None and old.proposal == event.message_id:
-            if self.record.commit is not None and not self.record.aborted and old.members:
-                return [ev.RelayCommit(event.member)]
-            return [ev.Confirm(event)]
+            return self._answer_child_again(event)
         if old is not None:
             return [ev.Reject(event, RejectReason.CONFLICT, "another proposal of this gateway was accepted")]
         if self.state is not RoundState.OPEN:
@@ -410,6 +411,11 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self._participants[MemberKind.GATEWAY].record_answer(event.member, now)
         return [ev.StoreChildProposal(event), *self._close_if_due(now)]
 
+    def _answer_child_again(self, event: ev.MemberMessage) -> list[ev.Instruction]:
+        if self.record.commit is not None and not self.record.aborted and self.record.children[event.member].members:
+            return [ev.RelayCommit(event.member)]
+        return [ev.Confirm(event)]
+
     def _update_participants(self, event: ev.MemberChanged, now: int) -> list[ev.Instruction]:
         if self.state is not RoundState.OPEN:
             return []
@@ -420,8 +426,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             self._participants[kind].join(name)
         elif event.life in (None, Life.DISCONNECTED, Life.RESTING, Life.NOT_READY):
             self._participants[kind].leave(name)
-        if event.life is Life.SLEEPING:
-            self._sleeping.add(name)
+        if event.life is Life.SLEEPING or event.transferring:
+            self._delayed.add(name)
         (self._lost.add if event.life is Life.LOST else self._lost.discard)(name)
         return self._close_if_due(now)
 
@@ -485,8 +491,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         enough = self.answered >= self.record.plan.quorum.overdue * len(self.expected)
         if not (enough and self._end_of_training) or self._shortfall:
             return NEVER
-        # The time of a device that was asleep begins whenever it wakes up.
-        if self._sleeping & self._participants[MemberKind.DEVICE].awaited:
+        # The time of a device that was asleep begins whenever it wakes up, and a slow link takes what it takes.
+        if (self._delayed - self._lost) & self._participants[MemberKind.DEVICE].awaited:
             return NEVER
         return 2 * self._end_of_training - self._opened
 
@@ -653,6 +659,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         sent = waiting.get(self.state)
         if sent is None or sent.message_id != event.message_id or event.reason is RejectReason.OVERLOADED:
             return []
+        if event.reason is RejectReason.INCOMPLETE:
+            return [ev.ResumeUpload(event.held)]
         if self.state is RoundState.PROPOSED and event.reason is None and self.contributors:
             # The proposal is stored upstream. The commit may take long, so the proposal is repeated rarely.
             self._wait = RETRY_CAP

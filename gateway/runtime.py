@@ -363,6 +363,7 @@ class Gateway(Service):
         await self._on_upstream_connected(session_present)
 
     async def _on_upstream_lost(self, reason: str) -> None:
+        self.relay.disconnected()
         self._handle(ev.UpstreamLost())
         self.set_connected(False)
 

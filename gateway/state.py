@@ -28,7 +28,7 @@ from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.on_demand import Workload
 from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.envelope import Digest, Head
-from fleetfed.shared.wire.messages import Census, Life, Training
+from fleetfed.shared.wire.messages import Census, Training
 from fleetfed.shared.wire.results import Results
 from fleetfed.shared.wire.topics import MemberKind
 from fleetfed.shared.wire.update import UpdateExtension
@@ -352,7 +352,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             replace(self.context, level=self.members.level),
             devices=self.members.invited(MemberKind.DEVICE),
             gateways=self.members.invited(MemberKind.GATEWAY),
-            sleeping=(name for name, life in self.members.lives(MemberKind.DEVICE) if life is Life.SLEEPING),
+            delayed=self.members.delayed(),
             attendance=self.members.attendance,
             now=now,
             connected=self._connected,
@@ -452,7 +452,9 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                 self._schedule_census(now)
                 self.listing.schedule(now)
                 life = self.members.life(kind, member)
-                return self._to_round(ev.MemberChanged(kind=kind, member=member, life=life), now)
+                transferring = presence is not None and bool(presence.transfer)
+                changed = ev.MemberChanged(kind=kind, member=member, life=life, transferring=transferring)
+                return self._to_round(changed, now)
 
     def _send_devices(self, now: int) -> list[ev.Instruction]:
         due = self.listing.next_deadline()

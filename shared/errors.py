@@ -27,6 +27,8 @@ class RejectReason(StrEnum):
     """The bytes do not parse: wrong magic, wrong length, trailing bytes, bad msgpack."""
     TRUNCATED = "truncated"
     """Fewer bytes than the header promises."""
+    INCOMPLETE = "incomplete"
+    """The answer to an inquiry: chunks of the message were lost. Its sender sends them again."""
     TOO_LARGE = "too_large"
     """Larger than the limit for its kind, before or after decompression."""
     UNKNOWN_VERSION = "unknown_version"

@@ -25,7 +25,7 @@ class OwnPresence:
         problem: why the member takes no part at present, although it is connected; no round waits for it then.
         resting: the condition for which a device rests; empty if it does not.
         held_back: why applications on a device do not get its newest model.
-        failure, failure_round, work_time: as in `MemberState`.
+        failure, failure_round, work_time, transfer, transfer_percent: as in `MemberState`.
         on_demand: as in `Presence`.
     """
 
@@ -38,6 +38,8 @@ class OwnPresence:
         self.held_back = ""
         self.failure, self.failure_round = "", 0
         self.work_time = 0
+        self.transfer = ""
+        self.transfer_percent = 0
         self.on_demand = False
         self._clock = clock
         self._software = software[:100]
@@ -75,6 +77,8 @@ class OwnPresence:
                 failure=self.failure,
                 failure_round=self.failure_round,
                 work_time=self.work_time,
+                transfer=self.transfer if life is Life.READY else "",
+                transfer_percent=self.transfer_percent if life is Life.READY else 0,
                 on_demand=self.on_demand,
             )
         )

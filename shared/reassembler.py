@@ -15,10 +15,11 @@ from typing import Final
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.trust.verifier import Verifier
-from fleetfed.shared.wire.chunks import Assembler
+from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.chunks import Assembler, parse_inquiry
 from fleetfed.shared.wire.envelope import Head, MessageKind
 
-STALE: Final = 60_000
+STALE: Final = 60_000 + round(1000 * limits.transfer_seconds(limits.CHUNK_DATA))
 """Milliseconds without a chunk after which an incomplete message may be dropped to make room."""
 
 Admit = Callable[[Head, Certificate, int], bool]
@@ -37,9 +38,17 @@ class CompleteMessage:
 
 @dataclass(frozen=True, slots=True)
 class RepeatedMessage:
-    """The first chunk of a message that was accepted before."""
+    """The first chunk of a message that was accepted before, or an inquiry about it."""
 
     head: Head
+
+
+@dataclass(frozen=True, slots=True)
+class IncompleteMessage:
+    """An inquiry about a message that would be admitted; its first ``held`` bytes are here."""
+
+    head: Head
+    held: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +58,9 @@ class RejectedMessage:
     reason: RejectReason
     detail: str
     head: Head | None
+
+
+Reassembled = CompleteMessage | RepeatedMessage | IncompleteMessage | RejectedMessage
 
 
 class _RepeatedError(RemoteProtocolError):
@@ -115,8 +127,8 @@ class MessageReassembler:
         """Allow the next message of a member, once its last one was handled."""
         self._busy.discard(member)
 
-    def feed(self, member: str, frame: bytes, now: int) -> CompleteMessage | RepeatedMessage | RejectedMessage | None:
-        """Take one chunk from the member whom the topic names; after `CompleteMessage` call `done`."""
+    def feed(self, member: str, frame: bytes, now: int) -> Reassembled | None:
+        """Take a chunk or an inquiry from the member whom the topic names; after `CompleteMessage` call `done`."""
         if member in self._busy:
             return None
         sender = self._senders.get(member)
@@ -124,24 +136,27 @@ class MessageReassembler:
             sender = self._senders[member] = _Sender(Assembler(partial(self._check, member)), now)
         sender.touched, sender.refused = now, None
         try:
+            if (head := parse_inquiry(frame)) is not None:
+                held = sender.assembler.held(head)
+                self._check(member, head, reserved=held > 0)
+                return IncompleteMessage(head, held)
             complete = sender.assembler.feed(frame)
         except _RepeatedError as error:
-            del self._senders[member]
             return RepeatedMessage(error.head)
         except RemoteProtocolError as error:
-            del self._senders[member]
             return RejectedMessage(error.reason, error.detail, sender.refused)
-        if complete is None:
+        finally:
+            # An inquiry about an older message leaves the one in progress as it is.
             if not sender.assembler.reserved:
                 del self._senders[member]
+        if complete is None:
             return None
-        del self._senders[member]
         self._busy.add(member)
         assert sender.certificate is not None
         return CompleteMessage(*complete, sender.certificate)
 
-    def _check(self, member: str, head: Head) -> None:
-        """Verify and admit a head.
+    def _check(self, member: str, head: Head, *, reserved: bool = False) -> None:
+        """Verify and admit a head; ``reserved``: whether its message has its memory already.
 
         Raises:
             RemoteProtocolError: the message is rejected, or was accepted before (`_RepeatedError`).
@@ -163,7 +178,8 @@ class MessageReassembler:
         sender.refused = head
         if not self._admit(head, sender.certificate, sender.touched):
             raise _RepeatedError(head)
-        self._make_room(head.message_size, sender.touched)
+        if not reserved:
+            self._make_room(head.message_size, sender.touched)
         sender.refused = None
 
     def _make_room(self, size: int, now: int) -> None:

@@ -17,6 +17,7 @@ from fleetfed.broker.embedded.topictree import SubscriptionTree, intersect, spli
 from fleetfed.shared.mqtt.packets import SubAck, Subscribe, UnsubAck, Unsubscribe
 from fleetfed.shared.mqtt.properties import PacketError, ReasonCode
 from fleetfed.shared.ratelimit import RateLimiter
+from fleetfed.shared.wire.limits import transfer_seconds
 from fleetfed.shared.wire.topics import site_root
 
 if TYPE_CHECKING:
@@ -468,7 +469,12 @@ class Router:
 
     def is_stalled(self, session: ClientSession) -> bool:
         """Return whether the client has taken nothing for too long although messages are queued."""
-        return session.pending_bytes > 0 and self.now >= session.progress_at + self.limits.stall_timeout
+        return session.pending_bytes > 0 and self.now >= self._stalls_at(session)
+
+    def _stalls_at(self, session: ClientSession) -> float:
+        """Return when a client counts as stalled. It cannot acknowledge a message before its link has carried it."""
+        oldest = next(iter(session.in_flight.values()), None)
+        return session.progress_at + self.limits.stall_timeout + transfer_seconds(oldest.message.size if oldest else 0)
 
     def _check_stall(self, session: ClientSession) -> None:
         session.stall_armed = False
@@ -480,4 +486,4 @@ class Router:
             connection.close(ReasonCode.QUOTA_EXCEEDED)
         else:
             session.stall_armed = True
-            self.timers.call_at(session.progress_at + self.limits.stall_timeout, lambda: self._check_stall(session))
+            self.timers.call_at(self._stalls_at(session), lambda: self._check_stall(session))

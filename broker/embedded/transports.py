@@ -24,7 +24,7 @@ _LOG = logging.getLogger(__name__)
 
 CLOSE_SECONDS: Final = 5.0
 """How long a closed connection may take to flush before it is cut."""
-_HANDSHAKE_SECONDS: Final = 10.0
+_HANDSHAKE_SECONDS: Final = 30.0
 _WRITE_HIGH: Final = 256 * 1024
 _JOIN_BELOW: Final = 64 * 1024
 

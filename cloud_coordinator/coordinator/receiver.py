@@ -26,7 +26,13 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.fleet_clock import clock_answer
 from fleetfed.shared.member_limits import MemberLimits
-from fleetfed.shared.reassembler import CompleteMessage, MessageReassembler, RejectedMessage, RepeatedMessage
+from fleetfed.shared.reassembler import (
+    CompleteMessage,
+    IncompleteMessage,
+    MessageReassembler,
+    RejectedMessage,
+    RepeatedMessage,
+)
 from fleetfed.shared.trust.certificates import Certificate, claimed_site
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.uplinks import Uplinks, parse_link
@@ -233,6 +239,10 @@ class CoordinatorReceiver:
         match reassembler.feed(member, frame, self._coordinator.clock()):
             case RepeatedMessage(head):
                 self._answer_again(member, head)
+            # A reveal that waits for the helper's masks is complete, and gets its receipt later.
+            case IncompleteMessage(head, held) if member not in self._coordinator.helpers.asked:
+                named = _named(member, head)
+                self._coordinator.send_receipt(MemberKind.GATEWAY, named, reason=RejectReason.INCOMPLETE, held=held)
             case RejectedMessage(reason, detail, None):
                 raise RemoteProtocolError(reason, detail)
             case RejectedMessage(reason, detail, Head() as head):

@@ -307,9 +307,10 @@ class Coordinator:
         *,
         reason: RejectReason | None = None,
         detail: str = "",
+        held: int = 0,
     ) -> None:
         """Sign and send a receipt that need not survive a crash."""
-        receipt = Receipt(message_id=message.message_id, head=message.head, reason=reason, detail=detail)
+        receipt = Receipt(message_id=message.message_id, head=message.head, reason=reason, detail=detail, held=held)
         signed = self.sign(MessageKind.RECEIPT, receipt, now=self.clock())
         self.send_to(kind, message.gateway, Verb.RECEIPT, signed.encode())
 

@@ -29,10 +29,11 @@ from fleetfed.shared.clock import format_duration, unix_ms
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.mqtt.config import ConnectionConfig, Endpoint
 from fleetfed.shared.mqtt.diagnosis import diagnose
+from fleetfed.shared.mqtt.probe import wait_while_busy
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.sequence import SequenceFile
-from fleetfed.shared.wire import limits
+from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.envelope import MessageId, MessageKind
 from fleetfed.shared.wire.messages import Command, Life, Presence, Request, Response, Revocations, Status
 from fleetfed.shared.wire.presence import format_mismatch, read_presence
@@ -86,7 +87,8 @@ class ControlClient:
 
     Args:
         config: identity and broker.
-        timeout: seconds to wait for the connection, and again for each answer.
+        timeout: seconds to wait for the connection, and again for each answer. A slow link gets the time that it
+            needs on top.
     """
 
     def __init__(self, config: OperatorConfig, *, timeout: float = DEFAULT_TIMEOUT) -> None:
@@ -198,6 +200,8 @@ class ControlClient:
     async def _ask(self, request: Request, *, timeout: float | None) -> Response:
         command = request.command
         seconds = self._timeout if timeout is None else timeout
+        # A long request may wait behind one other.
+        seconds += 2 * limits.transfer_seconds(len(codec.encode(request)))
         now = unix_ms() + self._behind
         # The broker keeps a command for a coordinator that is away. It must not be carried out once its sender was told
         # that nobody answered.
@@ -207,15 +211,14 @@ class ControlClient:
             raise ConfigError(f"{command}: {len(data)} bytes of arguments; at most {limits.MAX_SMALL_MESSAGE} fit")
         answer: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
         self._pending[message.id] = (data, answer)
+        asking = asyncio.create_task(self._exchange(data, answer))
         try:
-            async with asyncio.timeout(seconds):
-                await self._publish(data)
-                response = await self._unless_stopped(answer)
-        except TimeoutError:
-            raise NoAnswerError(await self._explain_silence(command, seconds)) from None
+            if not await wait_while_busy(self._session, [asking], seconds) and not answer.done():
+                raise NoAnswerError(await self._explain_silence(command, seconds))
+            return await asking
         finally:
+            asking.cancel()
             del self._pending[message.id]
-        return response
 
     async def watch(self) -> AsyncIterator[Status]:
         """Yield the coordinator's status now and at every change, without end."""
@@ -253,7 +256,8 @@ class ControlClient:
                 "operator: write it again with `fleetfed broker render`"
             ) from error
 
-    async def _unless_stopped(self, answer: asyncio.Future[Response]) -> Response:
+    async def _exchange(self, data: bytes, answer: asyncio.Future[Response]) -> Response:
+        await self._publish(data)
         assert self._running is not None
         waited: set[asyncio.Future[Any]] = {answer, self._running}
         await asyncio.wait(waited, return_when=asyncio.FIRST_COMPLETED)

@@ -5,28 +5,48 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
+import logging
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from fleetfed.cloud_coordinator.coordinator.control.errors import CommandFailedError, NoAnswerError
 from fleetfed.cloud_coordinator.operator.client import ControlClient, OperatorConfig
 from fleetfed.cloud_coordinator.operator.relay.session import OperatorSession
-from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.clock import steady_ms, unix_ms
 from fleetfed.shared.errors import RemoteProtocolError
+from fleetfed.shared.member_limits import BURST, RATE
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.mqtt.diagnosis import diagnose
 from fleetfed.shared.mqtt.errors import SessionLostError
+from fleetfed.shared.mqtt.probe import probe, wait_while_busy
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.blobs import check_ref, unwrap
-from fleetfed.shared.wire.download import Action, Download, ForgetChunk, RequestChunk, WriteChunk
+from fleetfed.shared.wire.download import (
+    Action,
+    Download,
+    ForgetChunk,
+    ProbeLink,
+    ReportProgress,
+    RequestChunk,
+    WriteChunk,
+)
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.limits import COMMAND_PART
 from fleetfed.shared.wire.messages import BlobRef, Command, Manifest
+from fleetfed.shared.wire.progress import Progress
 from fleetfed.shared.wire.topics import CLOUD_SITE, BlobTopic, Broadcast, SiteTopics, parse
 
+_log = logging.getLogger(__name__)
+
 _QUEUE = 64
+_PROBED = ""
+"""In place of a topic: the answer to a probe, which takes its turn behind the messages that came before it."""
+_AT_ONCE = 2
+"""Parts of a file on their way at once, so that the link is not idle while one is answered."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,10 +70,13 @@ async def upload_model(client: ControlClient, model: bytes, card: bytes, *, time
     Raises:
         RefusedError, NoAnswerError: as `ControlClient.request`; ``timeout`` is for the publication.
     """
-    for name, data in (("model", model), ("card", card)):
-        for offset in range(0, len(data), COMMAND_PART):
-            part = {"name": name, "size": len(data), "offset": offset, "data": data[offset : offset + COMMAND_PART]}
-            await client.request(Command.MODEL_UPLOAD, part)
+
+    async def upload(name: str, data: bytes, offset: int) -> None:
+        part = {"name": name, "size": len(data), "offset": offset, "data": data[offset : offset + COMMAND_PART]}
+        await client.request(Command.MODEL_UPLOAD, part)
+
+    for name, data in (("card", card), ("model", model)):
+        await _in_parts("upload", partial(upload, name, data), len(data))
     whole = hashlib.sha256(model + card).hexdigest()
     return await client.request(Command.MODEL_PUBLISH, {"upload": whole}, timeout=timeout)
 
@@ -66,14 +89,37 @@ async def download_version(client: ControlClient, version: int) -> FetchedModel:
     """
 
     async def download(name: str) -> bytes:
-        data = bytearray()
-        while True:
-            part = await client.request(Command.MODEL_DOWNLOAD, {"version": version, "name": name, "offset": len(data)})
-            data += part["data"]
-            if len(data) >= part["size"]:
-                return bytes(data)
+        parts: dict[int, bytes] = {}
+
+        async def fetch(offset: int) -> int:
+            part = await client.request(Command.MODEL_DOWNLOAD, {"version": version, "name": name, "offset": offset})
+            parts[offset] = part["data"]
+            return int(part["size"])
+
+        await _in_parts("download", fetch, await fetch(0), start=COMMAND_PART)
+        return b"".join(parts[offset] for offset in sorted(parts))
 
     return FetchedModel(version=version, card=await download("card"), data=await download("model"))
+
+
+async def _in_parts(what: str, transfer: Callable[[int], Awaitable[object]], size: int, *, start: int = 0) -> None:
+    """Call ``transfer`` with the offset of each part of ``size`` bytes, from ``start`` on."""
+    progress, offsets = Progress(size, done=min(start, size), now=steady_ms()), iter(range(start, size, COMMAND_PART))
+
+    async def work() -> None:
+        for offset in offsets:
+            # The coordinator drops the commands of an operator who exceeds its rate.
+            pause = _AT_ONCE / RATE if offset > BURST // 2 * COMMAND_PART else 0
+            await asyncio.gather(transfer(offset), asyncio.sleep(pause))
+            if progress.advance(COMMAND_PART, steady_ms()):
+                _log.warning("slow %s: %s", what, progress)
+
+    workers = [asyncio.create_task(work()) for _ in range(_AT_ONCE)]
+    try:
+        await asyncio.gather(*workers)
+    finally:
+        for worker in workers:
+            worker.cancel()
 
 
 async def fetch_model(config: OperatorConfig, *, timeout: float, released: bool = False) -> FetchedModel:
@@ -82,7 +128,7 @@ async def fetch_model(config: OperatorConfig, *, timeout: float, released: bool 
     Args:
         config: identity and broker.
         released: whether to download the current release instead, if there is one.
-        timeout: seconds for the whole download.
+        timeout: seconds in which no chunk arrives although the link is idle.
 
     Raises:
         ConfigError: the operator's configuration or identity is invalid.
@@ -92,9 +138,12 @@ async def fetch_model(config: OperatorConfig, *, timeout: float, released: bool 
     identity = Identity.load(config.identity, role=Role.OPERATOR)
     topics = SiteTopics(identity.certificate.fleet, CLOUD_SITE)
     arrived: asyncio.Queue[tuple[str, bytes]] = asyncio.Queue(_QUEUE)
+    progressed = asyncio.Event()
 
     async def on_message(topic: str, payload: bytes, retained: bool) -> None:
         del retained
+        if topic != manifest_topic:
+            progressed.set()
         await arrived.put((topic, payload))
 
     manifest_topic = topics.broadcast(Broadcast.MODEL)
@@ -103,14 +152,15 @@ async def fetch_model(config: OperatorConfig, *, timeout: float, released: bool 
     running = asyncio.create_task(session.run(), name="model-session")
     fetching = asyncio.create_task(_fetch(identity, session, topics, arrived, released=released))
     try:
-        done, _ = await asyncio.wait({running, fetching}, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-        if running in done:
+        while not await wait_while_busy(session, (running, fetching), timeout) and progressed.is_set():
+            progressed.clear()
+        if running.done():
             running.result()
-        if not done:
+        if not fetching.done():
             if not session.connected:
                 raise NoAnswerError(await asyncio.to_thread(diagnose, connection))
             raise NoAnswerError(
-                f"the broker at {connection.host}:{connection.port} did not deliver the whole model within {timeout:g} "
+                f"the broker at {connection.host}:{connection.port} delivered nothing of the model for {timeout:g} "
                 "s; does the coordinator have one (`fleetfed model list`)?"
             )
         return fetching.result()
@@ -167,34 +217,56 @@ async def _blob(
     download = Download(check_ref(ref))
     data = bytearray(ref.size)
 
-    async def perform(actions: list[Action]) -> None:
+    tasks: set[asyncio.Task[None]] = set()
+
+    def spawn(call: Awaitable[None]) -> None:
+        async def until_disconnected() -> None:
+            # A lost subscription is repeated on the next connection.
+            with contextlib.suppress(SessionLostError):
+                await call
+
+        # The broker's answer comes behind the chunks that are on the link, so nothing waits for it.
+        task = asyncio.create_task(until_disconnected())
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)
+
+    async def probe_link(sent: int) -> None:
+        with contextlib.suppress(SessionLostError):
+            await probe(session)
+        await arrived.put((_PROBED, str(sent).encode()))
+
+    def perform(actions: list[Action]) -> None:
         for action in actions:
             match action:
                 case RequestChunk(index):
-                    # A lost subscription is repeated on the next connection.
-                    with contextlib.suppress(SessionLostError):
-                        await session.subscribe([topics.blob(ref.digest, index)])
+                    spawn(session.subscribe([topics.blob(ref.digest, index)]))
                 case ForgetChunk(index):
-                    with contextlib.suppress(SessionLostError):
-                        await session.unsubscribe([topics.blob(ref.digest, index)])
+                    spawn(session.unsubscribe([topics.blob(ref.digest, index)]))
                 case WriteChunk(_, offset, chunk):
                     data[offset : offset + len(chunk)] = chunk
+                case ProbeLink(sent):
+                    spawn(probe_link(sent))
+                case ReportProgress(progress):
+                    _log.warning("slow download: %s", progress)
                 case _:
                     # Only gateways may request that a chunk is published again.
                     pass
 
-    await perform(download.begin(unix_ms()))
+    perform(download.begin(unix_ms()))
     while not download.complete:
         deadline = download.next_deadline()
         wait = None if deadline is None else max(0, deadline - unix_ms()) / 1000
         try:
             topic, payload = await asyncio.wait_for(arrived.get(), wait)
         except TimeoutError:
-            await perform(download.timer(unix_ms()))
+            perform(download.timer(unix_ms()))
             continue
-        match parse(topic):
+        match None if topic == _PROBED else parse(topic):
+            case None:
+                perform(download.probed(int(payload), unix_ms()))
             case BlobTopic(digest=digest, index=index) if digest == ref.digest[:16]:
-                await perform(download.chunk(index, payload, unix_ms()))
+                perform(download.chunk(index, payload, unix_ms()))
             case _:
                 pass
+    await asyncio.gather(*tasks)
     return unwrap(ref, bytes(data))

@@ -104,9 +104,10 @@ class ConnectionConfig:
         client_id: the certificate's common name; it is also the broker's name for the session.
         tls: key material; only a broker on this machine may go without.
         keepalive: seconds of silence after which either side probes the other. A dead peer is noticed after at
-            most twice this. 15 suits a node; a device on battery takes 60, which costs 0.2 MB per day.
+            most twice this, or up to two minutes later during an upload.
+            15 suits a node; a device on battery takes 60, which costs 0.2 MB per day.
         session_expiry: seconds for which the broker keeps subscriptions and undelivered messages.
-        connect_timeout: seconds for TCP, TLS and the broker's answer, each.
+        connect_timeout: seconds for TCP and for the broker's answer, each; TLS has three times as long.
         max_inflight: own messages that may wait for the broker's confirmation at once; the broker's own
             limit is respected where it is lower.
         receive_maximum: messages that the broker may send ahead of our confirmation (MQTT 5; an MQTT 3.1.1

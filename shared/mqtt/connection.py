@@ -41,6 +41,7 @@ from fleetfed.shared.mqtt.packets import (
 )
 from fleetfed.shared.mqtt.properties import PacketError, Property, ReasonCode, read_short
 from fleetfed.shared.mqtt.tls import client_context
+from fleetfed.shared.wire.limits import transfer_seconds
 
 _FILTERS_PER_PACKET: Final = 8
 """The strictest managed broker takes no more in one SUBSCRIBE."""
@@ -50,6 +51,8 @@ _BUFFER: Final = 256 * 1024
 """Bytes that a connection can receive at once; its buffer grows for a larger packet."""
 _ROOM: Final = 32 * 1024
 """Bytes to ask for at least."""
+_HANDSHAKE: Final = 3
+"""Times ``connect_timeout`` for the TLS handshake, which carries 5 kB in two round trips."""
 _GOODBYE: Final = 1.0
 """Seconds for the last packets to leave before the socket is just closed."""
 
@@ -125,6 +128,9 @@ class BrokerConnection(asyncio.BufferedProtocol):
         self._unread = 0
         self._sent = self._received = 0
         self._sent_at = self._received_at = self._pinged_at = 0.0
+        self._received_by_ping = 0
+        # Payload bytes of the largest message since the broker last had confirmed everything.
+        self._largest = 0
         self._keepalive: float = config.keepalive
         self._keepalive_timer: asyncio.TimerHandle | None = None
         self._window = asyncio.Semaphore(config.max_inflight)
@@ -157,7 +163,7 @@ class BrokerConnection(asyncio.BufferedProtocol):
                     self,
                     context,
                     server_hostname=config.host,
-                    ssl_handshake_timeout=config.connect_timeout,
+                    ssl_handshake_timeout=_HANDSHAKE * config.connect_timeout,
                     ssl_shutdown_timeout=_GOODBYE,
                 )
                 if transport is None:
@@ -283,7 +289,8 @@ class BrokerConnection(asyncio.BufferedProtocol):
         if len(payload) + len(topic.encode()) + _PUBLISH_OVERHEAD > self._max_packet:
             raise PublishRefusedError(topic, ReasonCode.PACKET_TOO_LARGE)
         if qos:
-            codes = await self._request(functools.partial(Publish, topic=topic, payload=payload, qos=1, retain=retain))
+            make = functools.partial(Publish, topic=topic, payload=payload, qos=1, retain=retain)
+            codes = await self._request(make, size=len(payload))
             # A broken broker may answer with another kind of packet, which has none.
             code = max(codes, default=ReasonCode.UNSPECIFIED)
             if code >= ReasonCode.UNSPECIFIED:
@@ -331,11 +338,12 @@ class BrokerConnection(asyncio.BufferedProtocol):
             self._unconfirmed -= 1
             self._send(PubAck(packet_id=packet_id))
 
-    async def _request(self, make: Callable[..., Packet]) -> tuple[int, ...]:
+    async def _request(self, make: Callable[..., Packet], *, size: int = 0) -> tuple[int, ...]:
         """Send a packet once the broker's window has a place for it, and return the reason codes of its answer.
 
         Args:
             make: returns the packet with this ``packet_id``.
+            size: bytes of its payload.
 
         Raises:
             SessionLostError: the connection ended first.
@@ -348,6 +356,7 @@ class BrokerConnection(asyncio.BufferedProtocol):
         number = next(each for each in self._packet_ids if each not in self._answers)
         answer: asyncio.Future[tuple[int, ...]] = self._loop.create_future()
         self._answers[number] = answer
+        self._largest = max(self._largest, size)
         # The place is the packet's and not the caller's: it stays taken if the caller is cancelled.
         answer.add_done_callback(lambda _: window.release())
         self._send(make(packet_id=number))
@@ -489,16 +498,24 @@ class BrokerConnection(asyncio.BufferedProtocol):
         answer = self._answers.pop(packet_id, None)
         if answer is not None:
             answer.set_result(codes)
+        if not self._answers:
+            self._largest = 0
 
     def _keep_alive(self) -> None:
-        """Ping the broker after a silence, and give it up if there is no sign of life until the next one."""
+        """Ping the broker after a silence, and give it up if not a byte arrives until the next one.
+
+        The ping waits behind our own messages, whose progress buffers along the link hide. So the broker also gets the
+        time that the slowest link needs for one of them.
+        """
         now = self._loop.time()
         silent = now - min(self._sent_at, self._received_at)
         if silent >= self._keepalive:
-            if self._pinged_at > self._received_at and not self._paused:
+            received = self._traffic().received
+            if received != self._received_by_ping or self._paused:
+                self._pinged_at, self._received_by_ping = now, received
+            elif now - self._pinged_at >= transfer_seconds(self._largest):
                 self._abandon("the broker does not answer any more")
                 return
-            self._pinged_at = now
             self._send(PingReq())
             silent = 0.0
         self._keepalive_timer = self._loop.call_later(self._keepalive - silent, self._keep_alive)

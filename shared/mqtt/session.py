@@ -364,10 +364,11 @@ class Session:
             # The broker kept the session's filters, those too that were dropped while there was no connection.
             await self._drop_unwanted(connection)
             await connection.subscribe(self._subscriptions)
-            if time.monotonic() - began >= SLOW_GRANT:
+            if not self._version5 and time.monotonic() - began >= SLOW_GRANT:
                 # NATS (2.10 and newer) looks up what it retains, and only then makes the subscriptions: what is
                 # published in between comes neither as a copy nor live. A member that so missed the trust metadata
                 # would refuse every plan. Topics with wildcards are those of members, who repeat their messages.
+                # NATS speaks MQTT 3.1.1 alone; with MQTT 5 a slow grant means a slow link, which must not carry copies.
                 await connection.subscribe([each for each in self._subscriptions if not {"+", "#"}.intersection(each)])
         except SessionLostError:
             return False

@@ -4,6 +4,9 @@ A chunk is ``frame (28 bytes) ‖ data``; the frame names the message, the chunk
 Chunks carry no integrity of their own: the hash in the signed head covers the body. `Assembler` therefore verifies
 the head, which chunk 0 always holds whole, before it reserves memory for the rest.
 
+A sender without a receipt does not repeat a long message. It sends an `inquiry`, which arrives behind all its chunks,
+and then only the chunks that the receiver says it lacks.
+
 >>> frames = split(b"m" * 16, bytes(300_000))
 >>> [len(frame) for frame in frames]
 [122908, 122908, 54268]
@@ -21,6 +24,7 @@ from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import MAX_HEAD, Head, MessageId, parse_head
 
 _MAGIC: Final = b"FFC1"
+_INQUIRY: Final = b"FFQ1"
 _FRAME: Final = struct.Struct("<4s16sHHI")
 FRAME_SIZE: Final = _FRAME.size
 _INDEX: Final = slice(20, 22)
@@ -56,11 +60,18 @@ def split(message_id: bytes, message: bytes, *, chunk: int = limits.CHUNK_DATA) 
     ]
 
 
-def first_chunk(message_id: bytes, message: bytes) -> bytes:
-    """Return the first chunk of a message: its head and hardly more, enough for the answer to an earlier message."""
-    size = max(parse_head(message).size, -(-len(message) // limits.MAX_CHUNKS))
-    count = -(-len(message) // size)
-    return _FRAME.pack(_MAGIC, message_id, 0, count, len(message)) + message[:size]
+def inquiry(message: bytes) -> bytes:
+    """Return the frame that asks what became of a message. It holds the message's head alone."""
+    return _INQUIRY + message[: parse_head(message).size]
+
+
+def parse_inquiry(frame: bytes) -> Head | None:
+    """Return the head in an inquiry; None if the frame is not an inquiry.
+
+    Raises:
+        RemoteProtocolError: `TRUNCATED` or `MALFORMED`.
+    """
+    return parse_head(frame[len(_INQUIRY) :]) if frame.startswith(_INQUIRY) else None
 
 
 def parse_chunk(frame: bytes) -> Chunk:
@@ -102,7 +113,7 @@ class Assembler:
     """Puts one sender's chunks together, one message at a time.
 
     A sender that starts another message abandons the one before. Chunks may repeat; a chunk of a message whose
-    chunk 0 was not admitted is ignored, because the sender sends all of them again until its receipt.
+    chunk 0 was not admitted is ignored, because the sender asks what is missing until it has its receipt.
 
     Args:
         admit: called with the parsed head as soon as chunk 0 is here; raises `RemoteProtocolError` to refuse the
@@ -128,6 +139,10 @@ class Assembler:
     def reserved(self) -> int:
         """Bytes held for the message in progress."""
         return len(self._buffer)
+
+    def held(self, head: Head) -> int:
+        """Return how many bytes of the message with this head are here, from its start and without a gap."""
+        return min(self._missing) * self._stride if self._head is not None and self._head.hash == head.hash else 0
 
     def feed(self, frame: bytes) -> tuple[Head, memoryview] | None:
         """Take one chunk; return ``(head, body)`` when it completes its message.

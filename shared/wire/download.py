@@ -3,8 +3,9 @@
 Decides what to subscribe to, when to subscribe again, and when to ask the site's node to publish a chunk anew. No I/O;
 the owner of the connection performs the actions.
 
-Only exact topics are subscribed: brokers cut off or refuse wildcards over retained messages. A window of a few
-chunks bounds what a slow receiver makes the broker hold.
+Only exact topics are subscribed: brokers cut off or refuse wildcards over retained messages. The window of subscribed
+chunks follows the link's speed, because every other message waits behind them. A late chunk is requested again only
+after a probe has shown that the link is idle (`fleetfed.shared.mqtt.probe`).
 """
 
 from __future__ import annotations
@@ -14,12 +15,16 @@ from dataclasses import dataclass
 from typing import Final
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.wire.blobs import check_ref, is_chunk, part_count
+from fleetfed.shared.wire.blobs import check_ref, is_chunk, part_count, part_size
 from fleetfed.shared.wire.messages import BlobRef
+from fleetfed.shared.wire.progress import Progress
 
 WINDOW: Final = 8
 PATIENCE: Final = 5_000
-"""Milliseconds without a chunk until its subscription is made again."""
+"""Milliseconds without a chunk until the link is probed."""
+_FIRST_WINDOW: Final = 2
+_WINDOW_TIME: Final = 16_000
+"""Milliseconds that the link may need for the chunks of one window."""
 _ASK_AFTER: Final = 2
 """Unanswered subscriptions until the site's node is asked to publish again."""
 _MAX_PATIENCE: Final = 60_000
@@ -56,7 +61,21 @@ class RequestRepublish:
     missing: tuple[int, ...]
 
 
-Action = RequestChunk | ForgetChunk | WriteChunk | RequestRepublish
+@dataclass(frozen=True, slots=True)
+class ProbeLink:
+    """Probe the link, and pass ``sent`` to `Download.probed` with the answer."""
+
+    sent: int
+
+
+@dataclass(frozen=True, slots=True)
+class ReportProgress:
+    """The download takes long: tell people how far it is."""
+
+    progress: Progress
+
+
+Action = RequestChunk | ForgetChunk | WriteChunk | RequestRepublish | ProbeLink | ReportProgress
 
 
 class Download:
@@ -65,7 +84,7 @@ class Download:
     Args:
         ref: reference from a verified manifest.
         have: chunks that an earlier attempt stored.
-        window: chunks subscribed to at a time.
+        window: most chunks subscribed to at a time.
         patience: milliseconds to wait for a chunk; doubled after every wait in vain, up to a minute.
     """
 
@@ -74,12 +93,17 @@ class Download:
     ) -> None:
         self.ref = check_ref(ref)
         self._missing = set(range(part_count(ref))) - set(have)
-        self._window = window
+        self._largest_window = window
+        self._window = min(window, _FIRST_WINDOW)
         self._base_patience = patience
         self._patience = patience
         self._open: set[int] = set()
         self._vain = 0
         self._deadline: int | None = None
+        self._probed: int | None = None
+        self._last_chunk = 0
+        self._slow = False
+        self._progress: Progress | None = None
 
     @property
     def complete(self) -> bool:
@@ -87,14 +111,30 @@ class Download:
         return not self._missing
 
     def next_deadline(self) -> int | None:
-        """Return when to call `timer`, in unix milliseconds; None when complete or not begun."""
+        """Return when to call `timer`, in unix milliseconds; None when complete, not begun, or probing."""
         return None if self.complete else self._deadline
 
     def begin(self, now: int) -> list[Action]:
         """Subscribe to the first window; also after a reconnect, when subscriptions may be gone."""
-        self._deadline = now + self._patience
-        self._open = set(sorted(self._missing)[: self._window])
+        if self._progress is None:
+            missing = sum(part_size(self.ref, index) for index in self._missing)
+            self._progress = Progress(self.ref.size, done=self.ref.size - missing, now=now)
+        # A broker that kept the session sends unconfirmed chunks again by itself. A slow link must not get them twice.
+        slow = self._slow or self._probed is not None
+        self._last_chunk = now
+        self._wait(now)
+        return [] if slow else self._request_window()
+
+    def _wait(self, now: int) -> None:
+        self._deadline, self._probed = now + self._patience, None
+
+    def _request_window(self) -> list[Action]:
+        self._open |= set(sorted(self._missing - self._open)[: max(0, self._window - len(self._open))])
         return [RequestChunk(index) for index in sorted(self._open)]
+
+    def _report(self, size: int, now: int) -> list[Action]:
+        progress = self._progress
+        return [ReportProgress(progress)] if progress is not None and progress.advance(size, now) else []
 
     def chunk(self, index: int, data: bytes, now: int) -> list[Action]:
         """Take a chunk that came in.
@@ -109,28 +149,41 @@ class Download:
         self._missing.discard(index)
         self._patience = self._base_patience
         self._vain = 0
-        self._deadline = now + self._patience
-        actions: list[Action] = [WriteChunk(index, index * self.ref.chunk, data)]
+        self._wait(now)
+        fitting, self._last_chunk = _WINDOW_TIME // max(1, now - self._last_chunk), now
+        self._slow = fitting < WINDOW
+        self._window = max(1, min(fitting, self._window + 1, self._largest_window))
+        actions: list[Action] = [WriteChunk(index, index * self.ref.chunk, data), *self._report(len(data), now)]
         if index in self._open:
             self._open.discard(index)
             actions.append(ForgetChunk(index))
-        for wanted in sorted(self._missing - self._open)[: self._window - len(self._open)]:
+        for wanted in sorted(self._missing - self._open)[: max(0, self._window - len(self._open))]:
             self._open.add(wanted)
             actions.append(RequestChunk(wanted))
         return actions
 
     def timer(self, now: int) -> list[Action]:
-        """Subscribe again if nothing came for too long, and ask for the chunks after the second time in vain."""
+        """Probe the link if no chunk came for too long."""
         if self.complete or self._deadline is None or now < self._deadline:
             return []
-        self._vain += 1
+        self._deadline, self._probed = None, now
+        return [ProbeLink(now), *self._report(0, now)]
+
+    def probed(self, sent: int, now: int) -> list[Action]:
+        """Take the answer to a probe. On an idle link subscribe again, and ask for the chunks the second time."""
+        if sent != self._probed:
+            return []
+        idle = now - sent <= self._patience // 2
         self._patience = min(2 * self._patience, _MAX_PATIENCE)
-        actions: list[Action] = []
-        if self._vain >= _ASK_AFTER:
-            actions.append(RequestRepublish(tuple(sorted(self._missing)[:_MAX_ASK])))
-        return [*actions, *self.begin(now)]
+        self._wait(now)
+        if not idle:
+            return []
+        self._vain += 1
+        self._last_chunk = now
+        asked = [RequestRepublish(tuple(sorted(self._missing)[:_MAX_ASK]))] if self._vain >= _ASK_AFTER else []
+        return [*asked, *self._request_window()]
 
     def cancel(self) -> list[Action]:
-        """Give up, and end all subscriptions."""
-        still, self._open, self._deadline = sorted(self._open), set(), None
-        return [ForgetChunk(index) for index in still]
+        """End all subscriptions, until `begin` is called again."""
+        self._deadline = None
+        return [ForgetChunk(index) for index in sorted(self._open)]

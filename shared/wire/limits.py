@@ -14,6 +14,12 @@ CHUNK_DATA: Final = 120 * KIB
 """Payload bytes of one chunk: on the throughput plateau of every broker measured, and under the 128 KiB that
 the strictest managed broker allows once the frame is added."""
 
+SHORT_MESSAGE: Final = 16 * KIB
+"""Most bytes of a message that no time limit allows for, and that is repeated whole: one TLS record."""
+
+SLOWEST_LINK: Final = 1000
+"""Bytes per second of the slowest link that is not taken for dead, where its progress cannot be seen."""
+
 MAX_PACKET: Final = 256 * KIB
 """Largest MQTT packet that a broker of the fleet accepts."""
 
@@ -74,6 +80,11 @@ MAX_MSGPACK_ITEMS: Final = 100_000
 """Elements of any one msgpack array or map; counted before the decoder allocates them."""
 COMMAND_PART: Final = 48 * 1024
 """Bytes of a file that fit into one command, or into its response."""
+
+
+def transfer_seconds(size: int) -> float:
+    """Return the seconds that a time limit allows for ``size`` bytes whose progress cannot be seen."""
+    return size / SLOWEST_LINK if size > SHORT_MESSAGE else 0.0
 
 
 def max_proposal(cohort_cap: int) -> int:

@@ -448,12 +448,16 @@ class Receipt:
     """The fate of one message, from the tier that received it. ``reason`` is None for accepted.
 
     An accepted message is durable at the tier that says so; its sender may forget it.
+
+    Attributes:
+        held: with the reason ``incomplete``, the bytes from the message's start that need not be sent again.
     """
 
     message_id: Bytes16
     head: Bytes32
     reason: RejectReason | None = None
     detail: Text = ""
+    held: Count = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -556,6 +560,8 @@ class MemberState:
         held_back: why applications on a device do not get its newest model, as a stable label; empty if they do.
         work_time: milliseconds that a device needs for the whole work of a plan, about, from its last training; 0 for
             unknown, and once it has a privacy ledger, since that tells how many examples it has.
+        transfer: ``download`` or ``upload`` while a device transfers a model or an update over a slow link; else empty.
+        transfer_percent: the part of it that is done.
         labels: a device's own labels.
     """
 
@@ -568,6 +574,8 @@ class MemberState:
     failure_round: Count = 0
     held_back: Annotated[str, Length(0, 40)] = ""
     work_time: Millis = 0
+    transfer: Annotated[str, Length(0, 40)] = ""
+    transfer_percent: Annotated[int, Range(0, 100)] = 0
     labels: Annotated[dict[str, str], Length(0, 32)] = field(default_factory=dict)
 
     def state(self) -> dict[str, Any]:

@@ -89,7 +89,9 @@ class Device:
         unused: Any = None
         sender: Any = self
         self._state, self._store = state, DeviceStore(state)
-        self._sync = ModelSync(self._store, sender, largest=1 << 20, bound=StepBound, on_rejection=unused)
+        self._sync = ModelSync(
+            self._store, sender, largest=1 << 20, bound=StepBound, on_rejection=unused, on_progress=lambda _: None
+        )
         self._releases = Releases(ReleaseConfig(), state / "release", unused, lambda _: None)
         self._subscribed: list[tuple[bytes, int]] = []
         self._sync.on_connected(0)

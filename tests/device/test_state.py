@@ -134,6 +134,13 @@ def test_a_plan_does_not_wait_for_trust_metadata_for_ever(ready: Driver) -> None
     assert kinds(ready(TimerFired(), now=began + TRUST_WAIT)) == ["CountRejection", "SignDecline"]
 
 
+def test_a_plan_waits_for_trust_metadata_as_long_as_the_link_is_busy(ready: Driver) -> None:
+    ready(events.PlanArrived(signed(), _STALE))
+    due = ready.now + TRUST_WAIT
+    assert ready(events.LinkBusy(), TimerFired(), now=due) == []
+    assert ready.state is DeviceState.WAITING
+
+
 def test_labels_that_do_not_fit_are_declined(ready: Driver) -> None:
     (store,) = ready.plan(eligibility=Eligibility(labels={"region": "north"}))
     assert isinstance(store, events.SignDecline)
@@ -228,7 +235,7 @@ def test_a_plan_for_a_version_that_cannot_be_had_is_declined(ready: Driver) -> N
 # --- Sending ----------------------------------------------------------------------------------------------------------
 
 
-def test_the_same_answer_is_sent_with_back_off_and_after_every_connect(ready: Driver) -> None:
+def test_a_short_answer_is_asked_for_with_back_off_and_sent_after_every_connect(ready: Driver) -> None:
     ready.plan(expires=10_000_000, deadline=10_000_000)
     ready(trained(1))
     kept = answer(expires=10_000_000)
@@ -238,7 +245,7 @@ def test_the_same_answer_is_sent_with_back_off_and_after_every_connect(ready: Dr
         deadline = ready.machine.next_deadline()
         assert deadline is not None
         waits.append(deadline - ready.now)
-        assert ready(TimerFired(), now=deadline) == [events.SendAnswer(kept)]
+        assert ready(TimerFired(), now=deadline) == [events.AskForReceipt(kept)]
     assert waits[0] == FIRST_RESEND
     assert waits == sorted(waits)
     assert waits[-1] == LONGEST_RESEND
@@ -277,7 +284,16 @@ def test_not_now_is_tried_again(ready: Driver) -> None:
     assert ready(receipt(reason=RejectReason.OVERLOADED)) == []
     deadline = ready.machine.next_deadline()
     assert ready.state is DeviceState.SENDING
-    assert ready(TimerFired(), now=deadline) == [events.SendAnswer(answer())]
+    assert ready(TimerFired(), now=deadline) == [events.AskForReceipt(answer())]
+    assert ready(receipt(reason=RejectReason.INCOMPLETE)) == [events.ResumeSending(answer(), 0)]
+
+
+def test_after_a_reconnect_a_long_update_is_asked_for_and_not_sent_again(ready: Driver) -> None:
+    ready.plan()
+    ready(trained(1))
+    long = dataclasses.replace(answer(), size=100_000)
+    assert ready(events.AnswerStored(long)) == [events.SendAnswer(long)]
+    assert ready(events.Disconnected(), events.Connected()) == [events.Announce(), events.AskForReceipt(long)]
 
 
 def test_receipts_that_are_not_ours_change_nothing(ready: Driver) -> None:

@@ -31,6 +31,7 @@ class Notes:
         self.subscribed: list[tuple[bytes, int]] = []
         self.ended: list[tuple[bytes, int]] = []
         self.requested: list[int] = []
+        self.probes: list[int] = []
         self.installed: list[Any] = []
         self.kept: list[tuple[bytes, ...]] = []
         self.bad: list[RejectReason] = []
@@ -80,6 +81,9 @@ class Notes:
     def unsubscribe_chunk(self, digest: bytes, index: int) -> None:
         self.ended.append((digest[:16], index))
 
+    def probe(self, sent: int) -> None:
+        self.probes.append(sent)
+
     def request_chunks(self, _digest: bytes, missing: tuple[int, ...]) -> None:
         self.requested += missing
 
@@ -98,6 +102,7 @@ class Syncing:
             largest=LARGEST,
             bound=StepBound,
             on_rejection=lambda reason, _: self.refusals.append(reason),
+            on_progress=lambda _: None,
         )
         self.sync.on_connected(self.now)
 
@@ -117,11 +122,14 @@ class Syncing:
         return self.follow(wanted) or self.deliver()
 
     def wait(self) -> Any:
-        """The next timer fires."""
+        """The next timer fires, on an idle link."""
         deadline = self.sync.next_deadline()
         assert deadline is not None
         self.now = deadline
-        return self.sync.on_timer(self.now)
+        event = self.sync.on_timer(self.now)
+        while self.notes.probes:
+            self.sync.on_probed(self.notes.probes.pop(), self.now)
+        return event
 
 
 @pytest.fixture
@@ -249,7 +257,7 @@ def test_a_corrupt_chunk_is_counted_and_stays_wanted(ready: Syncing) -> None:
 def test_a_download_goes_on_where_it_was(ready: Syncing) -> None:
     ready.notes.chunks[FILE.ref.digest] = {0, 1}
     ready.follow(manifest(2))
-    assert [index for _, index in ready.notes.subscribed] == list(range(2, len(FILE.ref.parts) // 16))
+    assert [index for _, index in ready.notes.subscribed] == [2, 3]
 
 
 @pytest.mark.parametrize("data", [b"chunk", b""])
@@ -284,6 +292,14 @@ def test_a_newer_manifest_takes_over(ready: Syncing) -> None:
     ready.follow(manifest(3, patch(1, 2), patch(2, 3)))
     assert ready.notes.ended == first
     assert ready.notes.subscribed[0][0] == patch_blob(2).ref.digest[:16]
+
+
+def test_a_newer_manifest_with_the_same_file_does_not_request_its_chunks_again(ready: Syncing) -> None:
+    ready.follow(manifest(2))
+    first = list(ready.notes.subscribed)
+    ready.follow(manifest(3, patch(2, 3), full_version=2))
+    assert (ready.notes.subscribed, ready.notes.ended) == (first, [])
+    assert ready.deliver() == ModelInstalled((held(3), held(1)))
 
 
 def test_the_releases_are_followed_again_after_a_fresh_start(ready: Syncing) -> None:

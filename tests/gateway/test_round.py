@@ -162,6 +162,16 @@ def test_without_a_quorum_overdue_devices_are_given_up_and_sleeping_ones_are_not
         assert machine.next_deadline() == plan.deadline
 
 
+def test_a_device_in_a_long_transfer_is_not_overdue_until_it_is_lost(make: Make) -> None:
+    plan = replace(PLAN, training=Training(seconds=2.0), quorum=replace(PLAN.quorum, fraction=0.8, overdue=0.5))
+    machine = make("a", "b", plan=plan)
+    machine.handle(update("a"), T0)
+    machine.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="b", life=Life.READY, transferring=True), T0)
+    assert machine.next_deadline() == plan.deadline
+    machine.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="b", life=Life.LOST), T0)
+    assert machine.next_deadline() == T0 + 4_800
+
+
 def masked_plan(seconds: float, **split: Any) -> Plan:
     return replace(FLEET.plan(1, quorum=0.8, split=FLEET.split(**split))[0], training=Training(seconds=seconds))
 

@@ -9,6 +9,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.reassembler import (
     STALE,
     CompleteMessage,
+    IncompleteMessage,
     MessageReassembler,
     RejectedMessage,
     RepeatedMessage,
@@ -16,8 +17,9 @@ from fleetfed.shared.reassembler import (
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.trust.verifier import Verifier
-from fleetfed.shared.wire.chunks import split
+from fleetfed.shared.wire.chunks import inquiry, split
 from fleetfed.shared.wire.envelope import Digest, Head, MessageKind
+from fleetfed.shared.wire.limits import CHUNK_DATA
 
 SIZE = 300_000
 
@@ -95,3 +97,14 @@ def test_new_messages_wait_until_there_is_room(site: Site, later: int) -> None:
     assert last.head is not None
     assert site.feed("d-2", site.message("d-2"), 0, now=T0 + later) is None
     assert SIZE < site.reassembler.reserved < 2 * SIZE
+
+
+def test_an_inquiry_learns_what_is_missing_and_disturbs_no_message(site: Site) -> None:
+    old, new = site.message("d-1"), site.message("d-1")
+    site.accepted.add(old.head.hash)
+    assert site.reassembler.feed("d-1", inquiry(new.encode()), T0) == IncompleteMessage(new.head, 0)
+    assert site.reassembler.reserved == 0
+    site.feed("d-1", new, 0, 2)
+    assert site.reassembler.feed("d-1", inquiry(old.encode()), T0) == RepeatedMessage(old.head)
+    assert site.reassembler.feed("d-1", inquiry(new.encode()), T0) == IncompleteMessage(new.head, CHUNK_DATA)
+    assert isinstance(site.feed("d-1", new, 1), CompleteMessage)

@@ -19,7 +19,7 @@ from fleetfed.cloud_coordinator.coordinator.runtime import Runtime
 from fleetfed.cloud_coordinator.helper.config import HelperConfig
 from fleetfed.cloud_coordinator.helper.runtime import Helper
 from fleetfed.device.config import DeviceConfig
-from fleetfed.device.mqtt import ConnectionLost, ConnectionOpened, PublishDone, ReceivedMessage
+from fleetfed.device.mqtt import ConnectionLost, ConnectionOpened, LinkProbed, PublishDone, ReceivedMessage
 from fleetfed.device.runtime import DeviceRuntime
 from fleetfed.device.state import DeviceMachine
 from fleetfed.device.store import DeviceStore
@@ -194,6 +194,10 @@ class SimulatedDeviceSession:
             self._filters.pop(each, None)
         if self.link is not None:
             self.link.uplink.append(Request(unsubscribe=filters))
+
+    def probe(self, sent: int) -> None:
+        if self.link is not None:
+            self.link.uplink.append(Request(done=lambda taken: self._events.put(LinkProbed(sent)) if taken else None))
 
     def ack(self) -> None:
         link, sent = self._unconfirmed.popleft()

@@ -10,6 +10,7 @@ from typing import Final
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.trust.verifier import Verifier
+from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.chunks import split
 from fleetfed.shared.wire.envelope import MessageKind, parse_head
 from fleetfed.shared.wire.masking import MAX_HELPER_KEY, SEALED_BOX, SealKey, suite_of
@@ -182,13 +183,18 @@ class Helpers:
         """Repeat the questions that were not answered in time."""
         for gateway, question in self._questions.items():
             # If the clock was set back, the stored time would come much too late.
-            if now >= question.due or question.due - now > _RETRY_MOST:
+            if now >= question.due or question.due - now > _RETRY_MOST + _transfer_time(question):
                 self._ask(gateway, question, now)
 
     def _ask(self, gateway: str, question: _Question, now: int) -> None:
         for frame in split(question.request.id, question.request.encode()):
             self._send(question.helper, frame)
-        question.due = now + min(_RETRY_FIRST << min(question.attempts, 10), _RETRY_MOST)
+        question.due = now + min(_RETRY_FIRST << min(question.attempts, 10), _RETRY_MOST) + _transfer_time(question)
         question.attempts += 1
         if question.attempts > 1:
             _log.warning("%s has not answered for %s, asked again", question.helper, gateway)
+
+
+def _transfer_time(question: _Question) -> int:
+    """Return the milliseconds for which a question may be on the helper's link, which the coordinator cannot see."""
+    return round(1000 * limits.transfer_seconds(len(question.request.body)))

@@ -154,6 +154,20 @@ def test_a_stalled_subscriber_is_disconnected_and_releases_its_publishers() -> N
     check(harness)
 
 
+def test_a_subscriber_gets_the_time_that_a_slow_link_needs_for_a_long_message() -> None:
+    harness = BrokerHarness(BrokerLimits(high_water=100 * KB, stall_timeout=30))
+    slow = harness.peer("slow")
+    slow.subscribe("t")
+    publisher = harness.peer("p")
+    for number in range(1, 4):
+        publisher.publish("t", bytes(100 * KB), packet_id=number)
+    slow.read()
+    harness.pass_time(100)
+    assert harness.statistics["stalled_disconnected"] == 0
+    harness.pass_time(40)
+    assert harness.statistics["stalled_disconnected"] == 1
+
+
 def test_a_slow_but_living_subscriber_is_not_disconnected() -> None:
     harness = BrokerHarness(BrokerLimits(high_water=100 * KB, stall_timeout=30, max_inflight=5))
     slow = harness.peer("slow")

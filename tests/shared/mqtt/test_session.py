@@ -18,6 +18,7 @@ from fleetfed_testing.waiting import PATIENCE, eventually
 from fleetfed.cloud_coordinator.keys.pki import MemberRole
 from fleetfed.shared.errors import ConfigError, LocalProtocolError
 from fleetfed.shared.mqtt import session
+from fleetfed.shared.mqtt.config import Protocol
 from fleetfed.shared.mqtt.errors import PublishRefusedError, SessionLostError
 from fleetfed.shared.mqtt.packets import WillMessage
 from fleetfed.shared.mqtt.session import Session
@@ -62,7 +63,10 @@ async def test_a_broker_that_took_long_to_grant_is_asked_again_for_what_it_keeps
     one = await peer(any_broker.config("d-1"))
     for topic in ("plan", "state/d-1"):
         await one.session.publish(topic, b"7", retain=True)
-    two = await peer(any_broker.config("d-2"), "plan", "state/+")
+    modern = await peer(any_broker.config("d-3"), "plan")
+    await modern.session.publish("state/d-1", b"7", retain=True)
+    assert modern.messages == [("plan", b"7", True)], "a slow link to a broker that speaks MQTT 5 carries no copies"
+    two = await peer(any_broker.config("d-2", protocol=Protocol.V311), "plan", "state/+")
     await two.until(lambda: len(two.messages) == 3)
     assert sorted(two.messages) == [("plan", b"7", True), ("plan", b"7", True), ("state/d-1", b"7", True)]
 

@@ -11,7 +11,15 @@ from hypothesis import strategies as st
 
 from fleetfed.shared.errors import LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.blobs import make_publishable, part_count, part_size, unwrap
-from fleetfed.shared.wire.download import Download, ForgetChunk, RequestChunk, RequestRepublish, WriteChunk
+from fleetfed.shared.wire.download import (
+    Download,
+    ForgetChunk,
+    ProbeLink,
+    ReportProgress,
+    RequestChunk,
+    RequestRepublish,
+    WriteChunk,
+)
 
 
 @settings(max_examples=40)
@@ -63,7 +71,7 @@ def test_a_download_keeps_its_window_and_resumes_where_it_stopped() -> None:
     count = part_count(item.ref)
     download = Download(item.ref, have={0, 1}, window=3)
     open_ = {action.index for action in download.begin(now=0) if isinstance(action, RequestChunk)}
-    assert open_ == {2, 3, 4}
+    assert open_ == {2, 3}
     stored = set()
     while not download.complete:
         index = min(open_)
@@ -87,13 +95,60 @@ def test_a_silent_broker_is_asked_again_and_then_the_node_is() -> None:
     download = Download(item.ref, window=2, patience=100)
     download.begin(now=0)
     assert download.timer(now=99) == []
-    assert download.timer(now=100) == [RequestChunk(0), RequestChunk(1)]
+    assert download.timer(now=100) == [ProbeLink(100)]
+    assert download.probed(100, now=100) == [RequestChunk(0), RequestChunk(1)]
     deadline = download.next_deadline()
     assert deadline == 300  # the patience doubles
-    actions = download.timer(now=deadline)
+    download.timer(now=deadline)
+    actions = download.probed(deadline, now=deadline)
     assert actions[0] == RequestRepublish(tuple(range(part_count(item.ref))))
     download.chunk(0, item.chunk(0), now=301)
     assert download.next_deadline() == 401
+
+
+@pytest.mark.parametrize("chunk_time", [10, 4_000, 7_700, 31_000, 123_000])
+def test_a_slow_link_carries_each_chunk_once_and_little_waits_on_it(chunk_time: int) -> None:
+    item = make_publishable(os.urandom(4000), chunk=200)
+    download = Download(item.ref)
+    now, actions, reports, requested = 0, download.begin(now=0), 0, []
+    link: list[tuple[int, RequestChunk | ProbeLink]] = []
+    while not download.complete:
+        for action in actions:
+            reports += isinstance(action, ReportProgress)
+            if isinstance(action, RequestChunk):
+                requested.append(action.index)
+            if isinstance(action, RequestChunk | ProbeLink):
+                link.append(((link[-1][0] if link else now) + chunk_time * isinstance(action, RequestChunk), action))
+        assert link[-1][0] - now <= max(2 * chunk_time, 16_000)
+        deadline = download.next_deadline()
+        if deadline is not None and deadline < link[0][0]:
+            now, actions = deadline, download.timer(deadline)
+            continue
+        now, arrived = link.pop(0)
+        if isinstance(arrived, ProbeLink):
+            actions = download.probed(arrived.sent, now)
+        else:
+            actions = download.chunk(arrived.index, item.chunk(arrived.index), now)
+    assert requested == list(range(part_count(item.ref)))
+    assert (reports > 0) == (chunk_time > 10)
+
+
+def test_a_link_that_is_busy_with_other_messages_gets_no_second_request() -> None:
+    download = Download(make_publishable(os.urandom(1000), chunk=300).ref)
+    download.begin(now=0)
+    download.timer(now=5_000)
+    assert download.probed(5_000, now=60_000) == []
+
+
+def test_after_a_reconnect_a_slow_link_first_carries_what_the_broker_sends_again() -> None:
+    item = make_publishable(os.urandom(1000), chunk=300)
+    download = Download(item.ref)
+    download.begin(now=0)
+    download.chunk(0, item.chunk(0), now=30_000)
+    download.cancel()
+    assert download.begin(now=40_000) == []
+    download.timer(now=45_000)
+    assert download.probed(45_000, now=45_600) == [RequestChunk(1)], "the broker had lost the session"
 
 
 def test_a_cancelled_download_ends_its_subscriptions() -> None:

@@ -11,7 +11,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.signer import SignedMessage, Signer
-from fleetfed.shared.wire.chunks import FRAME_SIZE, Assembler, first_chunk, parse_chunk, split
+from fleetfed.shared.wire.chunks import FRAME_SIZE, Assembler, inquiry, parse_chunk, parse_inquiry, split
 from fleetfed.shared.wire.envelope import Head, MessageKind, open_body
 
 AUTHORITY = SigningKey.from_seed(b"a" * 32)
@@ -117,17 +117,10 @@ def test_a_frame_that_claims_a_huge_message_reserves_nothing(claimed: int) -> No
     assert assembler.reserved == 0
 
 
-@pytest.mark.parametrize("size", [0, 1, 5_000, 300_000, 20_000_000])
-def test_the_beginning_is_a_first_chunk_with_the_head_and_hardly_more(size: int) -> None:
+@pytest.mark.parametrize("size", [0, 1, 5_000, 300_000])
+def test_an_inquiry_is_the_head_and_hardly_more(size: int) -> None:
     sent = message(size)
-    seen: list[Head] = []
-
-    def refuse(head: Head) -> None:
-        seen.append(head)
-        raise RemoteProtocolError(RejectReason.LATE)
-
-    first = first_chunk(sent.id, sent.encode())
-    with pytest.raises(RemoteProtocolError, match="late"):
-        Assembler(refuse).feed(first)
-    assert seen == [sent.head]
+    first = inquiry(sent.encode())
+    assert parse_inquiry(first) == sent.head
+    assert parse_inquiry(split(sent.id, sent.encode())[0]) is None
     assert len(first) < 3000

@@ -1,0 +1,116 @@
+"""Sends a gateway's proposal or reveal to the tier above, each byte once unless it was lost."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, Protocol
+
+from fleetfed.shared.mqtt.probe import Link, probe
+from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.chunks import FRAME_SIZE, inquiry, split
+from fleetfed.shared.wire.envelope import parse_head
+from fleetfed.shared.wire.progress import Progress
+
+_log = logging.getLogger(__name__)
+
+_WINDOW: Final = 4
+"""Chunks that are sent before the broker confirms the first. Other messages wait behind them."""
+
+
+class Connection(Link, Protocol):
+    """The part of a connection that a gateway publishes with."""
+
+    async def publish(self, topic: str, payload: bytes, *, qos: int = 1) -> None: ...  # noqa: D102
+    def retain(self, topic: str, payload: bytes) -> None: ...  # noqa: D102
+
+
+async def publish_frames(
+    connection: Connection, topic: str, frames: list[bytes], confirmed: Callable[[int], None] = lambda _: None
+) -> None:
+    """Publish frames in order, and call ``confirmed`` with the bytes of data that the broker has confirmed.
+
+    Raises:
+        SessionLostError, PublishRefusedError: as `Session.publish`.
+    """
+    for start in range(0, len(frames), _WINDOW):
+        window = frames[start : start + _WINDOW]
+        for result in await asyncio.gather(
+            *(connection.publish(topic, each) for each in window), return_exceptions=True
+        ):
+            if isinstance(result, BaseException):
+                raise result
+        confirmed(sum(len(each) - FRAME_SIZE for each in window))
+
+
+class Upload:
+    """One message on its way to the tier above.
+
+    Args:
+        connection, topic: where to publish.
+        read: returns the message from the journal; None once its round is over.
+        spawn: runs a publication in the background.
+        clock: milliseconds.
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        topic: str,
+        *,
+        read: Callable[[], bytes | None],
+        spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]],
+        clock: Callable[[], int],
+    ) -> None:
+        self.topic = topic
+        self._connection = connection
+        self._read = read
+        self._spawn = spawn
+        self._clock = clock
+        self._task: asyncio.Task[None] | None = None
+        self._asked = False
+
+    def send(self) -> None:
+        """Send the message the first time; later, ask for its answer, unless the last attempt is still on the link."""
+        if self._task is None:
+            self._task = self._spawn(self._send_from(0))
+        elif self._task.done():
+            self._task = self._spawn(self._repeat())
+
+    def resume(self, start: int) -> None:
+        """Send what the tier above lacks, from the byte ``start`` on. Of several answers only the first counts."""
+        if self._asked and self._task is not None:
+            self._asked = False
+            self._task.cancel()
+            self._task = self._spawn(self._send_from(start))
+
+    def cancel(self) -> None:
+        """Send no more: the message was answered, or its round is over."""
+        self._read = lambda: None
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _repeat(self) -> None:
+        # The answer may be on its way, behind a model.
+        await probe(self._connection)
+        message = self._read()
+        if message is not None and len(message) > limits.SHORT_MESSAGE:
+            self._asked = True
+            await self._connection.publish(self.topic, inquiry(message))
+        else:
+            await self._send_from(0)
+
+    async def _send_from(self, start: int) -> None:
+        message = self._read()
+        if message is None:
+            return
+        header = parse_head(message).header
+        progress = Progress(len(message), done=min(start, len(message)), now=self._clock())
+        frames = split(header.message_id, message)[start // limits.CHUNK_DATA :]
+
+        def confirmed(size: int) -> None:
+            if progress.advance(size, self._clock()):
+                _log.info("round %d: upload: %s", header.round, progress)
+
+        await publish_frames(self._connection, self.topic, frames, confirmed)

@@ -1,0 +1,50 @@
+"""Tell a slow link from a lost message, with nothing but a request that every MQTT client and broker knows.
+
+A connection delivers its bytes in order, in both directions. So the answer to a request arrives after everything that
+either side had sent before. While bytes are on their way the answer is late, and nothing needs to be sent again. A
+prompt answer shows that the link is idle: what has not arrived by then is lost. Keep-alive ends a dead connection.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Collection
+from typing import Any, Final, Protocol
+
+from fleetfed.shared.mqtt.errors import SessionLostError
+
+_UNUSED_FILTER: Final = "ff1/probe"
+_PROMPT: Final = 2.5
+"""Seconds within which an idle link answers."""
+
+
+class Link(Protocol):
+    """The part of an MQTT session that a probe uses."""
+
+    async def unsubscribe(self, filters: list[str]) -> None: ...  # noqa: D102
+
+
+async def probe(link: Link) -> None:
+    """Return once the bytes that are on the link now have arrived, in both directions.
+
+    Raises:
+        SessionLostError: there is no connection, or it ended first.
+    """
+    await link.unsubscribe([_UNUSED_FILTER])
+
+
+async def wait_while_busy(link: Link, futures: Collection[asyncio.Future[Any]], seconds: float) -> bool:
+    """Wait until one of the futures is done; return False if none is after ``seconds`` and the link is idle or lost."""
+    prompt = _PROMPT
+    while not (await asyncio.wait(futures, timeout=seconds, return_when=asyncio.FIRST_COMPLETED))[0]:
+        began = time.monotonic()
+        with contextlib.suppress(SessionLostError):
+            await probe(link)
+            if time.monotonic() - began > prompt:
+                # A link that is never prompt must not keep the caller for ever.
+                prompt *= 2
+                continue
+        return any(each.done() for each in futures)
+    return True

@@ -1,0 +1,53 @@
+"""The progress of a transfer, for logs and operators. No I/O."""
+
+from __future__ import annotations
+
+from typing import Final
+
+LONG: Final = 5_000
+"""Milliseconds from which a transfer is reported."""
+_EVERY: Final = 10_000
+"""Least milliseconds between two reports."""
+
+
+class Progress:
+    """Counts the bytes of one transfer, and decides when to report them.
+
+    >>> progress = Progress(2_000_000, done=0, now=0)
+    >>> progress.advance(16_000, now=1_000), progress.advance(144_000, now=10_000), str(progress)
+    (False, True, '160 of 2000 kB (8 %) after 10 s, 128 kbit/s')
+
+    Args:
+        size: bytes of the whole transfer.
+        done: bytes that an earlier attempt transferred.
+        now: milliseconds.
+
+    Attributes:
+        elapsed: milliseconds from the start to the last call of `advance`.
+    """
+
+    def __init__(self, size: int, *, done: int, now: int) -> None:
+        self.elapsed = 0
+        self._size = size
+        self._done = self._before = done
+        self._began = now
+        self._report_at = now + LONG
+
+    def __str__(self) -> str:
+        rate = 8 * (self._done - self._before) // max(1, self.elapsed)
+        amount = f"{self._done // 1000} of {self._size // 1000} kB ({self.percent} %)"
+        return f"{amount} after {self.elapsed // 1000} s, {rate} kbit/s"
+
+    @property
+    def percent(self) -> int:
+        """The part that is done, 0 to 100."""
+        return 100 * self._done // self._size
+
+    def advance(self, size: int, now: int) -> bool:
+        """Count ``size`` more bytes; return whether a report is due."""
+        self._done = min(self._size, self._done + size)
+        self.elapsed = max(0, now - self._began)
+        if now < self._report_at:
+            return False
+        self._report_at = now + _EVERY
+        return True
