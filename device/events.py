@@ -268,6 +268,13 @@ class AskForReceipt:
 
 
 @dataclass(frozen=True, slots=True)
+class AskForResult:
+    """Ask the gateway whether a version counts an accepted update, since the site's results are abridged."""
+
+    answer: Answer
+
+
+@dataclass(frozen=True, slots=True)
 class ResumeSending:
     """Publish an update from the byte ``start`` on, since the gateway has the bytes before it."""
 
@@ -334,6 +341,7 @@ Instruction = (
     | SignDecline
     | SendAnswer
     | AskForReceipt
+    | AskForResult
     | ResumeSending
     | AbandonSending
     | SettleAnswer

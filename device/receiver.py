@@ -27,6 +27,7 @@ from fleetfed.shared.wire.masking import Cosign, suite_of
 from fleetfed.shared.wire.messages import Life, Manifest, Plan, Presence, Receipt, Revocations, RoundEnd
 from fleetfed.shared.wire.presence import read_presence
 from fleetfed.shared.wire.results import Results
+from fleetfed.shared.wire.selection import narrow, split_fraction
 from fleetfed.shared.wire.topics import BlobTopic, Broadcast, BroadcastTopic, MemberTopic, Topic, Verb, parse
 
 BROADCASTS: Final = (
@@ -130,11 +131,13 @@ class DeviceReceiver:
                 return self._receive_plan(payload, now)
             case BroadcastTopic(what=Broadcast.COSIGN):
                 return self._receive_cosign(payload, now)
-            case MemberTopic(member=self.certificate.id, verb=Verb.RECEIPT):
+            case MemberTopic(member=self.certificate.id, verb=Verb.RECEIPT) if (
+                parse_head(payload).header.kind is not MessageKind.RESULTS
+            ):
                 receipt, head, by = verifier.open(payload, Receipt, kind=MessageKind.RECEIPT, now=now)
                 self._check_node(by, "a receipt")
                 return ReceiptArrived(receipt, head.header.issued_at)
-            case BroadcastTopic(what=Broadcast.RESULTS):
+            case BroadcastTopic(what=Broadcast.RESULTS) | MemberTopic(member=self.certificate.id, verb=Verb.RECEIPT):
                 results, _, by = verifier.open(payload, Results, kind=MessageKind.RESULTS, now=now)
                 self._check_node(by, "results")
                 return ResultsArrived(results)
@@ -154,6 +157,7 @@ class DeviceReceiver:
         return None
 
     def _receive_plan(self, payload: bytes, now: int) -> PlanArrived | RoundEnded:
+        payload, fraction = split_fraction(payload)
         head = parse_head(payload)
         if head.header.kind is MessageKind.ROUND_END:
             end, _, _ = self._verifier.open(payload, RoundEnd, kind=MessageKind.ROUND_END, now=now)
@@ -161,7 +165,7 @@ class DeviceReceiver:
         plan, head, _ = self._verifier.open(payload, Plan, kind=MessageKind.PLAN, now=now)
         if not plan.opened <= plan.deadline <= plan.expires:
             raise RemoteProtocolError(RejectReason.MALFORMED, f"plan {plan.round}: its times are out of order")
-        signed = SignedPlan(plan, head.hash, head.header.sender)
+        signed = SignedPlan(narrow(plan, fraction), head.hash, head.header.sender)
         return PlanArrived(signed, self.check_plan(signed, now))
 
     def _receive_cosign(self, payload: bytes, now: int) -> CosignArrived:

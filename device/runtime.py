@@ -57,6 +57,7 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import Life
 from fleetfed.shared.wire.presence import format_mismatch
 from fleetfed.shared.wire.progress import Progress
+from fleetfed.shared.wire.results import result_request
 from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
 
 _log = logging.getLogger(__name__)
@@ -485,6 +486,8 @@ class DeviceRuntime:
                 if self._store.has_message(answer):
                     pending = answer.fate is Fate.PENDING
                     self._sender.ask(answer.message_id, self._store.message(answer), pending=pending)
+            case events.AskForResult(answer):
+                self._sender.send(Verb.UPDATE, result_request(answer.message_id))
             case events.ResumeSending(answer, start):
                 self._sender.resume(answer.message_id, self._store.message(answer), start=start)
             case events.AbandonSending(message_id):

@@ -17,7 +17,8 @@ Rules (`docs/protocol.md`, "Device"):
    It sends the same bytes again where the gateway lacks them.
 2. A plan waits for its model, which may be the newest one or the one before it. A plan that newer trust metadata may
    allow waits for that metadata, until the link has been idle for `TRUST_WAIT`.
-3. A later plan, the end of the round, or the plan's deadline stops training; the device then does not answer the plan.
+3. A later plan, the end of the round, its close at the gateway, or the plan's deadline stops training; the device then
+   does not answer the plan.
 4. A rejection is final, except for `RejectReason.OVERLOADED`, which asks the device to try later. Until the result of
    an update is known, it is taken as counted if it has a receipt, and as not counted if it has none; the device asks
    the gateway for a missing receipt even when the round is over.
@@ -39,6 +40,7 @@ from fleetfed.device.events import (
     Announce,
     AnswerStored,
     AskForReceipt,
+    AskForResult,
     CancelTraining,
     Connected,
     CosignArrived,
@@ -77,7 +79,7 @@ from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import Digest, MessageId
 from fleetfed.shared.wire.fields import Bytes16, Bytes32, Count, Millis, Positive
 from fleetfed.shared.wire.messages import DeclineReason, Outcome, Plan, Receipt, RoundEnd
-from fleetfed.shared.wire.results import KEPT_ROUNDS, Results
+from fleetfed.shared.wire.results import KEPT_ROUNDS, Results, short_id
 from fleetfed.shared.wire.selection import is_invited
 
 # --- Durable state ----------------------------------------------------------------------------------------------------
@@ -280,8 +282,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             case RoundEnded(end):
                 return self._on_round_end(end, now)
             case ResultsArrived(results):
-                self._results = results
-                return self._record_results()
+                return self._on_results(results)
             case Connected():
                 self._online = True
                 return [Announce(), *self._resend_answer(now)]
@@ -294,7 +295,11 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             case NodeReady(retained):
                 # The retained copy arrives after each connect, when the device has just sent everything. A live message
                 # means that the gateway started: not every broker sends it the retained presence of devices.
-                return [] if retained or not self._online else [Announce(), *self._resend_answer(now)]
+                return (
+                    []
+                    if retained or not self._online
+                    else [Announce(), *self._resend_answer(now), *self._ask_for_results()]
+                )
             case ReadinessChanged(ready):
                 self._resting = not ready
                 if self._resting and self.state is DeviceState.TRAINING:
@@ -418,7 +423,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         signed = self._plan
         assert signed is not None
         plan = signed.plan
-        if now >= plan.deadline:
+        if now >= plan.deadline or self._is_closed:
             return self._abandon_plan("missed")
         if self._verdict.undecided:
             final = dataclasses.replace(self._verdict, undecided=False)
@@ -524,7 +529,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         if receipt.reason is None:
             if answer is self.answer and self.state is DeviceState.SENDING and self._training_done:
                 self._delivery_time = now - self._training_done
-            return [*self._set_fate(answer, Fate.ACCEPTED, ""), *self._record_results()]
+            return [*self._set_fate(answer, Fate.ACCEPTED, ""), *self._record_results(), *self._ask_for_results()]
         unknown = answer.kind is AnswerKind.UPDATE and receipt.reason in _ROUND_UNKNOWN
         fate = Fate.UNANSWERED if unknown else Fate.REFUSED
         return self._set_fate(answer, fate, str(receipt.reason), receipt.detail[:300])
@@ -580,6 +585,26 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             return self._stop_sending(now) if answer.fate is Fate.PENDING else []
         return self._end_current_plan(now) if self._latest_round <= end.round else []
 
+    def _on_results(self, results: Results) -> list[Instruction]:
+        broadcast, self._results = self._results, results
+        out = self._record_results()
+        if results.about:
+            # An answer to this device may be older than the last broadcast.
+            self._results = broadcast
+            return out
+        out += self._ask_for_results()
+        return out + self._abandon_plan() if self._is_working and self._is_closed else out
+
+    @property
+    def _is_closed(self) -> bool:
+        """Whether the gateway has said that it takes no more updates for the current plan."""
+        return self._plan is not None and self._results.closed == short_id(self._plan.hash)
+
+    def _ask_for_results(self) -> list[Instruction]:
+        """Ask about the accepted updates that are still undecided, although their rounds have results."""
+        undecided = (each for each in self._answers if each.fate is Fate.ACCEPTED and each.undecided)
+        return [AskForResult(each) for each in undecided if self._results.of(each.plan)]
+
     def _record_results(self) -> list[Instruction]:
         """Record which accepted updates are counted, as far as that has become known.
 
@@ -597,6 +622,8 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         result, rounds = self._results.of(answer.plan), self._results.rounds
         if result is not None:
             reason = result.reason_against(answer.message_id)
+            if result.abridged and not reason and self._results.about != short_id(answer.message_id):
+                return None
             return _void(answer, reason) if reason else dataclasses.replace(answer, version=result.version)
         if len(rounds) == KEPT_ROUNDS and answer.round < rounds[0].round:
             return dataclasses.replace(answer, reason=_TOO_OLD)

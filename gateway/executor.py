@@ -38,6 +38,7 @@ from fleetfed.shared.wire.limits import MAX_LISTED, MAX_USAGE
 from fleetfed.shared.wire.masking import Cosign
 from fleetfed.shared.wire.messages import Proposal, Receipt, Reveal
 from fleetfed.shared.wire.results import Results
+from fleetfed.shared.wire.selection import split_fraction
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 
 _log = logging.getLogger(__name__)
@@ -145,6 +146,11 @@ class InstructionExecutor:
     def _publish_results(self, results: Results) -> None:
         signed = self._sign(MessageKind.RESULTS, results).encode() if results != Results() else b""
         self._writer.send(lambda: self._below.retain(self._site.broadcast(Broadcast.RESULTS), signed))
+
+    def send_results(self, device: str, update: bytes) -> None:
+        """Send a device the results of the last rounds as they concern one of its updates."""
+        signed = self._sign(MessageKind.RESULTS, self._machine.results.about(update)).encode()
+        self._writer.send(lambda: self._publish_receipt(MemberKind.DEVICE, device, signed))
 
     async def drain(self) -> None:
         """Wait until every message was sent or given up."""
@@ -383,6 +389,11 @@ class InstructionExecutor:
             self._cosign = signed.encode()
         self._writer.store(rows.round_rows(event, secrets=secrets, cosign=self._cosign))
         _log.info("round %d is open: %s mode, model version %d", plan.round, plan.mode, plan.model_version)
+        if (fraction := split_fraction(event.raw)[1]) < 1:
+            text = (
+                "round %d: selected %.1f %% of the devices, because one sum holds %d; raise rounds.cohort_cap for more"
+            )
+            _log.info(text, plan.round, 100 * fraction, plan.quorum.cohort_cap)
 
     def _store_update(self, update: ev.UpdateArrived) -> None:
         assert self._sum is not None

@@ -28,6 +28,7 @@ from fleetfed.gateway.state import PreviousRound
 from fleetfed.shared.errors import RemoteProtocolError, StorageError
 from fleetfed.shared.wire.envelope import Digest, MessageId, decode_message, parse_head
 from fleetfed.shared.wire.messages import Commit, Plan, Proposal
+from fleetfed.shared.wire.selection import narrow, split_fraction
 
 _SCHEMA: Final = """
 CREATE TABLE IF NOT EXISTS facts (name TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID;
@@ -74,7 +75,7 @@ def round_rows(event: ev.StoreRound, *, secrets: bytes = b"", cosign: bytes = b"
         (_FACT, ("sizes", json.dumps(event.sizes).encode())),
         (_FACT, ("awaited", json.dumps([event.devices, event.gateways]).encode())),
         (_FACT, ("last_round", str(event.round).encode())),
-        (_FACT, (_COUNTED + parse_head(event.raw).header.sender.hex(), str(event.round).encode())),
+        (_FACT, (_COUNTED + parse_head(split_fraction(event.raw)[0]).header.sender.hex(), str(event.round).encode())),
         *([("INSERT INTO secrets VALUES (?)", (secrets,))] if secrets else []),
         *([(_FACT, ("cosign", cosign))] if cosign else []),
     ]
@@ -317,7 +318,8 @@ class Journal:
         )
 
     def _record(self, facts: dict[str, bytes]) -> SavedRound:
-        plan = decode_message(Plan, facts["plan"])[0]
+        signed, fraction = split_fraction(facts["plan"])
+        plan = narrow(decode_message(Plan, signed)[0], fraction)
         devices, gateways = json.loads(facts.get("awaited", b"[[], []]"))
         record = SavedRound(
             plan=plan, hash=Digest(facts["plan_hash"]), devices=frozenset(devices), gateways=frozenset(gateways)

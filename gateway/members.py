@@ -162,6 +162,16 @@ class Members:
         """Return the members that a round invites if it opens now, sleeping ones included."""
         return (name for name, member in self._known[kind].items() if member.life in _INVITED)
 
+    def candidates(self, labels: Mapping[str, str]) -> tuple[list[str], int]:
+        """Return the invited devices that have these labels, and the number of invited devices below other gateways."""
+        own = [
+            name
+            for name, each in self.devices()
+            if each.life in _INVITED and labels.items() <= each.presence.labels.items()
+        ]
+        below = (each.census for each in self._known[MemberKind.GATEWAY].values() if each.life in _INVITED)
+        return own, _bounded(0, (census.ready + census.sleeping for census in below if census))
+
     def delayed(self) -> Iterator[str]:
         """Return the devices whose time for a round begins later: they are asleep, or in a long transfer."""
         return (name for name, each in self.devices() if each.life is Life.SLEEPING or each.presence.transfer)

@@ -45,7 +45,8 @@ from fleetfed.shared.wire.messages import (
     RoundEnd,
 )
 from fleetfed.shared.wire.presence import format_mismatch, read_presence
-from fleetfed.shared.wire.results import Results
+from fleetfed.shared.wire.results import Results, parse_result_request
+from fleetfed.shared.wire.selection import narrow, split_fraction
 from fleetfed.shared.wire.topics import (
     CLOUD_SITE,
     BlobTopic,
@@ -226,6 +227,8 @@ class GatewayReceiver:
                 presence = self._uplinks.link(member, parse_link(payload))
                 if presence is not None:
                     self._emit_in_order(ev.PresenceArrived(kind=kind, member=member, presence=presence))
+            case Verb.UPDATE if update := parse_result_request(payload):
+                self._executor.send_results(member, update)
             case Verb.UPDATE:
                 self._chunk(self._updates, MemberKind.DEVICE, member, payload, self._update_complete)
             case Verb.PROPOSE:
@@ -483,13 +486,15 @@ class GatewayReceiver:
                 self._commit(payload)
 
     def _plan(self, payload: bytes) -> None:
-        if parse_head(payload).header.kind is MessageKind.ROUND_END:
+        signed, fraction = split_fraction(payload)
+        if parse_head(signed).header.kind is MessageKind.ROUND_END:
             end, head, _ = self._open(payload, RoundEnd, MessageKind.ROUND_END)
             self._on_event(ev.RoundEndArrived(round=end.round, plan=end.plan, raw=payload, signer=head.header.sender))
             return
-        plan, head, _ = self._open(payload, Plan, MessageKind.PLAN)
+        plan, head, _ = self._open(signed, Plan, MessageKind.PLAN)
         # A plan that the owners' policy forbids is neither published at the site nor answered.
         self._verifier.check_plan(plan, now=self._clock())
+        plan = narrow(plan, fraction)
         self._on_event(ev.UpstreamPlanArrived(plan=plan, hash=head.hash, raw=payload, signer=head.header.sender))
 
     def _node(self, presence: Presence, *, live: bool) -> None:

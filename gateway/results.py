@@ -9,7 +9,6 @@ when it sends the update again.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Annotated
 
@@ -20,6 +19,7 @@ from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.envelope import MessageId
 from fleetfed.shared.wire.results import (
     KEPT_ROUNDS,
+    MOST_LISTED,
     Results,
     RoundResult,
     contains_id,
@@ -37,14 +37,24 @@ class SiteRound:
     Attributes:
         result: as published at the site; until the round is settled, it assumes that the revealed sum counts.
         accepted: packed names of the updates that were accepted here and below.
+        below: those of them that were accepted below.
         proposal: name of this gateway's proposal; empty if there was none.
         settled: whether the tier above has published its result.
     """
 
     result: RoundResult
     accepted: Annotated[bytes, Length(0, 8 * limits.MAX_COHORT)]
+    below: Annotated[bytes, Length(0, 8 * limits.MAX_COHORT)] = b""
     proposal: Annotated[bytes, Length(0, 8)] = b""
     settled: bool = False
+
+    def published(self) -> RoundResult:
+        """Return the result for the whole site, without its own devices' updates if many of them are left out."""
+        if len(b"".join(self.result.left_out.values())) <= 8 * MOST_LISTED:
+            return self.result
+        below = unpack_ids(self.below)
+        kept = {why: unpack_ids(names) & below for why, names in self.result.left_out.items()}
+        return replace(self.result, abridged=True, left_out={why: pack_ids(ids) for why, ids in kept.items() if ids})
 
     def settle(self, above: RoundResult) -> SiteRound:
         """Return this round, settled by the result of the tier above."""
@@ -98,8 +108,16 @@ class SiteResults:
 
     def published(self) -> Results:
         """Return the results for the site: settled rounds with accepted updates, and the last closed plan."""
-        settled = latest(each.result for each in self._rounds if each.settled and each.accepted)
+        settled = latest(each.published() for each in self._rounds if each.settled and each.accepted)
         return replace(settled, closed=self._closed)
+
+    def about(self, update: bytes) -> Results:
+        """Return the results for the site, complete for the update with this short id and for no other."""
+        rounds = []
+        for each in (each for each in self._rounds if each.settled and each.accepted):
+            left_out = {why: update for why, names in each.result.left_out.items() if contains_id(names, update)}
+            rounds.append(replace(each.result, abridged=True, left_out=left_out))
+        return Results(rounds=tuple(rounds), about=update)
 
     def close(self, plan: bytes) -> bool:
         """Record that the round of this plan accepts no more proposals; return whether that is new."""
@@ -135,7 +153,7 @@ class SiteResults:
 def _round_of(record: SavedRound) -> SiteRound:
     commit = record.commit
     accepted = {update.message_id for update in record.accepted.values()} | record.void.keys()
-    below: Iterable[MessageId] = (each for child in record.children.values() for each in child.members)
+    below = [each for child in record.children.values() for each in child.members]
     result = RoundResult(round=record.plan.round, plan=short_id(record.hash), reason=_reason_against_all(record))
     if commit is not None and not result.reason:
         why = dict(record.void)
@@ -149,6 +167,7 @@ def _round_of(record: SavedRound) -> SiteRound:
     return SiteRound(
         result=result,
         accepted=pack_ids(accepted.union(below)),
+        below=pack_ids(below),
         proposal=b"" if record.proposal is None else short_id(record.proposal.message_id),
     )
 

@@ -3,8 +3,9 @@
 Rules (docs/protocol.md, Gateway 2 to 7):
 
 - ``open``: updates, declines and proposals from below are accepted. It closes when every expected gateway has proposed
-  and the quorum's fraction of the expected devices has answered, at `close_time`, or once the tier above accepts no
-  more proposals. If the plan limits the time for training, a quorum waits until slow devices have had that time.
+  and the quorum's fraction of the expected devices has answered, when it is full, at `close_time`, or
+  once the tier above accepts no more proposals. If the plan limits the time for training, a quorum waits
+  until slow devices have had that time.
   No quorum closes a site that lacks updates or owners for a minimum, while its awaited devices can still bring them.
   A site without a quorum closes with fewer answers once devices have had that time twice, unless they are asleep or
   in a long transfer.
@@ -346,6 +347,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         return True
 
     def _check_room(self, device: str, message_id: MessageId, size: int, now: int) -> None:
+        if self.is_full and device not in self.record.accepted:
+            raise RemoteProtocolError(RejectReason.COHORT_FULL, f"{self.contributors} contributors")
         if self.state is not RoundState.OPEN or now >= close_time(self.record.plan, self.context.level):
             raise RemoteProtocolError(RejectReason.LATE, f"the round is {self.state} here")
         if device in self.record.accepted:
@@ -353,8 +356,6 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         # Senders choose their message ids, and journal and commit identify updates by these alone.
         if message_id in self._device_of or any(message_id in c.members for c in self.record.children.values()):
             raise RemoteProtocolError(RejectReason.CONFLICT, "another device's update has this message id")
-        if self.contributors >= self.record.plan.quorum.cohort_cap:
-            raise RemoteProtocolError(RejectReason.COHORT_FULL, f"{self.contributors} contributors")
         if self._bytes + size > self.context.journal_limit:
             raise RemoteProtocolError(RejectReason.OVERLOADED, f"the journal holds {self._bytes} bytes")
 
@@ -458,7 +459,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         """Return the time at which the open round closes if nothing more arrives, in unix milliseconds."""
         plan = self.record.plan
         latest = close_time(plan, self.context.level)
-        if self._closed_above:
+        if self._closed_above or self.is_full:
             return 0
         if not self.expected_gateways <= self.record.children.keys():
             return latest
@@ -712,6 +713,11 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
     def contributors(self) -> int:
         """Number of updates accepted here and proposed from below."""
         return len(self.record.accepted) + sum(len(child.members) for child in self.record.children.values())
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the sum has no room for another update."""
+        return self.contributors >= self.record.plan.quorum.cohort_cap
 
     @property
     def answered(self) -> int:

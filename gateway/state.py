@@ -4,6 +4,7 @@ Rules (docs/protocol.md, Gateway):
 
 - A plan is valid if its round number exceeds all before. It is published at the site once the model that it names is
   served there; until then it waits (``waiting``).
+- Where a plan selects more devices than one sum holds, it is published with a narrower selection.
 - A later plan, or the end of the round, ends the round at once, and its journal is deleted. The results of the last
   rounds are kept (`results`), since their devices may have been away.
 - The highest round is stored for each coordinator's key. When the owners remove a key, its rounds and its counter are
@@ -30,6 +31,7 @@ from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.envelope import Digest, Head
 from fleetfed.shared.wire.messages import Census, Training
 from fleetfed.shared.wire.results import Results
+from fleetfed.shared.wire.selection import fraction_with_room, narrow, with_fraction
 from fleetfed.shared.wire.topics import MemberKind
 from fleetfed.shared.wire.update import UpdateExtension
 
@@ -260,8 +262,10 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         if (self.round.answered, self.round.state) != before:
             self._schedule_census(now)
         closed = self.round.state is not RoundState.OPEN
-        # Gateways below, if there are any, learn that the round accepts no more proposals.
-        if closed and self.members.level and self.results.close(self.round.record.hash):
+        # Gateways below, if there are any, learn that the round accepts no more proposals. So do the devices that
+        # a full round has no room for, so that they stop training.
+        crowded = self.round.is_full and len(self.round.expected) > self.round.answered
+        if closed and (self.members.level or crowded) and self.results.close(self.round.record.hash):
             instructions += self._publish_results()
         return instructions
 
@@ -310,7 +314,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         pending, served = self._pending, self.served
         if pending is None or served is None or served.version < pending.plan.model_version:
             return []
-        plan, self._pending = pending.plan, None
+        pending, self._pending = self._with_room(pending), None
+        plan = pending.plan
         try:
             if now >= plan.expires:
                 raise RemoteProtocolError(RejectReason.EXPIRED, "its model came too late")
@@ -336,6 +341,14 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             # The set of updates is final, so devices that got the plan now would train in vain.
             return [store, *self._to_round(early, now)]
         return [store, ev.RelayPlan(pending.raw), *self._to_round(TimerFired(), now)]
+
+    def _with_room(self, event: ev.UpstreamPlanArrived) -> ev.UpstreamPlanArrived:
+        """Return the plan, narrowed if it selects more devices below this gateway than one sum holds."""
+        devices, others = self.members.candidates(event.plan.eligibility.labels)
+        fraction = fraction_with_room(event.plan, event.hash, devices=devices, others=others)
+        if fraction >= event.plan.eligibility.fraction:
+            return event
+        return replace(event, plan=narrow(event.plan, fraction), raw=with_fraction(event.raw, fraction))
 
     def _begin(self, record: SavedRound, ring: Ring, now: int) -> RoundMachine:
         # A member that was too slow for other settings may be fast enough for these. Frozen statistics save no time,

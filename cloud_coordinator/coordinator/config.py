@@ -105,7 +105,9 @@ class RoundSettings:
         start_when: devices that must be ready or asleep before a round opens; fewer once some of them are revoked, or
             away for more than 15 seconds.
         fraction, labels, minimum_examples: which devices take part (`messages.Eligibility`).
-        quorum_fraction, quorum_minimum, cohort_cap: when a round closes and counts (`messages.Quorum`).
+        quorum_fraction, quorum_minimum: when a round closes and counts (`messages.Quorum`).
+        cohort_cap: most updates in the sum of one gateway, with those below it. A gateway with more devices selects
+            fewer, others in each round. A larger cap makes masked updates larger.
         quorum_overdue: the part of a site's devices that is enough once the others have had their training time twice,
             unless one of them is asleep. It does not apply to ``quorum_fraction = 1``, which waits for every device.
         patience: the training time of each round, as a multiple of what the median device took in the last one. Slower

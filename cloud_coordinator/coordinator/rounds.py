@@ -831,7 +831,7 @@ class RoundSum:
 
     Args:
         ring: of the plan.
-        capacity: the plan's cohort limit.
+        capacity: the plan's cohort limit. A total beyond it gets wider lanes.
     """
 
     def __init__(self, ring: Ring, *, capacity: int) -> None:
@@ -841,7 +841,11 @@ class RoundSum:
     def add(self, gateway: str, parts: tuple[PartialSum, ...], *, apart: bool = False) -> None:
         """Add a gateway's checked sums; also keep each of them ``apart``, which takes the memory of one vector."""
         for part in parts:
-            self._total.merge(part)
+            if self._total.count + part.count > self._total.capacity:
+                wide = part.ring.widened()
+                before = self._total.report().in_ring(wide)
+                self._total = Accumulator(wide, capacity=wide.capacity, words=before.words, count=before.count)
+            self._total.merge(part.in_ring(self._total.ring))
         if apart:
             self._parts[gateway] = parts
 

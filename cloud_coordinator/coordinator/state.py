@@ -150,7 +150,7 @@ class Round:
         opened: when it began.
         expires: when it closes, even if gateways are missing.
         minimum: fewest contributors for a version.
-        cohort_cap: most contributors.
+        cohort_cap: most contributors of one gateway.
         awaited: gateways to wait for.
         rules: of each site, in split mode.
         evaluation: whether devices only measure the model.
@@ -230,7 +230,7 @@ class Round:
                 excluded[member.head.hex()] = RejectReason.DUPLICATE
             elif member.seed and (member.seed in self.seeds or member.seed in seeds):
                 excluded[member.head.hex()] = RejectReason.REUSED_SEED
-            elif len(self.holder) + len(members) >= self.cohort_cap:
+            elif len(members) >= self.cohort_cap:
                 excluded[member.head.hex()] = RejectReason.COHORT_FULL
             else:
                 devices.add(member.device)
@@ -287,7 +287,7 @@ class Round:
             assert exchange.reveal is None or exchange.commit is not None, (gateway, exchange)
             assert 0 <= exchange.contributors <= (exchange.members if exchange.reveal else 0), (gateway, exchange)
         assert set(held) <= set(self.exchanges), held
-        assert self.committed <= self.cohort_cap, self.committed
+        assert max(held.values(), default=0) <= self.cohort_cap, held
 
 
 # --- Devices that a round needs ---------------------------------------------------------------------------------------

@@ -15,13 +15,13 @@ that some hundred contributions go through.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import numpy as np
 
 from fleetfed.shared.aggregate.body import decode_body, encode_body, max_body
-from fleetfed.shared.aggregate.lanes import LaneLayout, Values, Words, levels
+from fleetfed.shared.aggregate.lanes import WORD_BITS, LaneLayout, Values, Words, levels
 from fleetfed.shared.aggregate.meta import MetaLayout, MetaSum, PrivateMeta
 from fleetfed.shared.errors import LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.metric import Metric
@@ -32,6 +32,7 @@ _WORTHWHILE: Final = 16
 """Contributions that must fit 16 bits: to add one of bytes to such a sum takes a tenth of the time that lanes take."""
 _NARROW_SIZE: Final = 8 << 20
 """Bytes that this may take beside the words."""
+_LARGEST_FLEET: Final = 10_000_000
 _HEADROOM: Final = 8
 """Standard deviations of noise that a lane has room for: one coordinate in 10**15 exceeds it."""
 
@@ -117,6 +118,11 @@ class Ring:
             low, high = (middle, high) if self.limit(middle) <= self.layout.lane_max else (low, middle)
         return low
 
+    def widened(self) -> Ring:
+        """Return the same arithmetic with a word for each value, in which the sums of any fleet can be added."""
+        private = None if self.noise is None else self.noise.meta(_LARGEST_FLEET)
+        return replace(self, layout=replace(self.layout, lane_bits=WORD_BITS), meta=replace(self.meta, private=private))
+
     @property
     def own_limit(self) -> int:
         """Largest magnitude of a value as its device sends it."""
@@ -146,6 +152,12 @@ class PartialSum:
     def values(self) -> Values:
         """Return the lanes' sums, shape (dimension,)."""
         return self.ring.layout.unpack(self.words)[0]
+
+    def in_ring(self, ring: Ring) -> PartialSum:
+        """Return the same unmasked sum in a ring with wider lanes."""
+        if ring == self.ring:
+            return self
+        return PartialSum(ring, ring.layout.pack(*self.ring.layout.unpack(self.words)), self.count)
 
     def meta(self) -> MetaSum:
         """Return what the meta words say.

@@ -295,7 +295,8 @@ class Quorum:
         minimum: fewest contributors, fleet-wide, for the result to become a version.
         share: ``minimum`` as a fraction of the fleet's selected devices. A gateway sees its own site alone, so it waits
             for updates from this fraction of its devices.
-        cohort_cap: most contributors to one sum; the lanes are sized for it.
+        cohort_cap: most contributors to one gateway's sum; the lanes are sized for it. A gateway with more devices
+            narrows the selection (`selection`).
     """
 
     fraction: Fraction = 1.0

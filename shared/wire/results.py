@@ -2,7 +2,8 @@
 
 A receipt says that a message is durable; these results say whether a model version holds it. Nearly always all that was
 accepted counts, so only what does not is listed. Every tier says it in its own words: the coordinator to its gateways,
-each gateway to its devices and to the gateways below it.
+each gateway to its devices and to the gateways below it. A gateway lists at most `MOST_LISTED` of its own devices'
+updates per round. Beyond that each device asks about its own, so that what it receives does not grow with its site.
 
 >>> result = RoundResult(round=7, plan=bytes(8), version=8, left_out={"outlier": name(b"d" * 16)})
 >>> result.reason_against(b"d" * 16), result.reason_against(b"e" * 16)
@@ -21,7 +22,9 @@ from fleetfed.shared.wire.fields import Count, Label, Positive
 
 KEPT_ROUNDS: Final = 8
 """Rounds whose results are published. A device that was away for longer does not learn what became of its update."""
+MOST_LISTED: Final = 8
 _NAME: Final = 8
+_REQUEST: Final = b"FFA1"
 
 PlanName = Annotated[bytes, Length(_NAME, _NAME)]
 Reason = Annotated[str, Length(0, 100)]
@@ -62,6 +65,7 @@ class RoundResult:
             the version that they measured.
         reason: why none counts; empty where there is a version.
         left_out: by reason, the messages that do not count: the first 8 bytes of each id, sorted, end to end.
+        abridged: whether ``left_out`` omits updates of the site's own devices, which must ask (`result_request`).
     """
 
     round: Positive
@@ -71,6 +75,7 @@ class RoundResult:
     left_out: Annotated[dict[Label, Annotated[bytes, Length(0, limits.MAX_RESULTS)]], Length(0, 64)] = field(
         default_factory=dict
     )
+    abridged: bool = False
 
     def reason_against(self, message_id: bytes) -> str:
         """Return why an accepted message does not count; empty if it does."""
@@ -85,16 +90,28 @@ class Results:
 
     Attributes:
         rounds: oldest first.
-        closed: the first 8 bytes of the hash of the last plan for which this node takes no more proposals of gateways
-            below, as it has made its own. Empty at the coordinator, which takes them until it ends the round.
+        closed: the first 8 bytes of the hash of the last plan for which this gateway takes no more proposals or
+            updates. It is set where gateways are below, or where the round is full. Empty at the coordinator.
+        about: in the answer to a `result_request`, the update that abridged results are complete for.
     """
 
     rounds: Annotated[tuple[RoundResult, ...], Length(0, KEPT_ROUNDS)] = ()
     closed: Annotated[bytes, Length(0, _NAME)] = b""
+    about: Annotated[bytes, Length(0, _NAME)] = b""
 
     def of(self, plan: bytes) -> RoundResult | None:
         """Return the result of the round with this plan hash."""
         return next((each for each in self.rounds if each.plan == short_id(plan)), None)
+
+
+def result_request(message_id: bytes) -> bytes:
+    """Return the frame with which a device asks for the results that concern one of its updates."""
+    return _REQUEST + short_id(message_id)
+
+
+def parse_result_request(frame: bytes) -> bytes:
+    """Return the short id in a `result_request`; empty if the frame is not one."""
+    return frame[len(_REQUEST) :] if frame.startswith(_REQUEST) and len(frame) == len(_REQUEST) + _NAME else b""
 
 
 def latest(rounds: Iterable[RoundResult]) -> Results:

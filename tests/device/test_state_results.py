@@ -118,3 +118,22 @@ def test_an_aborted_round_is_enough_where_a_gateway_tells_no_results() -> None:
     end = RoundEnd(round=1, plan=hash_of(1), outcome=Outcome.ABORTED, reason="operator")
     assert driver(events.RoundEnded(end)) == learned(replace(ACCEPTED, fate=Fate.VOID, reason="operator"))
     assert driver.plan(2) == [events.Train(signed(2), held(1))]
+
+
+@pytest.mark.parametrize("reason", ["", "outlier"])
+def test_a_device_asks_about_its_update_where_the_results_are_abridged(reason: str) -> None:
+    driver, own = started(ACCEPTED), short_id(ACCEPTED.message_id)
+    abridged = replace(result(), abridged=True)
+    assert driver(told(abridged)) == [events.AskForResult(ACCEPTED)]
+    assert events.AskForResult(ACCEPTED) in driver(events.NodeReady(False))
+    assert driver(events.ResultsArrived(Results(rounds=(abridged,), about=b"another!"))) == []
+    complete = replace(abridged, left_out={reason: own} if reason else {})
+    after = replace(ACCEPTED, fate=Fate.VOID, reason=reason) if reason else replace(ACCEPTED, version=2)
+    assert driver(events.ResultsArrived(Results(rounds=(complete,), about=own))) == learned(after)
+
+
+def test_no_device_trains_for_a_round_that_its_gateway_has_closed() -> None:
+    closed, plan = events.ResultsArrived(Results(closed=short_id(hash_of(2)))), events.PlanArrived(signed(2))
+    training, late = started(ACCEPTED), started(ACCEPTED)
+    assert kinds(training(plan, closed)) == ["Train", "CancelTraining", "RecordRound"]
+    assert late(closed, plan) == [events.RecordRound(2, "missed")]

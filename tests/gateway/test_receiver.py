@@ -395,8 +395,9 @@ async def test_a_late_update(scene: Scene) -> None:
 
 
 async def test_more_contributors_than_the_lanes_are_sized_for(gateway: GatewayHarness) -> None:
-    gateway.present("d-a", "d-b", DEVICE)
+    gateway.present("d-a", "d-b")
     plan, hash = gateway.open_round(cohort=2)
+    gateway.present(DEVICE)
     for name in ("d-a", "d-b"):
         gateway.update(name, gateway.fleet.update(name, plan, hash))
     await gateway.quiet()

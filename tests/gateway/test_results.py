@@ -12,7 +12,7 @@ from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire.chunks import split
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Proposal
-from fleetfed.shared.wire.results import KEPT_ROUNDS, Results, RoundResult, pack_ids, short_id
+from fleetfed.shared.wire.results import KEPT_ROUNDS, Results, RoundResult, pack_ids, result_request, short_id
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
 
 DEVICES = ("d-0", "d-1", "d-2")
@@ -71,6 +71,23 @@ async def test_whom_the_commit_excludes_is_told_why(gateway: GatewayHarness) -> 
     await gateway.quiet()
     (result,) = published(gateway).rounds
     assert [result.reason_against(updates[device].id) for device in DEVICES] == ["", "duplicate", ""]
+
+
+async def test_many_updates_that_do_not_count_make_no_list_and_each_device_can_ask(
+    gateway: GatewayHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fleetfed.gateway.results.MOST_LISTED", 1)
+    hash, updates = await revealed(gateway, "d-1", "d-2")
+    gateway.end_round(1, hash)
+    hear(gateway, RoundResult(round=1, plan=short_id(hash), version=2))
+    for device, message in updates.items():
+        gateway.receiver.receive(gateway.site.up(MemberKind.DEVICE, device, Verb.UPDATE), result_request(message.id))
+    await gateway.quiet()
+    assert published(gateway).rounds == (RoundResult(round=1, plan=short_id(hash), version=2, abridged=True),)
+    for device, message in updates.items():
+        answer = opened(gateway.below.on(gateway.site.down(MemberKind.DEVICE, device, Verb.RECEIPT))[-1], Results)
+        assert answer.about == short_id(message.id)
+        assert answer.rounds[0].left_out == ({} if device == "d-0" else {"duplicate": answer.about})
 
 
 async def test_whose_bucket_was_dropped_above_is_told(gateway: GatewayHarness) -> None:

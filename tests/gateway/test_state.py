@@ -29,6 +29,7 @@ from fleetfed.shared.on_demand import Workload
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import Life, Presence, Training
 from fleetfed.shared.wire.results import Results, pack_ids
+from fleetfed.shared.wire.selection import is_selected, split_fraction
 from fleetfed.shared.wire.topics import MemberKind
 
 
@@ -459,6 +460,32 @@ def test_absent_devices_may_complete_a_masked_sum_that_has_too_few_members() -> 
     long_rounds(site, *TEN[:5], rounds=5)
     assert site.round(*TEN[:5]) == 5, "enough members"
     assert site.round(*TEN[:3]) == 60, "two more are awaited"
+
+
+def test_a_crowded_site_gets_a_narrower_plan_that_outlives_a_restart(tmp_path: Path) -> None:
+    site, event = Site(*TEN), plan_event(1, cohort=4)
+    out = site.machine.handle(event, T0)
+    signed, fraction = split_fraction(next(each.raw for each in out if isinstance(each, ev.RelayPlan)))
+    assert signed == event.raw
+    assert site.machine.round is not None
+    assert site.machine.round.expected == {name for name in TEN if is_selected(event.hash, name, fraction)}
+    assert len(site.machine.round.expected) == 4
+    journal = Journal(tmp_path / "journal.db")
+    journal.write(round_rows(next(each for each in out if isinstance(each, ev.StoreRound))))
+    record = journal.load().record
+    journal.close()
+    assert record is not None
+    assert record.plan == site.machine.round.record.plan
+
+
+def test_a_round_that_latecomers_fill_tells_the_others_to_stop() -> None:
+    site, event = Site("d-0"), plan_event(1, cohort=2)
+    site.machine.handle(event, T0)
+    for name in TEN:
+        site.say(name, Life.READY)
+    site.machine.handle(update("d-1", plan=event.hash), T0)
+    out = site.machine.handle(update("d-2", plan=event.hash), T0)
+    assert ev.PublishResults(Results(closed=event.hash[:8])) in out
 
 
 def test_the_diagrams_show_every_state() -> None:

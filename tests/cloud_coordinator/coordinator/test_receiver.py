@@ -182,6 +182,12 @@ async def test_more_than_the_cohort_are_left_out(round_: Open) -> None:
     assert reasons(commit) == ["cohort_full"] * 2
 
 
+async def test_a_later_gateway_has_as_much_room_as_the_first(round_: Open) -> None:
+    for gateway in (round_.north, round_.south):
+        heads = [round_.update(f"{gateway.name}-{i}").message.head.encode() for i in range(6)]
+        assert len((await round_.propose(gateway, heads)).members) == 6 * 16
+
+
 async def _revoke(round_: Open, name: str) -> None:
     from fleetfed.shared.wire.messages import Command
 

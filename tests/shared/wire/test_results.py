@@ -37,4 +37,4 @@ def test_results_keep_the_newest_rounds_that_fit_one_message() -> None:
 
 def test_a_usual_message_costs_some_hundred_bytes() -> None:
     rounds = [RoundResult(round=number, plan=bytes(8), version=number + 1) for number in range(1000, 1008)]
-    assert len(codec.encode(latest(rounds))) < 500
+    assert len(codec.encode(latest(rounds))) < 600

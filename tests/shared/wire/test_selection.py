@@ -1,12 +1,17 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 
+import pytest
+from fleetfed_testing.signed_fleet import SignedFleet
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fleetfed.shared.wire.envelope import Digest
-from fleetfed.shared.wire.selection import is_selected
+from fleetfed.shared.errors import RemoteProtocolError
+from fleetfed.shared.wire.envelope import Digest, digest
+from fleetfed.shared.wire.messages import Plan
+from fleetfed.shared.wire.selection import fraction_with_room, is_selected, narrow, split_fraction, with_fraction
 
 devices = [f"d-{number:04}" for number in range(2000)]
 
@@ -28,3 +33,36 @@ def test_the_fraction_is_met_and_every_plan_draws_anew() -> None:
     for drawn in (first, second):
         assert 500 < len(drawn) < 700  # 600 expected, five standard deviations are 102
     assert 100 < len(first & second) < 260  # independent draws share 180
+
+
+def crowded(number: int, **quorum: int) -> tuple[Plan, Digest]:
+    plan, _ = SignedFleet().plan(1)
+    return replace(plan, quorum=replace(plan.quorum, **quorum)), digest(b"%d" % number)
+
+
+@pytest.mark.parametrize(("devices", "minimum", "selected"), [(20, 1, 20), (21, 1, 18), (500, 1, 18), (500, 20, 20)])
+def test_a_gateway_selects_as_many_of_its_devices_as_fit(devices: int, minimum: int, selected: int) -> None:
+    names, ever = [f"d-{number}" for number in range(devices)], set[str]()
+    for number in range(10):
+        plan, plan_hash = crowded(number, cohort_cap=20, minimum=minimum)
+        fraction = fraction_with_room(plan, plan_hash, devices=names, others=0)
+        chosen = {name for name in names if is_selected(plan_hash, name, fraction)}
+        assert len(chosen) == selected
+        ever |= chosen
+    assert len(ever) >= min(devices, 100), "others in each round"
+
+
+def test_a_gateway_leaves_room_for_chance_among_devices_that_it_only_counts() -> None:
+    for number in range(10):
+        plan, plan_hash = crowded(number, cohort_cap=1000)
+        fraction = fraction_with_room(plan, plan_hash, devices=[], others=3000)
+        assert 800 < sum(is_selected(plan_hash, f"d-{each}", fraction) for each in range(3000)) <= 1000
+
+
+def test_a_fraction_in_front_of_a_plan_can_only_narrow_it() -> None:
+    assert split_fraction(with_fraction(with_fraction(b"plan", 0.5), 0.25)) == (b"plan", 0.25)
+    plan = narrow(crowded(0)[0], 0.25)
+    assert narrow(plan, 0.5).eligibility.fraction == 0.25
+    for bad in (b"FFN1", *(with_fraction(b"plan", each) for each in (0.0, 1.5, float("nan")))):
+        with pytest.raises(RemoteProtocolError, match="malformed"):
+            split_fraction(bad)
