@@ -69,7 +69,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 3
     except BrokenPipeError:
         raise
-    except (FleetFedError, OSError) as error:
+    except (FleetFedError, OSError, MemoryError) as error:
         console.print_error("fleetfed-device", f"{type(error).__name__}: {error}")
         return 1
 

@@ -133,7 +133,7 @@ class ReadyConfig:
         celsius: the highest temperature of the machine; 0 for any.
         hours: local time of day, ``22:00-06:00``.
         network: names of the interfaces of which one must lead to other networks, such as ``["eth*", "wlan0"]``.
-        new_examples: examples that came since the last accepted update. It is for data in a file that grows.
+        new_examples: examples in ``data.path`` that were not there at the last accepted update.
         command: a command of your own; exit status 0 within ten seconds means ready. No shell sees it.
     """
 

@@ -230,7 +230,8 @@ def _array(value: Any, wanted: Mapping[str, Any]) -> NDArray[Any]:
         )
     if array.dtype.kind not in "biuf" or (dtype.kind == "i" and array.dtype.kind == "f"):
         raise ConfigError(f"{wanted['name']} holds {array.dtype}; this model takes {dtype}")
-    if array.dtype == np.uint8 and dtype.kind == "f" and (not wanted["range"] or wanted["range"][1] <= 1):
+    takes_raw = wanted["range"][1] > 1 if wanted["range"] else wanted.get("scaling") == "raw"
+    if array.dtype == np.uint8 and dtype.kind == "f" and not takes_raw:
         raise ConfigError(
             f"{wanted['name']} holds bytes, and this model takes {dtype} on the scale that it was trained on; for 0 to "
             "1 write x.astype('float32') / 255"

@@ -19,10 +19,14 @@ from fnmatch import fnmatch
 from pathlib import Path
 from typing import Final
 
+import numpy as np
+
 from fleetfed.device.config import PowerSource, ReadyConfig
+from fleetfed.shared import datafile, dataset
 from fleetfed.shared.clock import processor_seconds
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.files import write_atomic
+from fleetfed.shared.fingerprints import Fingerprints, count_new
 from fleetfed.shared.logs import make_thread
 
 _log = logging.getLogger(__name__)
@@ -33,6 +37,7 @@ _FIRST_LOOK: Final = 0.5
 """Seconds over which the load is measured before the first check."""
 _COMMAND_SECONDS: Final = 10.0
 _DEFAULT_ROUTE: Final = "00000000"
+_NONE: Final[Fingerprints] = np.empty(0, dtype=np.uint32)
 
 
 class Condition(StrEnum):
@@ -164,7 +169,7 @@ class Conditions:
     Args:
         settings: the table.
         data: the ``[data]`` table, whose examples are counted.
-        state: the state folder, which holds the number of examples at the last accepted update.
+        state: the state folder, which holds the fingerprints of the examples at the last accepted update.
         clock: the wall clock, in unix milliseconds.
         hardware: the machine to look at.
     """
@@ -184,8 +189,9 @@ class Conditions:
         self._clock = clock
         self._hardware = hardware or Hardware()
         self._stamp: object = None
-        self._examples = 0
-        self._trained = 0, 0
+        self._examples = _NONE
+        self._new: int | None = None
+        self._trained = 0, _NONE
 
     def check(self) -> Readiness:
         """Return whether all conditions hold."""
@@ -252,21 +258,20 @@ class Conditions:
             raise _UnmetError(f"the network is reached through {interface}, allowed {allowed}")
 
     def _check_examples(self) -> None:
-        # Fewer examples than at the last update mean that the file was begun anew.
-        used = int(_read(self._used_file, "0"))
-        now = self._count_examples()
-        new = now - used if now >= used else now
-        if new < self._settings.new_examples:
-            raise _UnmetError(f"{new} new examples since the last update, wanted {self._settings.new_examples}")
-
-    def _count_examples(self) -> int:
-        from fleetfed.shared import datafile, dataset
-
         stamp = dataset.source_stamp(self._data)
         if stamp != self._stamp:
             assert self._data.path is not None
-            self._examples, self._stamp = datafile.count_rows(self._data.path), stamp
-        return self._examples
+            self._examples, self._stamp, self._new = datafile.read_fingerprints(self._data.path), stamp, None
+        self._check_known_examples()
+
+    def _check_known_examples(self) -> None:
+        """Compare by content: a window of the latest examples has a constant length."""
+        new = self._new
+        if new is None:
+            used = self._used_file.read_bytes() if self._used_file.exists() else b""
+            new = self._new = count_new(self._examples, np.frombuffer(used, dtype=np.uint32, count=len(used) // 4))
+        if new < self._settings.new_examples:
+            raise _UnmetError(f"{new} new examples since the last update, wanted {self._settings.new_examples}")
 
     def _check_command(self) -> None:
         import subprocess  # only this needs it, and a device holds as little in memory as possible
@@ -283,7 +288,7 @@ class Conditions:
             raise _UnmetError(f"{words[0]} ended with exit status {done.returncode}")
 
     def on_training_started(self, round_: int) -> None:
-        """Remember how many examples a round trains on."""
+        """Remember which examples a round trains on."""
         self._trained = round_, self._examples
 
     def on_answer_accepted(self, round_: int) -> Readiness:
@@ -291,9 +296,9 @@ class Conditions:
         trained, examples = self._trained
         if not self._settings.new_examples or trained != round_:
             return Readiness()
-        write_atomic(self._used_file, b"%d\n" % examples)
-        self._trained = 0, 0
-        return self._first_unmet([(Condition.FEW_NEW_EXAMPLES, self._check_examples)])
+        write_atomic(self._used_file, examples.tobytes(), mode=0o600)
+        self._trained, self._new = (0, _NONE), None
+        return self._first_unmet([(Condition.FEW_NEW_EXAMPLES, self._check_known_examples)])
 
 
 class Watcher:

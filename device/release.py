@@ -302,7 +302,15 @@ def describe(model: HeldModel, card: ModelCard, scores: Scores) -> dict[str, Any
         "classes": card.classes,
         "class_names": card.class_names,
         "inputs": [
-            {"name": each.name, "shape": each.shape, "dtype": each.dtype, "range": each.range, "unit": each.unit}
+            {
+                "name": each.name,
+                "shape": each.shape,
+                "dtype": each.dtype,
+                "range": each.range,
+                "unit": each.unit,
+                "scaling": str(each.scaling),
+                "columns": each.columns,
+            }
             for each in card.inputs
         ],
         "output_shape": card.output_shape,

@@ -73,11 +73,11 @@ def profile_data(trainer: Trainer, card: ModelCard, survey: Survey) -> tuple[flo
 
 
 def _profile(data: Dataset, card: ModelCard, survey: Survey) -> NDArray[np.float64]:
-    newest = np.arange(len(data))[-_NEWEST:]
-    shares = _class_shares(data.y[-_NEWEST:], card, survey.classes) if survey.classes else np.empty(0)
+    newest = np.arange(max(len(data) - _NEWEST, 0), len(data))
+    shares = _class_shares(data.take(newest).y, card, survey.classes) if survey.classes else np.empty(0)
     if not survey.channels:
         return shares
-    stride = max(1, len(newest) // max(_FEWEST, _MOST_BYTES // data.x[0].nbytes))
+    stride = max(1, len(newest) // max(_FEWEST, _MOST_BYTES // data.take(newest[:1]).x.nbytes))
     # One example at a time is converted, since a device has little memory.
     each = np.array([_moments(data.batch(index[None])[0], card)[:, : survey.channels] for index in newest[::stride]])
     means, variances = each[:, 0], each[:, 1]

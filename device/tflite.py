@@ -16,9 +16,11 @@ import logging
 import math
 import struct
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Final
 
@@ -38,9 +40,10 @@ from fleetfed.device.trainer import (
     TrainingTask,
 )
 from fleetfed.shared import dataset, memory
-from fleetfed.shared.arrays import Array
+from fleetfed.shared.arrays import blocks
+from fleetfed.shared.columns import note_unnamed
 from fleetfed.shared.console import printable
-from fleetfed.shared.dataset import Dataset, join_inputs
+from fleetfed.shared.dataset import Dataset, Indices, join_inputs
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem, HeldBack, RemoteProtocolError
 from fleetfed.shared.files import Disk, write_atomic
@@ -51,6 +54,7 @@ from fleetfed.shared.model.optimizers import Optimizer as Rule
 from fleetfed.shared.model.scores import score_examples
 from fleetfed.shared.model.tensors import iterate_weights
 from fleetfed.shared.schema import Length
+from fleetfed.shared.texttable import first_names
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.fields import Bytes32, Count
@@ -185,7 +189,7 @@ class TfliteTrainer:
         return model
 
     def _descend(
-        self, task: TrainingTask, training: Dataset, chosen: NDArray[np.intp], steps: _Steps, evaluation: float
+        self, task: TrainingTask, training: Dataset, chosen: Indices, steps: _Steps, evaluation: float
     ) -> Floats:
         """Train on the chosen examples; return the weights.
 
@@ -255,10 +259,12 @@ class TfliteTrainer:
         return Evaluated(_bounded(loss), _bounded(score), len(data))
 
 
-def _draw(examples: int, task: TrainingTask) -> NDArray[np.intp]:
+def _draw(examples: int, task: TrainingTask) -> Indices:
     """Return which of so many examples to train on in this round."""
     most = task.training.samples
-    return task.rng.choice(examples, most, replace=False) if 0 < most < examples else np.arange(examples)
+    return (
+        task.rng.choice(examples, most, replace=False) if 0 < most < examples else np.arange(examples, dtype=np.int32)
+    )
 
 
 @dataclass(slots=True)
@@ -377,9 +383,13 @@ class TrainingData:
     Args:
         settings: the ``[data]`` table.
         arrays: examples in memory, as for `dataset.load`.
+        on_note: called with each new remark on the data; by default it is logged.
     """
 
-    def __init__(self, settings: DataConfig, *, arrays: object = None) -> None:
+    def __init__(
+        self, settings: DataConfig, *, arrays: object = None, on_note: Callable[[str], object] | None = None
+    ) -> None:
+        self._on_note = on_note or partial(_log.warning, "data: %s")
         self._arrays = arrays
         self._settings = settings
         self._parts: tuple[Dataset, Dataset] | None = None
@@ -411,10 +421,10 @@ class TrainingData:
                 self._problem = problem, str(error)
                 raise DataError(*self._problem) from error
             self._parts = dataset.split(whole, holdout=settings.holdout, seed=settings.seed)
-            if whole.notes != self._notes:
-                self._notes = whole.notes
-                for note in whole.notes:
-                    _log.warning("data: %s", note)
+            if (notes := (*whole.notes, *note_unnamed(whole.columns, card))) != self._notes:
+                self._notes = notes
+                for note in notes:
+                    self._on_note(note)
         if self._problem is not None:
             raise DataError(*self._problem)
         assert self._parts is not None
@@ -451,34 +461,39 @@ class TrainingData:
             DataError: as `read`.
         """
         training, holdout = self.read(card)
-        parts = {name: training.x[name] for name in training.x.dtype.names or ()} or {"": training.x}
+        parts = {name if len(training.all_inputs) > 1 else "": part for name, part in training.all_inputs.items()}
         sizes = " and ".join(
-            f"{' x '.join(map(str, part.shape[1:]))} values ({name}{', ' if name else ''}{part.dtype})"
+            f"{' x '.join(map(str, part.shape[1:]))} values ({name}{', ' if name else ''}{part.dtype.name})"
             for name, part in parts.items()
         )
         lines = [f"{len(training)} training and {len(holdout)} holdout examples of {sizes}"]
-        lines += _describe_labels(np.concatenate([training.y, holdout.y]), training.names, card)
+        lines += _describe_labels(training, card)
         for index, (name, part) in enumerate(parts.items()):
             scale = training.scales[index] or 1
             values = f"{float(part.min()) * scale:.4g} to {float(part.max()) * scale:.4g}"
             expected = _describe_range(card.inputs[index]) if card else ""
             lines.append(f"values     {name}{': ' if name else ''}{values}{expected}")
-        return "\n".join([*lines, *(f"note       {note}" for note in training.notes)])
+        if training.columns:
+            lines.append(f"columns    {first_names(training.columns)}")
+        return "\n".join([*lines, *(f"note       {note}" for note in self._notes)])
 
 
-def _describe_labels(y: Array, names: tuple[str, ...], card: ModelCard | None) -> list[str]:
-    """Return a line that describes the labels; none if there are no examples."""
+def _describe_labels(data: Dataset, card: ModelCard | None) -> list[str]:
+    """Return a line that describes the labels of the whole data set; none if there are no labels."""
+    y, several = data.all_targets, card is not None and card.task is Task.MULTI_LABEL
     if not y.size:
         return []
-    if y.dtype.kind == "i" or (card is not None and card.task is Task.MULTI_LABEL):
-        return [f"classes    {_describe_classes(y.ravel() if y.dtype.kind == 'i' else np.nonzero(y)[-1], names, card)}"]
-    return [f"targets    {float(y.min()):.4g} to {float(y.max()):.4g}, {y[0].size} for each example"]
+    if not several and data.batch(np.arange(1))[1].dtype.kind != "i":
+        return [f"targets    {float(y.min()):.4g} to {float(y.max()):.4g}, {y[0].size} for each example"]
+    counts: Counter[int] = Counter()
+    for block in blocks(y):
+        labels, numbers = np.unique(np.nonzero(block)[-1] if several else block.astype(np.int32), return_counts=True)
+        counts.update(dict(zip(labels.tolist(), numbers.tolist(), strict=True)))
+    return [f"classes    {_describe_classes(counts, data.names, card)}"]
 
 
-def _describe_classes(labels: Array, names: tuple[str, ...], card: ModelCard | None) -> str:
-    found, counts = np.unique(labels, return_counts=True)
-    called = [printable(names[label]) if names else label for label in found]
-    shown = [f"{name}: {count}" for name, count in zip(called, counts, strict=True)]
+def _describe_classes(found: Counter[int], names: tuple[str, ...], card: ModelCard | None) -> str:
+    shown = [f"{printable(names[label]) if names else label}: {found[label]}" for label in sorted(found)]
     more = len(shown) - _MOST_CLASSES
     text = ", ".join(shown[:_MOST_CLASSES]) + (f" and {more} more" if more > 0 else "")
     return f"{text} (examples of {len(found)} of {card.classes} classes)" if card else text

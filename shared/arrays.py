@@ -3,18 +3,37 @@
 from __future__ import annotations
 
 import math
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fleetfed.shared import progress
 from fleetfed.shared.errors import DataError, DataProblem
 
 Array = NDArray[Any]
 
+BLOCK_VALUES: Final = 1 << 18
+"""Values that are worked on at once, so that no temporary array is as large as the data."""
+
+
+def blocks(values: Array) -> Iterator[Array]:
+    """Yield views of consecutive examples, each with about `BLOCK_VALUES` values."""
+    step = max(1, BLOCK_VALUES // max(1, math.prod(values.shape[1:])))
+    for start in range(0, len(values), step):
+        progress.advance()
+        yield values[start : start + step]
+
+
+def passes(values: Array, test: Callable[[Array], Array]) -> NDArray[np.bool_]:
+    """Return for each example whether all its values pass an elementwise test, shape (n,)."""
+    found = [test(block).reshape(len(block), -1).all(axis=1) for block in blocks(values)]
+    return np.concatenate([np.ones(0, dtype=np.bool_), *found])
+
 
 def check_finite(values: Array, what: str) -> Array:
-    """Check that these are finite numbers; those of 8 bytes become float32.
+    """Check that these are numbers that are finite as float32; return them unchanged.
 
     Args:
         values: shape (n, ...), one example after the other.
@@ -27,10 +46,8 @@ def check_finite(values: Array, what: str) -> Array:
         raise DataError(DataProblem.UNREADABLE, f"{what} holds {values.dtype}, expected numbers")
     if values.dtype.kind != "f":
         return values
-    if values.dtype.itemsize > 4:
-        with np.errstate(over="ignore"):
-            values = values.astype(np.float32)
-    good = np.isfinite(values).reshape(len(values), -1).all(axis=1)
+    with np.errstate(over="ignore"):
+        good = passes(values, lambda block: np.isfinite(block.astype(np.float32, copy=False)))
     if not good.all():
         others = int((~good).sum()) - 1
         message = (

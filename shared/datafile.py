@@ -12,22 +12,25 @@ import math
 import struct
 import zipfile
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple, cast
 
 import numpy as np
 
-from fleetfed.shared import progress
-from fleetfed.shared.arrays import Array
+from fleetfed.shared import fingerprints, formats, progress
+from fleetfed.shared.arrays import BLOCK_VALUES, Array
+from fleetfed.shared.columns import in_model_order
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
+from fleetfed.shared.fingerprints import Fingerprints
 from fleetfed.shared.targets import Targets
 from fleetfed.shared.texttable import TextTable, first_names, open_text
 
 MIB: Final = 1 << 20
 _GZIP: Final = b"\x1f\x8b"
-_ZIP: Final = b"PK"
+_ZIP: Final = (b"PK\3\4", b"PK\5\6")
 _NPY: Final = b"\x93NUMPY"
 _IDX: Final = b"\0\0"
 _IDX_TYPES: Final[dict[int, np.dtype[Any]]] = {
@@ -52,11 +55,18 @@ class Content(NamedTuple):
         x: the examples along the first axis, one array for each input of the model. A single one has any name.
         y: their labels, as they were written; None for none.
         notes: what was left out, for people.
+        columns: names of the table columns that the examples were read from, in order; empty for arrays.
     """
 
     x: dict[str, Array]
     y: Array | None
     notes: tuple[str, ...] = ()
+    columns: tuple[str, ...] = ()
+
+    @property
+    def nbytes(self) -> int:
+        """The memory that the arrays take."""
+        return sum(part.nbytes for part in (*self.x.values(), self.y) if part is not None)
 
 
 def count(content: Content, where: str) -> int:
@@ -83,13 +93,8 @@ def read(config: DataConfig, path: Path, targets: Targets) -> Content:
     Raises:
         DataError: it is missing, damaged, too large, or has no clear meaning.
     """
-    # Reading a pipe would block the program until another one writes into it.
-    if path.exists() and not path.is_file():
-        raise DataError(DataProblem.MISSING, f"{path}: is no file; set path to one, or function to a sensor")
     try:
-        with path.open("rb") as file:
-            begin = file.read(6)
-        return _reader(path, begin)(config, path, targets)
+        return _reader(path)(config, path, targets)
     except DataError:
         raise
     except ConfigError as error:
@@ -97,55 +102,87 @@ def read(config: DataConfig, path: Path, targets: Targets) -> Content:
     except OSError as error:
         message = f"{error.filename or path}: {error.strerror or error}"
         raise DataError(DataProblem.MISSING, f"{message}; put the file there, readable for this program") from error
-    except (zipfile.BadZipFile, zlib.error, EOFError, MemoryError, RuntimeError, ValueError) as error:
+    except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, ValueError) as error:
         raise DataError(
             DataProblem.UNREADABLE,
             f"{path}: damaged, or still being written: {error}; write it under another name and rename it when done",
         ) from error
 
 
-def count_rows(path: Path) -> int:
-    """Return how many examples a file holds, without reading them: an array's length, or the lines of a table.
+def read_fingerprints(path: Path) -> Fingerprints:
+    """Return a fingerprint of each example in a file. The file is streamed, and its values are not checked.
 
     Raises:
-        OSError, ValueError: the file is missing or damaged.
+        OSError, ValueError: the file is missing or corrupt.
     """
     try:
-        with _unpacked(path) as file:
-            begin = file.read(8)
-            if begin.startswith(_ZIP):
-                with zipfile.ZipFile(path) as archive:
-                    arrays = [name for name in archive.namelist() if name.endswith(".npy")]
-                    return max(_npy_header(archive.open(name))[0][:1] for name in arrays)[0]
-            if begin.startswith(_NPY):
-                return _npy_header(_unpacked(path))[0][0]
-            if begin[:2] == _IDX:
-                return int.from_bytes(begin[4:], "big")
-            return begin.count(b"\n") + sum(chunk.count(b"\n") for chunk in iter(lambda: file.read(MIB), b""))
-    except (zipfile.BadZipFile, zlib.error, EOFError, IndexError) as error:
-        raise ValueError(f"{path}: damaged, or still being written: {error}") from error
+        reader = _reader(path)
+        if reader is _read_table:
+            with _unpacked(path) as file, open_text(file) as text:
+                lines = TextTable(str(path), text, key="", needed=False).lines()
+                return np.fromiter((zlib.crc32(line.encode()) for line in lines), dtype=np.uint32)
+        if reader is _read_pair:
+            with _unpacked(path) as file:
+                return _array_fingerprints(file, path)
+        with zipfile.ZipFile(path) as archive:
+            names = sorted(name for name in archive.namelist() if name.endswith(".npy"))
+            parts = [_array_fingerprints(archive.open(name), path) for name in names]
+        # Shorter arrays, such as the names of the classes, do not hold examples.
+        return fingerprints.combine(part for part in parts if len(part) == max(map(len, parts)))
+    except (ConfigError, zipfile.BadZipFile, zlib.error, EOFError, RuntimeError) as error:
+        raise ValueError(str(error)) from error
 
 
-def size_error(where: str, what: str) -> DataError:
+def _array_fingerprints(file: IO[bytes], path: Path) -> Fingerprints:
+    shape, dtype, by_column = _array_header(file, str(path))
+    rows, width = (shape or (0,))[0], math.prod(shape[1:])
+
+    def stream(values: int) -> Iterator[Array]:
+        step = max(1, BLOCK_VALUES // values)
+        for start in range(0, rows, step):
+            count = min(step, rows - start)
+            yield np.frombuffer(file.read(count * values * dtype.itemsize), dtype=np.uint8).reshape(count, -1)
+
+    if dtype.hasobject or not rows * width:
+        return np.empty(0, dtype=np.uint32)
+    if by_column:
+        return fingerprints.combine(fingerprints.of_rows(stream(1)) for _ in range(width))
+    return fingerprints.of_rows(stream(width))
+
+
+def size_error(where: str, config: DataConfig, what: str) -> DataError:
     """Return an error for more data than the settings allow."""
+    limit = f"{config.max_mib} MiB or {config.max_examples:,} examples"
     return DataError(
-        DataProblem.UNREADABLE, f"{where}: {what} exceed the limit; raise max_mib or max_examples, or give less data"
+        DataProblem.UNREADABLE, f"{where}: {what} exceed the limit of {limit}. Raise data.max_mib, or give less data"
     )
 
 
-def _reader(path: Path, begin: bytes) -> Callable[[DataConfig, Path, Targets], Content]:
-    if not begin:
+def _reader(path: Path) -> Callable[[DataConfig, Path, Targets], Content]:
+    """Return the function that reads a file.
+
+    Raises:
+        ConfigError, OSError: there is none.
+    """
+    if path.is_dir():
+        raise ConfigError(formats.explain_directory(path))
+    # Reading a pipe would block the program until another one writes into it.
+    if path.exists() and not path.is_file():
+        raise DataError(DataProblem.MISSING, f"{path} is not a regular file. To use it, {formats.USE_FUNCTION}")
+    with _unpacked(path) as file:
+        head = file.read(formats.HEAD_BYTES)
+    if not head:
         raise DataError(DataProblem.MISSING, f"{path}: the file is empty; write the examples into it")
-    if begin.startswith(_ZIP):
+    if head.startswith(_ZIP):
         return _read_npz
-    if begin.startswith(_NPY) or path.suffix.lower() == ".npy":
+    # A file of nothing but zeros, as a power cut may leave it, begins like IDX too.
+    if head.startswith(_NPY) or (head[:2] == _IDX and head[2:3] and head[2] in _IDX_TYPES):
         return _read_pair
+    if message := formats.explain_file(path, head):
+        raise ConfigError(message)
     if path.suffix.lower() == ".npz":
         raise ConfigError(f"{path}: not a readable .npz; write it with numpy.savez")
-    with _unpacked(path) as file:
-        magic = file.read(4)
-    # A file of nothing but zeros, as a power cut may leave it, begins like IDX too.
-    return _read_pair if magic[:2] == _IDX and magic[2:3] != b"\0" else _read_table
+    return _read_pair if path.suffix.lower() == ".npy" or (head[:2] == _IDX and head[2:3] != b"\0") else _read_table
 
 
 def _unpacked(path: Path) -> IO[bytes]:
@@ -204,81 +241,97 @@ def _read_npz(config: DataConfig, path: Path, targets: Targets) -> Content:
     with zipfile.ZipFile(path) as archive:
         names = [name.removesuffix(".npy") for name in archive.namelist() if name.endswith(".npy")]
         if not names:
-            raise ConfigError(f"{path}: no numpy arrays in it; unpack an archive, save an Excel workbook as CSV")
+            raise ConfigError(formats.explain_zip(path, archive.namelist()))
         inputs, y = choose_arrays(str(path), names, config, targets)
-        limit = config.max_mib * MIB
-
-        def load(name: str) -> Array:
-            return _read_npy(lambda: archive.open(f"{name}.npy"), f"{path}: {name}", limit)
-
-        return Content({own: load(name) for own, name in inputs.items()}, None if y is None else load(y))
+        reader = _ArrayReader(config)
+        x = {own: reader.read(archive.open(f"{name}.npy"), f"{path}: {name}") for own, name in inputs.items()}
+        return Content(x, None if y is None else reader.read(archive.open(f"{y}.npy"), f"{path}: {y}"))
 
 
 def _read_pair(config: DataConfig, path: Path, targets: Targets) -> Content:
     if config.labels is None and targets.needed:
         raise ConfigError(f"{path}: holds one array; set labels to the file that has the labels")
-    return Content(
-        {"x": _read_array(path, config)}, None if config.labels is None else _read_array(config.labels, config)
-    )
+    reader = _ArrayReader(config)
+    x = {"x": reader.read(_unpacked(path), str(path))}
+    if config.labels is None:
+        return Content(x, None)
+    # This names another format, and rejects a pipe.
+    _reader(config.labels)
+    return Content(x, reader.read(_unpacked(config.labels), str(config.labels)))
 
 
-def _read_array(path: Path, config: DataConfig) -> Array:
-    limit = config.max_mib * MIB
-    with _unpacked(path) as file:
-        if file.read(6) != _NPY:
-            file.seek(0)
-            return _read_idx(file, path, limit)
-    return _read_npy(lambda: _unpacked(path), str(path), limit)
+class _ArrayReader:
+    """Reads .npy and IDX arrays straight into their final memory, within one limit for all of them."""
+
+    def __init__(self, config: DataConfig) -> None:
+        self._config = config
+        self._used = 0
+
+    def read(self, opened: IO[bytes], where: str) -> Array:
+        """Read the array of an open file, and close it."""
+        with opened as file:
+            shape, dtype, by_column = _array_header(file, where)
+            if dtype.hasobject:
+                raise ConfigError(f"{where}: holds Python objects, which are never loaded; save plain numbers")
+            # A header may promise any size.
+            size = math.prod(shape) * dtype.itemsize
+            self._used += size
+            if self._used > self._config.max_mib * MIB:
+                raise size_error(where, self._config, f"{self._used / MIB:.1f} MiB")
+            data, found = np.empty(size, dtype=np.uint8), 0
+            while found < size and (part := file.read(min(MIB, size - found))):
+                data[found : found + len(part)] = np.frombuffer(part, dtype=np.uint8)
+                found += len(part)
+                progress.advance()
+            if found < size or file.read(1):
+                has = found if found < size else "more"
+                raise ValueError(f"the header of {where} promises {size} bytes of values, it has {has}")
+        return data.view(dtype).reshape(shape, order="F" if by_column else "C")
 
 
-def _read_npy(opened: Callable[[], IO[bytes]], where: str, limit: int) -> Array:
-    """Read one array after a look at its header, which may promise any size."""
-    shape, dtype = _npy_header(opened())
-    if dtype.hasobject:
-        raise ConfigError(f"{where}: holds Python objects, which are never loaded; save plain numbers")
-    if math.prod(shape) * dtype.itemsize > limit:
-        raise size_error(where, f"{math.prod(shape) * dtype.itemsize} bytes")
-    with opened() as file:
-        return np.asarray(np.lib.format.read_array(file, allow_pickle=False))
+def _array_header(file: IO[bytes], where: str) -> tuple[tuple[int, ...], np.dtype[Any], bool]:
+    """Read the header of an .npy or IDX file; return shape, dtype, and whether the values are in Fortran order.
 
-
-def _npy_header(opened: IO[bytes]) -> tuple[tuple[int, ...], np.dtype[Any]]:
-    """Return the shape and the type of an array, and close its file."""
-    with opened as file:
-        version = np.lib.format.read_magic(file)
-        header = np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
-        shape, _, dtype = header(file)
-        return shape, dtype
-
-
-def _read_idx(file: Any, path: Path, limit: int) -> Array:
-    """IDX (Y. LeCun's format): two zero bytes, type, dimensions, then their sizes and the values, big-endian."""
+    IDX (Y. LeCun's format) has two zero bytes, type, dimensions, then their sizes and the values, big-endian.
+    """
     magic = file.read(4)
+    if _NPY.startswith(magic) and magic:
+        old = file.read(4)[2:] == b"\1\0"
+        shape, by_column, dtype = (np.lib.format.read_array_header_1_0 if old else np.lib.format.read_array_header_2_0)(
+            file
+        )
+        return shape, dtype, by_column
     if len(magic) != 4 or magic[:2] != _IDX or magic[2] not in _IDX_TYPES or not 1 <= magic[3] <= 8:
-        raise ConfigError(f"{path}: neither .npy nor IDX; write it with numpy.save")
+        raise ConfigError(f"{where}: neither .npy nor IDX; write it with numpy.save")
     sizes = file.read(4 * magic[3])
     if len(sizes) != 4 * magic[3]:
-        raise ConfigError(f"{path}: ends within its header")
-    shape = struct.unpack(f">{magic[3]}I", sizes)
-    dtype = _IDX_TYPES[magic[2]]
-    size = math.prod(shape) * dtype.itemsize
-    if size > limit:
-        raise size_error(str(path), f"{size} bytes")
-    data = file.read(size + 1)
-    if len(data) != size:
-        found = "more" if len(data) > size else len(data)
-        raise ConfigError(f"{path}: its header promises {size} bytes of values, it has {found}")
-    return np.frombuffer(data, dtype=dtype).reshape(shape).astype(dtype.newbyteorder("="), copy=False)
+        raise ConfigError(f"{where}: ends within its header")
+    return struct.unpack(f">{magic[3]}I", sizes), _IDX_TYPES[magic[2]], False
 
 
 # --- Text -------------------------------------------------------------------------------------------------------------
 
 
 def _read_table(config: DataConfig, path: Path, targets: Targets) -> Content:
+    with _open_table(config, path, targets) as rows:
+        return rows.read()
+
+
+def read_columns(config: DataConfig, targets: Targets) -> tuple[str, ...]:
+    """Return the names of a table's input columns; empty for another file, or one that cannot be read."""
+    with suppress(ConfigError, OSError, EOFError, zlib.error):
+        if config.path is not None and _reader(config.path) is _read_table:
+            with _open_table(config, config.path, targets) as rows:
+                return rows.names
+    return ()
+
+
+@contextmanager
+def _open_table(config: DataConfig, path: Path, targets: Targets) -> Iterator[_Rows]:
     with _unpacked(path) as file, open_text(file) as text:
         remedy = "set label to the name of the column of labels (`fleetfed quickstart` has --label)"
         table = TextTable(str(path), text, key=config.label_columns[0], remedy=remedy, needed=targets.needed)
-        return _Rows(table, config, targets).read()
+        yield _Rows(table, config, targets)
 
 
 class _Rows:
@@ -307,9 +360,12 @@ class _Rows:
         ]
         if not self._columns:
             raise ConfigError(f"{table.where}: no columns beside {first_names(config.label_columns)}")
-        _check_order([table.names[index] for index in self._columns], table.where)
-        self._read = sorted((*self._columns, *self._numbers))
-        self._dropped = sorted(set(range(len(table.names))) - set(self._read), reverse=True)
+        names = [table.names[index] for index in self._columns]
+        order = in_model_order(names, targets.card, table.where, processed=bool(config.processing))
+        self._columns, self.names = [self._columns[at] for at in order], tuple(names[at] for at in order)
+        if not (targets.card and targets.card.inputs and targets.card.inputs[0].columns):
+            _check_order(names, table.where)
+        self._read = [*self._columns, *self._numbers]
         self._points = self._commas = False
 
     def read(self) -> Content:
@@ -317,12 +373,11 @@ class _Rows:
         table, width = self._table, len(self._read)
         values, labels = array.array("f"), array.array("f")
         known = {"": 0.0} if self._label is None else {}
-        most = min(self._config.max_examples, self._config.max_mib * MIB // (values.itemsize * width))
-        for line, cells in table.rows():
+        most = min(self._config.max_examples, self._config.max_mib * MIB // (values.itemsize * (width + 1)))
+        for line, row in table.rows():
             progress.advance()
-            label = "" if self._label is None else cells[self._label]
-            for index in self._dropped:
-                del cells[index]
+            label = "" if self._label is None else row[self._label]
+            cells = [row[index] for index in self._read]
             try:
                 if label not in known:
                     if len(known) > _MOST_KNOWN:
@@ -342,14 +397,13 @@ class _Rows:
             labels.append(known[label])
             values.extend(numbers)
             if len(labels) > most:
-                raise size_error(table.where, f"more than {most} examples")
-        x, notes = np.frombuffer(values, dtype=np.float32).reshape(-1, width), tuple(table.notes)
-        if self._label is not None:
-            return Content({"x": x}, np.frombuffer(labels, dtype=np.float32), notes)
-        if not self._numbers:
-            return Content({"x": x}, None, notes)
-        inputs, targets = (list(map(self._read.index, columns)) for columns in (self._columns, self._numbers))
-        return Content({"x": x[:, inputs]}, x[:, targets], notes)
+                raise size_error(table.where, self._config, f"more than {most} examples")
+        # Inputs and targets are views of the rows.
+        rows, inputs = np.frombuffer(values, dtype=np.float32).reshape(-1, width), len(self._columns)
+        y = np.frombuffer(labels, dtype=np.float32) if self._label is not None else None
+        return Content(
+            {"x": rows[:, :inputs]}, rows[:, inputs:] if self._numbers else y, tuple(table.notes), self.names
+        )
 
     def _with_points(self, cells: list[str]) -> list[str]:
         """Return the numbers with decimal points; if other characters separate them, they may have decimal commas."""

@@ -12,6 +12,8 @@ from typing import Any, Final
 import numpy as np
 
 from fleetfed.shared import progress
+from fleetfed.shared.arrays import Array
+from fleetfed.shared.columns import in_model_order
 from fleetfed.shared.datafile import MIB, Content, choose_arrays, count, size_error
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
@@ -37,7 +39,7 @@ def read(config: DataConfig, targets: Targets) -> Content:
             DataProblem.UNREADABLE,
             f"{config.function}: returned {type(value).__name__}, expected (x, y) or an iterable of such",
         )
-    return _joined(list(_batches(iter(value), config, targets)), config.function)
+    return _joined(_batches(iter(value), config, targets), config.function)
 
 
 def process(config: DataConfig, content: Content, targets: Targets) -> Content:
@@ -49,7 +51,7 @@ def process(config: DataConfig, content: Content, targets: Targets) -> Content:
     """
     x: Any = content.x if len(content.x) > 1 else next(iter(content.x.values()))
     value = _call(config.processing, x, content.y)
-    return as_content(value, config, targets, config.processing)._replace(notes=content.notes)
+    return as_content(value, config, targets, config.processing)._replace(notes=content.notes, columns=content.columns)
 
 
 def _batches(values: Iterator[Any], config: DataConfig, targets: Targets) -> Iterator[Content]:
@@ -70,22 +72,62 @@ def _batches(values: Iterator[Any], config: DataConfig, targets: Targets) -> Ite
             )
         progress.advance()
         examples += more
-        size += sum(part.nbytes for part in batch.x.values())
+        size += batch.nbytes
         # Checked while reading: a sensor's generator may well have no end.
         if size > config.max_mib * MIB or examples > config.max_examples:
-            raise size_error(config.function, f"{examples} examples of {size} bytes, and more to come,")
+            raise size_error(config.function, config, f"{examples} examples of {size / MIB:.1f} MiB, and more to come,")
         yield batch
 
 
-def _joined(batches: list[Content], reference: str) -> Content:
-    if not batches:
+class _Column:
+    """An array that grows in place, so that the batches and their concatenation are never in memory together."""
+
+    def __init__(self, first: Array) -> None:
+        self._data = bytearray()
+        self._dtype, self._shape = first.dtype, first.shape[1:]
+
+    def append(self, batch: Array) -> None:
+        """Add examples; raise `ValueError` or `TypeError` if they are of another shape or kind."""
+        if batch.shape[1:] != self._shape:
+            raise ValueError
+        if (dtype := np.promote_types(self._dtype, batch.dtype)) != self._dtype:
+            self._data, self._dtype = bytearray(self.array().astype(dtype).data), dtype
+        self._data += batch.astype(dtype, copy=False).tobytes()
+
+    def array(self) -> Array:
+        return np.frombuffer(self._data, dtype=self._dtype).reshape(-1, *self._shape)
+
+
+def _joined(batches: Iterator[Content], reference: str) -> Content:
+    columns: dict[str | None, _Column] = {}
+    batch = None
+    for batch in batches:
+        parts: dict[str | None, Array] = {name: part for name, part in batch.x.items()}  # noqa: C416 - another type
+        if batch.y is not None:
+            # pandas keeps text as objects.
+            parts[None] = batch.y.astype(str) if batch.y.dtype.hasobject else batch.y
+        if any(part.dtype.hasobject for part in parts.values()):
+            raise DataError(DataProblem.UNREADABLE, f"{reference}: x holds object, expected numbers")
+        if not all(part.size for part in parts.values()):
+            continue
+        columns = columns or {name: _Column(part) for name, part in parts.items()}
+        try:
+            for name in columns.keys() | parts.keys():
+                columns[name].append(parts[name])
+        except (ValueError, TypeError, KeyError) as error:
+            raise DataError(DataProblem.UNREADABLE, f"{reference}: batches of different shapes") from error
+    if batch is None:
         raise DataError(DataProblem.UNREADABLE, f"{reference}: no batches")
-    ys = [batch.y for batch in batches if batch.y is not None]
-    try:
-        x = {name: np.concatenate([batch.x[name] for batch in batches]) for name in batches[0].x}
-        return Content(x, np.concatenate(ys) if len(ys) == len(batches) else None)
-    except (ValueError, KeyError) as error:
-        raise DataError(DataProblem.UNREADABLE, f"{reference}: batches of different shapes") from error
+    if not columns:
+        return batch
+    y = columns[None].array() if None in columns else None
+    return Content({name: each.array() for name, each in columns.items() if name}, y, columns=batch.columns)
+
+
+def column_names(value: object) -> tuple[str, ...]:
+    """Return the column names of ``x`` or of a pair ``(x, y)``, if ``x`` is a data frame; else nothing."""
+    names = tuple(getattr(value[0] if isinstance(value, tuple) and value else value, "columns", ()))
+    return names if all(isinstance(name, str) for name in names) else ()
 
 
 def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> Content:
@@ -94,6 +136,11 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
     several = isinstance(x, Mapping)
     if isinstance(x, tuple) or not (several or y is not None or (isinstance(x, np.ndarray) and not targets.needed)):
         raise DataError(DataProblem.UNREADABLE, f"{where}: expected a pair (x, y), got {type(value).__name__}")
+    if columns := column_names(value):
+        columns = tuple(
+            columns[at] for at in in_model_order(columns, targets.card, where, processed=bool(config.processing))
+        )
+        x = x[list(columns)]
     try:
         arrays = {str(name): np.asarray(part) for name, part in (x.items() if several else [(config.x, x)])}
         labels = None if y is None else np.asarray(y)
@@ -107,7 +154,7 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
         except ConfigError as error:
             raise DataError(DataProblem.UNREADABLE, str(error)) from error
         arrays, labels = {own: arrays[given] for own, given in inputs.items()}, None if name is None else arrays[name]
-    return Content(arrays, labels)
+    return Content(arrays, labels, columns=columns)
 
 
 def _call(reference: str, *arguments: Any) -> Any:
@@ -115,10 +162,11 @@ def _call(reference: str, *arguments: Any) -> Any:
     try:
         return function(*arguments)
     # The function is the user's own and may raise anything; the message must reach the person who configured it.
-    # SystemExit, too: in a thread it would end all training without a word.
     except (Exception, SystemExit) as error:
         raise _failure(reference, error) from error
 
 
-def _failure(reference: str, error: BaseException) -> DataError:
+def _failure(reference: str, error: BaseException) -> DataError | MemoryError:
+    if isinstance(error, MemoryError):
+        return MemoryError(f"{reference} ran out of memory")
     return DataError(DataProblem.UNREADABLE, f"{reference} failed: {type(error).__name__}: {error}")

@@ -1,4 +1,4 @@
-"""Examples from files or from a sensor: read within bounds, fitted to the model, split by a seed. numpy only.
+"""Examples from files or from a sensor: read within bounds, fitted to the model, split by content. numpy only.
 
 `docs/data.md` says how data must look. Examples stay in the type that they were stored in (one byte per pixel, say) and
 become float32 batch by batch, times `Dataset.scale`; so a device holds its data once, and small::
@@ -10,58 +10,114 @@ become float32 batch by batch, times `Dataset.scale`; so a device holds its data
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
-from typing import Any
+from collections.abc import Callable, Mapping
+from functools import cached_property
+from typing import Any, Final
 
 import numpy as np
-from numpy.typing import NDArray
+from numpy.typing import DTypeLike, NDArray
 
-from fleetfed.shared import datafile, datafunction, inputs
-from fleetfed.shared.arrays import Array
+from fleetfed.shared import datafile, datafunction, fingerprints, inputs
+from fleetfed.shared.arrays import Array, blocks
+from fleetfed.shared.columns import with_columns
 from fleetfed.shared.datafile import MIB, size_error
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.fingerprints import Fingerprints
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.targets import Targets
 
 Indices = NDArray[np.integer[Any]]
 
+_BOOKKEEPING: Final = 32
+"""Bytes for each example that the split and the order of training take at most."""
 
-@dataclass(frozen=True, slots=True, eq=False)
+
 class Dataset:
-    """Examples and what they are to teach.
+    """Examples and their targets. A subset refers to the arrays of the whole, and copies nothing until it is read.
 
-    Attributes:
-        x: numbers of any type, shape (n, ...); a structured array with a field for each input where there are several.
-        y: int32 class numbers or float32 numbers, shape (n, ...); (n, 0) where the examples themselves are learned.
-        scales: for each input, the factor for its values on their way into a model; 0 for whole numbers that stay so.
+    Args:
+        x: numbers of any type, shape (n, ...); for several inputs a dict of such arrays, or a structured array.
+        y: class numbers or other numbers, shape (n, ...); (n, 0) where the examples themselves are learned.
+        scales: for each input, the factor for its values on their way into a model; 0 for integers that stay so.
         names: of the classes, where they have names.
         notes: what was left out or looks odd, for people.
+        columns: names of the table columns that the inputs were read from, in order.
+        target_dtype: the dtype in which a model takes ``y``; by default its own.
+
+    Attributes:
+        all_inputs, all_targets: the arrays of the whole data set as they were stored, the inputs by name.
+        scales, names, notes, columns: as given.
     """
 
-    x: Array
-    y: Array
-    scales: tuple[float, ...] = (1.0,)
-    names: tuple[str, ...] = ()
-    notes: tuple[str, ...] = ()
+    def __init__(
+        self,
+        x: Array | Mapping[str, Array],
+        y: Array,
+        scales: tuple[float, ...] = (1.0,),
+        names: tuple[str, ...] = (),
+        notes: tuple[str, ...] = (),
+        *,
+        columns: tuple[str, ...] = (),
+        target_dtype: DTypeLike | None = None,
+    ) -> None:
+        self.all_inputs = x if isinstance(x, Mapping) else {name: x[name] for name in x.dtype.names or ()} or {"x": x}
+        self.all_targets = y
+        self.scales, self.names, self.notes, self.columns = scales, names, notes, columns
+        self._target_dtype = target_dtype or y.dtype
+        self._rows: Indices | None = None
 
     def __len__(self) -> int:
-        return int(self.y.shape[0])
+        return len(self.all_targets if self._rows is None else self._rows)
+
+    @cached_property
+    def x(self) -> Array:
+        """All examples, not yet scaled, shape (n, ...); a structured array for several inputs. It may be a copy."""
+        return self._inputs(slice(None) if self._rows is None else self._rows, _unscaled)
+
+    @cached_property
+    def y(self) -> Array:
+        """All targets: int32 class numbers or float32 numbers, shape (n, ...). It may be a copy."""
+        return self._targets(slice(None) if self._rows is None else self._rows)
 
     def batch(self, indices: Indices) -> tuple[Array, Array]:
         """Copies of the chosen examples as a model takes them, and their targets.
 
-        Examples are scaled float32, or int32 for words and categories, shape (k, ...); a structured array stays one.
+        Examples are scaled float32, or int32 for words and categories, shape (k, ...); a structured array for several
+        inputs.
         """
-        x = self.x[indices]
-        if x.dtype.names is None:
-            return _scaled(x, self.scales[0]), self.y[indices]
-        parts = {name: _scaled(x[name], scale) for name, scale in zip(x.dtype.names, self.scales, strict=True)}
-        return join_inputs(parts), self.y[indices]
+        rows = indices if self._rows is None else self._rows[indices]
+        return self._inputs(rows, _scaled), self._targets(rows)
 
     def take(self, indices: Indices) -> Dataset:
-        """Another data set of the chosen examples."""
-        return replace(self, x=self.x[indices], y=self.y[indices])
+        """Return the subset of the chosen examples."""
+        subset = Dataset(
+            self.all_inputs,
+            self.all_targets,
+            self.scales,
+            self.names,
+            self.notes,
+            columns=self.columns,
+            target_dtype=self._target_dtype,
+        )
+        subset._rows = indices.astype(np.int32) if self._rows is None else self._rows[indices]
+        return subset
+
+    def fingerprints(self) -> Fingerprints:
+        """Return a number for each example that depends on its input values alone, whatever their dtype."""
+        whole = fingerprints.combine(
+            fingerprints.of_rows(block.astype(np.float32, copy=False) for block in blocks(part))
+            for part in self.all_inputs.values()
+        )
+        return whole if self._rows is None else whole[self._rows]
+
+    def _inputs(self, rows: Indices | slice, convert: Callable[[Array, float], Array]) -> Array:
+        inputs = zip(self.all_inputs.items(), self.scales, strict=True)
+        parts = {name: convert(part[rows], scale) for (name, part), scale in inputs}
+        return join_inputs(parts) if len(parts) > 1 else next(iter(parts.values()))
+
+    def _targets(self, rows: Indices | slice) -> Array:
+        return self.all_targets[rows].astype(self._target_dtype, copy=False)
 
 
 def join_inputs(parts: dict[str, Array]) -> Array:
@@ -73,9 +129,14 @@ def join_inputs(parts: dict[str, Array]) -> Array:
     return whole
 
 
+def _unscaled(x: Array, scale: float) -> Array:
+    dtype = np.int32 if not scale else np.float32 if x.dtype.kind == "f" else x.dtype.newbyteorder("=")
+    return x.astype(dtype, copy=False)
+
+
 def _scaled(x: Array, scale: float) -> Array:
     if not scale:
-        return x
+        return x.astype(np.int32)
     x = x.astype(np.float32)
     if scale != 1.0:
         x *= np.float32(scale)
@@ -106,18 +167,26 @@ def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = 
     if config.processing:
         content, where = datafunction.process(config, content, targets), f"{where} after {config.processing}"
     examples = datafile.count(content, where)
-    size = sum(part.nbytes for part in content.x.values())
+    size = content.nbytes + _BOOKKEEPING * examples
     if examples > config.max_examples or size > config.max_mib * MIB:
-        raise size_error(where, f"{examples} examples of {size} bytes")
+        raise size_error(where, config, f"{examples} examples of {size / MIB:.1f} MiB")
     taken = inputs.fit(content.x, card.inputs if card else (), scale=config.scale, where=where)
-    parts = {name: each.x for name, each in taken.items()}
+    y = targets.fit(content.y, examples, where)
     return Dataset(
-        join_inputs(parts) if len(parts) > 1 else next(iter(parts.values())),
-        targets.fit(content.y, examples, where),
+        {name: each.x for name, each in taken.items()},
+        y,
         tuple(each.scale for each in taken.values()),
         tuple(targets.names),
         (*content.notes, *(note for each in taken.values() for note in each.notes)),
+        columns=content.columns,
+        target_dtype=targets.dtype_of(y),
     )
+
+
+def name_columns(card: ModelCard, config: DataConfig, *, arrays: object = None) -> ModelCard:
+    """Return a card that names no columns with those of a table or a data frame; any other card as it is."""
+    names = datafile.read_columns(config, Targets(card)) if arrays is None else datafunction.column_names(arrays)
+    return with_columns(card, names)
 
 
 def source_stamp(config: DataConfig) -> tuple[object, ...]:
@@ -134,11 +203,10 @@ def source_stamp(config: DataConfig) -> tuple[object, ...]:
 
 
 def split(dataset: Dataset, *, holdout: float, seed: int) -> tuple[Dataset, Dataset]:
-    """Split into training and holdout examples; the same seed and data always give the same split.
+    """Split into training and held-out examples by their content, without copying them.
 
-    Where each example has a class, every class gives its share if it has at least two examples, so that a small holdout
-    set still sees the classes that the device has. Training never ends up empty. When examples are appended, nearly all
-    others stay on their side.
+    The seed and its own input values decide the side of each example. So it stays there when others are added, removed
+    or reordered, and when its label is corrected. The held-out share is ``holdout`` on average, not exactly.
 
     Args:
         dataset: at least one example.
@@ -146,34 +214,15 @@ def split(dataset: Dataset, *, holdout: float, seed: int) -> tuple[Dataset, Data
         seed: of the split.
 
     Returns:
-        Training and holdout data; the latter is empty for ``holdout = 0`` or a single example.
+        Training and held-out data. The former is never empty, the latter only if its share is below half an example or
+        there is a single example.
     """
-    of_classes = dataset.y.ndim == 1 and dataset.y.dtype.kind == "i"
-    held = _held_out(dataset.y if of_classes else np.zeros(len(dataset), dtype=np.int32), holdout, seed)
-    if not held.any():
-        return dataset, dataset.take(np.empty(0, dtype=np.intp))
+    held = np.zeros(len(dataset), dtype=np.bool_)
+    if holdout:
+        drawn = fingerprints.draw(dataset.fingerprints(), seed)
+        held = drawn < np.uint32(holdout * 2**32)
+        if round(holdout * len(dataset)):
+            held[drawn.argmin()] = True
+        if held.all():
+            held[drawn.argmax()] = False
     return dataset.take(np.flatnonzero(~held)), dataset.take(np.flatnonzero(held))
-
-
-def _held_out(y: Array, holdout: float, seed: int) -> NDArray[np.bool_]:
-    held = np.zeros(y.shape[0], dtype=np.bool_)
-    wanted = min(round(holdout * y.shape[0]), y.shape[0] - 1)
-    if wanted < 1:
-        return held
-    rng = np.random.default_rng(seed)
-    # An example keeps its place in the draw when others are appended, so that few change sides.
-    order = np.argsort(rng.random(y.shape[0]), kind="stable")
-    # Largest remainders: each label's share is rounded down, and the labels that lost most by it give one more.
-    groups = [order[y[order] == label] for label in np.unique(y)]
-    shares = [min(holdout * group.size, group.size - 1) for group in groups]
-    counts = [int(share) for share in shares]
-    missing = wanted - sum(counts)
-    for index in sorted(range(len(groups)), key=lambda i: (counts[i] - shares[i], i))[: max(missing, 0)]:
-        if counts[index] + 1 < groups[index].size:
-            counts[index] += 1
-    for group, count in zip(groups, counts, strict=True):
-        held[group[:count]] = True
-    # Labels with one example each give nothing above; then the split is drawn without regard to labels.
-    if not held.any():
-        held[order[:wanted]] = True
-    return held

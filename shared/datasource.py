@@ -26,8 +26,8 @@ class DataConfig:
             others are numbers, the model's inputs.
         ignore: names of a table's columns that are no inputs, such as a time.
         holdout: part of the examples that is never trained on, to measure with.
-        seed: makes the split; the same seed always holds the same examples out.
-        scale: factor for the values of ``x``; 0 chooses 1/255 for bytes where the model takes 0 to 1, else 1.
+        seed: of the split; with the same seed, an example is always on the same side.
+        scale: factor for the values of ``x``; 0 chooses 1/255 for bytes unless the model takes raw values, else 1.
         processing: ``module:name`` of a function ``(x, y) -> (x, y)``, applied once after reading.
         max_examples: refuse more; no setting.
         max_mib: refuse data that would take more memory than so many MiB.

@@ -8,14 +8,14 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from fleetfed.shared.arrays import Array, check_finite, reshape_examples
+from fleetfed.shared.arrays import Array, check_finite, passes, reshape_examples
 from fleetfed.shared.errors import DataError, DataProblem
-from fleetfed.shared.model.card import Input
+from fleetfed.shared.model.card import Input, Scaling
 from fleetfed.shared.model.table import INT32
 from fleetfed.shared.texttable import first_names
 
 _BYTE_SCALE: Final = 1.0 / 255.0
-_SAMPLED: Final = 1 << 20
+_SAMPLED: Final = 1 << 18
 """About how many values are compared with the model's range."""
 _FAR: Final = 3.0
 """Times the largest value that a model is made for: beyond it a value is a peak, or in another unit."""
@@ -27,6 +27,9 @@ _SHIFTED: Final = 1 / 3
 """Part of the values that may lie further below: of standardised or centred data, more do."""
 _DARK: Final = 32
 """Bytes of brightness reach further than this, except in the dark."""
+_LARGE: Final = 20.0
+_SMALL: Final = 1e-3
+"""Root mean squares beyond which initial weights and learning rates, made for values around 1, no longer work."""
 _WORDS: Final = (-(2**31), 2**31 - 1)
 
 
@@ -35,7 +38,7 @@ class FittedInput(NamedTuple):
 
     Attributes:
         x: in the type that they were stored in, shape (n, ...).
-        scale: factor for them on their way into a model; 0 for int32 numbers that stay as they are.
+        scale: factor for them on their way into a model; 0 for integers, which become int32.
         notes: what looks odd, for people.
     """
 
@@ -82,10 +85,15 @@ def _fit(x: Array, expected: Input | None, scale: float, where: str) -> FittedIn
         if expected.dtype == INT32:
             return FittedInput(_whole(x, expected, where), 0.0)
     bounds = expected.range if expected else ()
-    factor = scale or (_BYTE_SCALE if x.dtype == np.uint8 and (not bounds or bounds[1] <= 1) else 1.0)
+    takes_raw = bounds[1] > 1 if bounds else expected is not None and expected.scaling is Scaling.RAW
+    factor = scale or (_BYTE_SCALE if x.dtype == np.uint8 and not takes_raw else 1.0)
+    if expected is None:
+        return FittedInput(x, factor)
     if bounds and not scale and factor != 1.0:
         _check_bytes(x, where)
-    return FittedInput(x, factor, _compare_range(x, factor, expected, where) if expected and bounds else ())
+    sample = x[:: 1 + x.size // _SAMPLED].astype(np.float32) * np.float32(factor)
+    notes = _compare_range(sample, expected, where) if bounds else ()
+    return FittedInput(x, factor, notes or _note_raw_units(sample, expected))
 
 
 def _shaped(x: Array, shape: tuple[int, ...], where: str) -> Array:
@@ -105,19 +113,16 @@ def _shaped(x: Array, shape: tuple[int, ...], where: str) -> Array:
 
 
 def _whole(x: Array, expected: Input, where: str) -> Array:
-    """Return the numbers of words or categories as int32; they are indices into a table, so each must be inside it."""
+    """Check the numbers of words or categories; they are indices into a table, so each must be inside it."""
     low, high = expected.range or _WORDS
-    fits = (x >= low) & (x <= high)
-    if x.dtype.kind == "f":
-        fits &= x == np.rint(x)
-    good = fits.reshape(len(x), -1).all(axis=1)
+    good = passes(x, lambda block: (block >= low) & (block <= high) & (block % 1 == 0))
     if not good.all():
         wrong = int(np.argmin(good))
         found = f"{where}: example {wrong + 1}: values from {x[wrong].min():g} to {x[wrong].max():g}"
         limits = f" from {low:g} to {high:g}" if expected.range else ""
         cure = "give the numbers of words or categories as the model was trained with them"
         raise DataError(DataProblem.UNFIT, f"{found}, but the model takes whole numbers{limits}; {cure}")
-    return x.astype(np.int32)
+    return x
 
 
 def _check_bytes(x: Array, where: str) -> None:
@@ -129,7 +134,28 @@ def _check_bytes(x: Array, where: str) -> None:
         raise DataError(DataProblem.UNFIT, f"{message}; {cure}")
 
 
-def _compare_range(x: Array, scale: float, expected: Input, where: str) -> tuple[str, ...]:
+def _note_raw_units(sample: Array, expected: Input) -> tuple[str, ...]:
+    """Return a note if the values of a column or channel are too large or too small for the model to learn from."""
+    if expected.scaling is Scaling.RAW and 0 < np.abs(sample).max() <= 1 and np.any(sample % 1):
+        return (
+            f"input {expected.name!r} has no value beyond 1, but the model scales it down itself, so it may learn next "
+            "to nothing. Give the values as they were measured, such as pixels from 0 to 255",
+        )
+    if expected.scaling is not Scaling.NONE:
+        return ()
+    sizes = np.sqrt(np.square(sample.reshape(-1, sample.shape[-1]), dtype=np.float64).mean(axis=0))
+    largest = int(sizes.argmax())
+    if not (sizes[largest] > _LARGE or 0 < sizes[largest] < _SMALL):
+        return ()
+    which = repr(expected.columns[largest]) if len(expected.columns) == len(sizes) else f"input {expected.name!r}"
+    return (
+        f"{which} looks like raw units: its values are around {sizes[largest]:.3g}, and the model does not normalize "
+        "them, so it may learn next to nothing. Begin the model with a Normalization or Rescaling layer, or bring the "
+        "values near 1 in the same way on all devices (data.scale, data.processing)",
+    )
+
+
+def _compare_range(signed: Array, expected: Input, where: str) -> tuple[str, ...]:
     """Compare values with those that the model was built for; return a note where they look odd.
 
     Raises:
@@ -137,7 +163,6 @@ def _compare_range(x: Array, scale: float, expected: Input, where: str) -> tuple
     """
     low, high = expected.range
     largest = max(abs(low), abs(high))
-    signed = x[:: 1 + x.size // _SAMPLED].astype(np.float32) * np.float32(scale)
     values = np.abs(signed)
     unit = f" ({expected.unit})" if expected.unit else ""
     found = f"values up to ±{values.max():.4g}, but the model is made for {low:g} to {high:g}{unit}"

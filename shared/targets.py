@@ -7,7 +7,7 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.shared.arrays import Array, check_finite, reshape_examples
+from fleetfed.shared.arrays import Array, blocks, check_finite, passes, reshape_examples
 from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.texttable import first_names
@@ -97,7 +97,8 @@ class Targets:
             where: they come from, for messages.
 
         Returns:
-            int32 class numbers or float32 numbers, shape (examples, *target_shape); shape (examples, 0) for none.
+            Class numbers or other numbers, shape (examples, *target_shape); shape (examples, 0) for none. Targets with
+            several values each keep their dtype, since they may be as large as the examples; see `dtype_of`.
 
         Raises:
             DataError: they are not what the model learns.
@@ -113,23 +114,28 @@ class Targets:
             y = y.astype(str)
         return self._as_classes(y, where) if self.of_classes else self._as_numbers(y, where)
 
+    def dtype_of(self, y: Array) -> type[np.generic]:
+        """Return the dtype in which a model takes what `fit` returned: int32 for class numbers, else float32."""
+        are_classes = self.of_classes if self.card else y.size and _are_below(y, _MOST_LABELS)
+        return np.int32 if are_classes else np.float32
+
     def _as_classes(self, y: Array, where: str) -> Array:
         """Class numbers of numbers, names of classes, or one column per class with a single 1."""
         shape = (self.card.target_shape if self.card else None) or ()
         if y.ndim == len(shape) + 2 and y.shape[-1] == 1:
             y = y[..., 0]
         elif y.ndim == len(shape) + 2 and y.dtype.kind in "biuf" and _one_of_each(y):
-            y = y.argmax(axis=-1)
+            y = np.concatenate([block.argmax(axis=-1).astype(np.uint16) for block in blocks(y)])
         if y.dtype.kind == "b":
-            y = y.astype(np.int8)
+            y = y.view(np.int8)
         if self.card is None and y.dtype.kind in "iuf":
-            return _packed(check_finite(y, f"{where}: y"))
+            return check_finite(y, f"{where}: y") if y.ndim > 1 else _packed(check_finite(y, f"{where}: y"))
         if y.shape[1:] != shape or y.dtype.kind not in "iufUS":
             wanted = f"class numbers of shape {shape} for each" if shape else "the number of a class per example"
             message = f"{where}: the labels are {y.dtype} of shape {y.shape}, expected {wanted}"
             raise DataError(DataProblem.UNREADABLE, message)
-        if y.dtype.kind in "iu" and y.size and y.min() >= 0 and y.max() < self._classes:
-            return y.astype(np.int32)
+        if y.dtype.kind in "iuf" and _are_below(y, self._classes):
+            return y if shape else y.astype(np.int32, copy=False)
         # Only distinct labels are looked at one by one.
         distinct, first, places = np.unique(y.ravel(), return_index=True, return_inverse=True)
         numbers = np.empty(len(distinct))
@@ -151,18 +157,27 @@ class Targets:
             message = f"{where}: each example has labels of shape {y.shape[1:]}, the model's output is {shape}"
             cure = f"give {wanted}; in a table, name all of their columns in label"
             raise DataError(DataProblem.UNFIT, f"{message}: {cure}")
-        if several and not ((found == 0) | (found == 1)).all():
-            wrong = int(np.argmax(((found != 0) & (found != 1)).reshape(len(found), -1).any(axis=1)))
+        if several and not (good := passes(found, _is_binary)).all():
+            wrong = int(np.argmin(good))
             message = f"{where}: example {wrong + 1}: the labels are {found[wrong].ravel()[:6].tolist()}"
             raise DataError(DataProblem.UNFIT, f"{message}; give 1 for each class that it belongs to, and 0 for others")
-        return found.astype(np.float32)
+        return found
 
 
 def _packed(numbers: Array) -> Array:
     """Numbers as int32 where they may be those of classes, else as float32."""
-    whole = ((numbers == np.rint(numbers)) & (numbers >= 0) & (numbers < _MOST_LABELS)).all()
-    return numbers.astype(np.int32 if whole else np.float32)
+    return numbers.astype(np.int32 if _are_below(numbers, _MOST_LABELS) else np.float32, copy=False)
+
+
+def _are_below(numbers: Array, limit: int) -> bool:
+    """Return whether all numbers are integers from 0 to ``limit - 1``."""
+    with np.errstate(invalid="ignore"):
+        return bool(passes(numbers, lambda block: (block >= 0) & (block < limit) & (block % 1 == 0)).all())
+
+
+def _is_binary(values: Array) -> Array:
+    return np.asarray((values == 0) | (values == 1))
 
 
 def _one_of_each(y: Array) -> bool:
-    return bool(((y == 0) | (y == 1)).all() and (y.sum(axis=-1) == 1).all())
+    return bool(y.size and passes(y, lambda block: _is_binary(block) & (block.sum(axis=-1, keepdims=True) == 1)).all())

@@ -18,6 +18,7 @@ from collections.abc import Iterator, Sequence
 from typing import IO, Any, BinaryIO, Final, TextIO, cast
 
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.formats import USE_FUNCTION
 
 MAX_LINE: Final = 16 << 20
 """Characters of the longest line, so that a file without line breaks cannot fill the memory."""
@@ -84,6 +85,7 @@ class TextTable:
         self._line = 0
         self._last = ""
         self._whole = True
+        self._has_row_names: bool | None = None
         self._lines = self._read_lines()
         self._read_header(key, remedy, needed=needed)
 
@@ -126,6 +128,16 @@ class TextTable:
             if len(cells) == len(self.names) + 1 and not cells[-1].strip():
                 # Some loggers end every line but the header with a separator.
                 del cells[-1]
+            if self._has_row_names is None:
+                # R writes the name of each row, in quotes, and no column name for it. It writes numbers without quotes.
+                quoted = self._last.startswith('"') and self._last.count('"') < 2 * len(cells)
+                self._has_row_names = quoted and len(cells) == len(self.names) + 1
+                if not self._has_row_names and len(cells) == len(self.names) + 1:
+                    counts = f"{len(cells)} values, but {len(self.names)} column names"
+                    remedy = "If the first value names the row, as in R, begin the header with a separator"
+                    raise self.error(self._line, f"{counts}; mend or remove the line. {remedy}")
+            if self._has_row_names:
+                del cells[0]
             if len(cells) != len(self.names):
                 if self.is_truncated:
                     self.drop_last_row()
@@ -133,6 +145,12 @@ class TextTable:
                 counts = f"{len(cells)} values, but {len(self.names)} column names"
                 raise self.error(self._line, f"{counts}; mend or remove the line")
             yield self._line - lines + 1, cells
+
+    def lines(self) -> Iterator[str]:
+        """Yield the text of each row, without an unnamed first column: pandas numbers the rows anew there."""
+        for line in self._lines:
+            if line.strip() and not _is_comment(line):
+                yield (line if self.names[0] else line.partition(self.separator)[2]).strip()
 
     @property
     def is_truncated(self) -> bool:
@@ -161,7 +179,8 @@ class TextTable:
             self._whole = line.endswith("\n")
             if "\0" in line:
                 if not self.names:
-                    raise self.error(self._line, "zero bytes: this is no text, or it is damaged; write the file again")
+                    unknown = "zero bytes: this is not text, and not an .npz, .npy or IDX file"
+                    raise self.error(self._line, f"{unknown}. If the file is intact, {USE_FUNCTION}")
                 # After a power cut some file systems hold zeros where the last lines were to be.
                 while line and not line.endswith("\n"):
                     line = self._text.readline(MAX_LINE)
@@ -176,8 +195,6 @@ class TextTable:
         told = ""
         for line in self._lines:
             text = line.strip()
-            if text.startswith("PK\x03\x04"):
-                raise ConfigError(f"{self.where}: a workbook or an archive, not a table of text; save it as CSV")
             # What Excel writes, and wants, where the separator is not that of the computer's language.
             if text[:4].lower() == "sep=" and len(text) == 5:
                 told = text[4]

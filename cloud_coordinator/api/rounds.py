@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
+import warnings
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Executor
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -32,6 +33,8 @@ from fleetfed.shared.wire.selection import is_invited
 
 Combine = Callable[[dict[str, tuple[int, Vector]]], Any]
 """Returns the fleet's delta, shape (parameters,), from the weight and the delta of each device by its id."""
+_MOST_WARNINGS = 3
+
 Pace = Callable[[str, int], float | None]
 """Returns the seconds that a batch takes a device in a round; None if the device is away."""
 
@@ -55,6 +58,7 @@ class SimulatedRounds:
     combine: Combine | None
     scaffold: bool
     pace: Pace | None
+    _warned: set[str] = field(default_factory=set)
 
     def run(self, signed: SignedPlan, only: Collection[str] | None = None) -> dict[str, Any]:
         """Run the round of a plan, with all devices that it selects or ``only`` these, and return its row."""
@@ -62,6 +66,7 @@ class SimulatedRounds:
         ring = ring_of(signed.plan, self.server.run.card)
         chosen, missing = self._choose(signed, only)
         results = self._train(signed, chosen)
+        self._warn(results)
         if signed.plan.defence is not None:
             results = [defend(results, signed.plan, ring)]
         missing.update(reason for each in results for reason in each.declined.values())
@@ -88,6 +93,13 @@ class SimulatedRounds:
             row["bytes_down"] += 4 * signed.plan.dimension * len(chosen)
             row["bytes_up"] += 4 * signed.plan.dimension * len(seconds)
         return make_row({"participants": (), **row, "seconds": time.perf_counter() - began})
+
+    def _warn(self, results: Sequence[TaskResult]) -> None:
+        """Pass on remarks on the data, once for each of the first few devices: the others tend to have the same."""
+        for device, note in sorted(item for each in results for item in each.notes.items()):
+            if device not in self._warned and len(self._warned) < _MOST_WARNINGS:
+                self._warned.add(device)
+                warnings.warn(f"data of {device}: {note}", stacklevel=5)
 
     def _choose(self, signed: SignedPlan, only: Collection[str] | None) -> tuple[list[SimulatedDevice], Counter[str]]:
         """Return the devices that train, and how many selected ones do not, by reason."""

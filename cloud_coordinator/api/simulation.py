@@ -9,6 +9,7 @@ import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -30,6 +31,7 @@ from fleetfed.cloud_coordinator.coordinator.training.robust import Robust
 from fleetfed.device.modes import SignedPlan
 from fleetfed.shared import config
 from fleetfed.shared.blobstore import BlobStore
+from fleetfed.shared.dataset import name_columns
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.metric import Score
@@ -122,6 +124,8 @@ def simulate(
     unused = {"identity": ".", "state": ".", "broker": {"host": "none"}}
     configured = config.build(CoordinatorConfig, unused | tables, where="simulate")
     start, evaluator, sources = as_run(model, seed=seed), None, [device.data for device in devices]
+    # All tables are read in the order of the first one.
+    start = replace(start, card=name_columns(start.card, sources[0].settings, arrays=sources[0].arrays))
     _check_possible(configured.rounds, start, combines=combine is not None)
     if scaffold:
         check_scaffold(configured.rounds)

@@ -11,7 +11,7 @@ import math
 import tempfile
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 
 from fleetfed.cloud_coordinator.api.data import DataSource
@@ -82,6 +82,7 @@ class TaskResult:
         size: bytes of all updates' bodies.
         bodies: each of them, if `RoundWork.single`.
         variates: the new control variate of each device in the sum that had a correction.
+        notes: a remark on the data of each device that has one.
     """
 
     words: bytes = b""
@@ -90,6 +91,7 @@ class TaskResult:
     size: int = 0
     bodies: dict[str, bytes] = field(default_factory=dict)
     variates: dict[str, Floats] = field(default_factory=dict)
+    notes: dict[str, str] = field(default_factory=dict)
 
 
 def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
@@ -100,7 +102,7 @@ def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
         workspace = _Workspace(work, Path(folder))
         for device in devices:
             try:
-                update, variate = workspace.train(device)
+                update, variate = workspace.train(device, partial(result.notes.__setitem__, device.id))
             except TrainingDeclinedError as error:
                 result.declined[device.id] = str(error.reason)
             except NonFiniteDeltaError:
@@ -139,9 +141,9 @@ class _Workspace:
         self._file = folder / f"model{work.card.suffix}"
         self._file.write_bytes(work.model)
 
-    def train(self, device: SimulatedDevice) -> tuple[PreparedUpdate, Floats | None]:
+    def train(self, device: SimulatedDevice, on_note: Callable[[str], object]) -> tuple[PreparedUpdate, Floats | None]:
         """Return a device's update, and its new control variate if it has a correction."""
-        work, data = self._work, TrainingData(device.data.settings, arrays=device.data.arrays)
+        work, data = self._work, TrainingData(device.data.settings, arrays=device.data.arrays, on_note=on_note)
         trainer: Trainer = TfliteTrainer(self._settings, data=data, open_model=self._reset_model)
         if work.trainer is not None:
             trainer = work.trainer(device.id, data)

@@ -42,6 +42,8 @@ _CATCH_UP: Final = 60.0
 """Seconds that every device has to download the last model."""
 FIRST_ROUND_SECONDS: Final = 120.0
 """Seconds within which the coordinator must have published a status."""
+_MOST_NOTES: Final = 5
+"""Remarks on the data that are shown; the files of a fleet tend to have the same ones."""
 _EVERYWHERE: Final = "0.0.0.0"  # noqa: S104 - only where other machines are to join, with certificates
 _RESTING: Final = frozenset({"finished", "paused"})
 
@@ -125,7 +127,10 @@ async def run_demo(options: Options, screen: Screen, show: Callable[[Report], No
         seed=options.seed,
         per_device=options.per_device,
     )
+    model = replace(model, card=sources.name_columns(model.card, options.data or recipe.data, options.reading))
     split = sources.load(options.data or recipe.data, deal, model.card, options.reading)
+    for note in split.notes[:_MOST_NOTES]:
+        screen.say(f"Warning: {note}")
     folder = Folder(options.directory)
     folder.prepare()
     try:

@@ -86,6 +86,7 @@ class Partition:
         validation: validation set of the coordinator; no device has any of it.
         how: description of the distribution.
         owners: one name per device, where the examples have owners.
+        notes: what was left out or looks odd, for people.
     """
 
     source: str
@@ -93,6 +94,7 @@ class Partition:
     validation: Examples
     how: str
     owners: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -131,19 +133,27 @@ def load(source: str, deal: Deal, card: ModelCard | None = None, reading: DataCo
     rng = np.random.default_rng(deal.seed)
     path = find(source)
     reading = replace(reading or DataConfig(), max_mib=_MOST_MIB)
+    notes: list[str] = []
     if path.is_dir():
-        return _folder(path, rng, card, reading)
+        return replace(_folder(path, rng, card, reading, notes), notes=tuple(notes))
     known = None if source == "digits" or not zipfile.is_zipfile(path) else _known(path, deal, rng)
     if known is not None:
         return known
     if source == "digits":
         examples = digits()
     else:
-        [examples] = _read([path], card, reading)
+        [examples] = _read([path], card, reading, notes)
     order = rng.permutation(len(examples))
     held = int(len(order) * _VALIDATION)
     training, validation = examples.take(order[held:]), examples.take(order[:held])
-    return _deal(path.stem, training, validation, deal, rng, most=deal.per_device)
+    return replace(_deal(path.stem, training, validation, deal, rng, most=deal.per_device), notes=tuple(notes))
+
+
+def name_columns(card: ModelCard, source: str, reading: DataConfig | None) -> ModelCard:
+    """Return the card with the columns of a source's first table, so that all others are read in that order."""
+    path = find(source)
+    first = next(iter(files(path).values())) if path.is_dir() else path
+    return dataset.name_columns(card, replace(reading or DataConfig(), path=first))
 
 
 def require(source: str) -> None:
@@ -174,14 +184,19 @@ def files(folder: Path) -> dict[str, Path]:
             raise ConfigError(f"{path} and {found[name]} would both be the device {name!r}; rename one")
         found[name] = path
     if not found:
-        raise ConfigError(f"{folder}: no {' or '.join(_ENDINGS)}; put a file there for each device")
+        raise ConfigError(
+            f"{folder}: no {' or '.join(_ENDINGS)}; put a file there for each device. Convert images and other formats "
+            "to arrays first (docs/data.md)"
+        )
     return found
 
 
-def _folder(folder: Path, rng: np.random.Generator, card: ModelCard | None, reading: DataConfig) -> Partition:
+def _folder(
+    folder: Path, rng: np.random.Generator, card: ModelCard | None, reading: DataConfig, notes: list[str]
+) -> Partition:
     """Return one file for each device; the validation set is a file of its own, or a fifth of each device's."""
     extra = [path for ending in _ENDINGS if (path := folder / f"{_VALIDATION_FILE}{ending}").exists()][:1]
-    whole = _read([*files(folder).values(), *extra], card, reading)
+    whole = _read([*files(folder).values(), *extra], card, reading, notes)
     if extra:
         *devices, validation = whole
         return Partition(folder.name, tuple(devices), validation, "a file for each")
@@ -194,8 +209,8 @@ def _folder(folder: Path, rng: np.random.Generator, card: ModelCard | None, read
     return Partition(folder.name, kept, validation, "a file for each")
 
 
-def _read(paths: Sequence[Path], card: ModelCard | None, reading: DataConfig) -> list[Examples]:
-    """Read all files before raising, so that one error lists all problems."""
+def _read(paths: Sequence[Path], card: ModelCard | None, reading: DataConfig, notes: list[str]) -> list[Examples]:
+    """Read all files before raising, so that one error lists all problems; add remarks on them to ``notes``."""
     found: list[Examples] = []
     wrong: list[str] = []
     for path in paths:
@@ -205,6 +220,7 @@ def _read(paths: Sequence[Path], card: ModelCard | None, reading: DataConfig) ->
             wrong.append(str(error))
         else:
             found.append(Examples(data.x, data.y))
+            notes += (f"{path}: {note}" for note in data.notes)
     if not wrong:
         return found
     if len(paths) == 1:

@@ -6,6 +6,8 @@ a model; its `layout` ties it to the weight table that updates and patches are m
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated
@@ -31,6 +33,7 @@ SIGNATURES = (
 INFERENCE = ("infer",)
 """A file without the training functions has these; see `fleetfed model export`."""
 
+_MOST_COLUMNS = 4096
 _Text = Annotated[str, Length(0, 100)]
 _Size = Annotated[int, Range(1, 1 << 24)]
 
@@ -59,6 +62,17 @@ class TensorKind(StrEnum):
     """As `MEAN`, and never negative."""
 
 
+class Scaling(StrEnum):
+    """What a model does with the values of an input before its first layer with weights."""
+
+    NONE = "none"
+    """Little or nothing: it needs values around 1."""
+    RAW = "raw"
+    """It takes large values as they are measured, such as pixels from 0 to 255, and scales them down itself."""
+    OTHER = "other"
+    """It normalizes them in another way."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Input:
     """One input of a model.
@@ -69,6 +83,8 @@ class Input:
         dtype: ``float32``, or ``int32`` for tokens and categories.
         range: smallest and largest value that usual examples have, or nothing if that is unknown.
         unit: what the values are, for people, such as ``g``.
+        scaling: what the model does with the values.
+        columns: names of the table columns that hold the values, in order; empty if they are unknown.
     """
 
     name: Annotated[str, Length(1, 100)] = "x"
@@ -76,6 +92,14 @@ class Input:
     dtype: _Text = FLOAT32
     range: Annotated[tuple[float, ...], Length(0, 2)] = ()
     unit: _Text = ""
+    scaling: Scaling = Scaling.NONE
+    columns: Annotated[tuple[_Text, ...], Length(0, _MOST_COLUMNS)] = ()
+
+    def takes_columns(self, names: Sequence[str]) -> bool:
+        """Return whether these can be the `columns`: one distinct name for each value, and few enough for a card."""
+        distinct = {name.casefold() for name in names if 0 < len(name) <= 100}
+        fits = len(names) <= _MOST_COLUMNS and len("".join(names).encode()) <= limits.MAX_MANIFEST // 4
+        return fits and len(names) == len(distinct) == math.prod(self.shape)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -194,6 +218,8 @@ class ModelCard:
         for each in self.inputs:
             if each.dtype not in (FLOAT32, INT32):
                 raise _malformed(f"input {each.name!r}: dtype {each.dtype!r}")
+            if each.columns and not each.takes_columns(each.columns):
+                raise _malformed(f"input {each.name!r}: {len(each.columns)} columns for the shape {each.shape}")
             if each.range and not each.range[0] < each.range[-1]:
                 raise _malformed(f"input {each.name!r}: range {each.range}")
         self._validate_classes()

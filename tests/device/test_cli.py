@@ -90,7 +90,7 @@ def test_check_before_the_first_model(folder: Path, capsys: pytest.CaptureFixtur
     assert run("check", "--config", folder / "device.toml") == 0
     said = capsys.readouterr().out
     assert "d-1 of site north, fleet demo" in said
-    assert "40 training and 10 holdout examples of 8 x 8 x 1 values" in said
+    assert "36 training and 14 holdout examples of 8 x 8 x 1 values" in said
     assert "none yet" in said
     assert "release    no model yet for applications in" in said
     (folder / "device.toml").write_text((folder / "device.toml").read_text() + '\n[release]\ngroup = "visoin"\n')
@@ -104,7 +104,7 @@ def test_check_trains_one_step_and_says_what_it_would_send(folder: Path, capsys:
     said = capsys.readouterr().out
     assert "digits version 3" in said
     assert "1 step on 16 examples" in said
-    assert "at 4 bits (24360 as float32), weight 40" in said
+    assert "at 4 bits (24360 as float32), weight 36" in said
     assert "masked     12" in said
     assert "privacy    no round with differential privacy yet" in said
     store = DeviceStore(folder / "state")
@@ -117,7 +117,7 @@ def test_check_works_beside_a_device_that_runs(folder: Path, capsys: pytest.Capt
         assert run("check", "--config", folder / "device.toml") == 0
         said = capsys.readouterr().out
         assert "running    yes" in said
-        assert "40 training and 10 holdout examples" in said
+        assert "36 training and 14 holdout examples" in said
         model = zoo.load("digits", seed=1)
         (folder / "digits.tflite").write_bytes(model.data)
         about = {"version": 3, "suffix": ".tflite"}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -66,7 +65,7 @@ def test_applications_get_the_tuned_last_layer_and_a_restart_does_not_tune_again
 @pytest.mark.parametrize(
     ("holdout", "personal", "why"),
     [
-        (replace(SEVENS, y=SEVENS.y - 1), PERSONAL, "not better: "),
+        (Dataset(SEVENS.x, SEVENS.y - 1), PERSONAL, "not better: "),
         (SEVENS.take(np.arange(0)), PERSONAL, "raise data.holdout"),
         (SEVENS, PersonalConfig(tensors=("head/*",)), "scores/kernel, scores/bias"),
     ],

@@ -122,7 +122,7 @@ def test_network_is_the_interface_of_the_default_route(board: Board) -> None:
 
 def test_examples_are_new_until_an_update_with_them_is_accepted(board: Board) -> None:
     table = board.root / "data.csv"
-    table.write_text("a,label\n" + "1,2\n" * 49)
+    table.write_text("a,label\n" + "1,2\n" * 50)
 
     def new(conditions: Conditions) -> str:
         found = conditions.check()
@@ -141,7 +141,7 @@ def test_examples_are_new_until_an_update_with_them_is_accepted(board: Board) ->
     assert conditions.on_answer_accepted(7).missing is Condition.FEW_NEW_EXAMPLES
     assert new(conditions) == "30 new examples since the last update, wanted 50"
     assert new(board.conditions(source, new_examples=50)) != "", "also after a restart"
-    table.write_text("a,label\n" + "1,2\n" * 20)
+    table.write_text("a,label\n" + "3,2\n" * 21)
     assert new(conditions) == "21 new examples since the last update, wanted 50", "the file was begun anew"
 
 
@@ -171,15 +171,33 @@ def test_settings_that_mean_nothing_are_refused(settings: dict[str, str]) -> Non
         ReadyConfig(**settings)  # type: ignore[arg-type]
 
 
-def test_rows_are_counted_without_reading_the_values(tmp_path: Path) -> None:
-    from fleetfed.shared.datafile import count_rows
+@pytest.mark.parametrize("kind", ["npz", "npy", "fortran", "idx", "csv", "csv of pandas"])
+def test_a_full_window_has_new_examples(board: Board, tmp_path: Path, kind: str) -> None:
+    path = tmp_path / "window"
 
-    np.save(tmp_path / "x.npy", np.zeros((7, 3)))
-    np.savez_compressed(tmp_path / "data.npz", x=np.zeros((9, 3)), y=np.zeros(9), classes=np.array("abc"))
-    (tmp_path / "x.idx").write_bytes(b"\0\0\x08\x02" + (11).to_bytes(4, "big") + (2).to_bytes(4, "big") + bytes(22))
-    (tmp_path / "t.csv").write_text("a,b\n1,2\n3,4\n")
-    found = [count_rows(tmp_path / name) for name in ("x.npy", "data.npz", "x.idx", "t.csv")]
-    assert found == [7, 9, 11, 3]
-    (tmp_path / "data.npz").write_bytes(b"PK\x03\x04 half")
-    with pytest.raises(ValueError, match="still being written"):
-        count_rows(tmp_path / "data.npz")
+    def write(first: int) -> None:
+        x = np.arange(3 * first, 3 * (first + 500), dtype=">f4").reshape(-1, 3)
+        with (tmp_path / "next").open("wb") as file:
+            if kind == "npz":
+                np.savez_compressed(file, x=x, y=np.zeros(500), classes=np.array(["a", "b"]), name=np.array("abc"))
+            elif kind == "idx":
+                file.write(b"\0\0\x0d\x02" + np.array(x.shape, ">u4").tobytes() + x.tobytes())
+            elif kind == "csv":
+                np.savetxt(file, x, delimiter=",", header="a,b,label", comments="")
+            elif kind == "csv of pandas":
+                np.savetxt(file, np.c_[np.arange(500), x], delimiter=",", header=",a,b,label", comments="")
+            else:
+                np.save(file, np.asfortranarray(x) if kind == "fortran" else x)
+        (tmp_path / "next").replace(path)
+
+    conditions = board.conditions(DataConfig(path=path), new_examples=50)
+    write(0)
+    assert conditions.check() == Readiness()
+    conditions.on_training_started(1)
+    assert conditions.on_answer_accepted(1).detail.startswith("0 new examples")
+    write(49)
+    assert conditions.check().detail.startswith("49 new examples")
+    write(50)
+    assert conditions.check() == Readiness()
+    path.write_bytes(b"PK\x03\x04 half")
+    assert "cannot be read" in conditions.check().detail

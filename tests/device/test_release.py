@@ -107,7 +107,7 @@ def test_the_newest_version_is_released_with_what_applications_need(tmp_path: Pa
     assert about["sha256"] == hashlib.sha256(good).hexdigest()
     assert about["metric"]["name"] == "accuracy"
     assert about["metric"]["value"] > 0.9
-    assert about["metric"]["examples"] == 40
+    assert about["metric"]["examples"] == 44
 
 
 def test_named_weights_without_a_graph_are_released_if_they_are_finite(tmp_path: Path) -> None:

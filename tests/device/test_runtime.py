@@ -70,9 +70,9 @@ def test_a_round_and_the_patch_after_it(site: Site) -> None:
     accumulator.accumulate(values, meta)
     summed = accumulator.report().meta()
     assert summed.count == 1
-    assert summed.weight == 80
-    assert summed.examples == 80
-    assert summed.holdout_examples == 20
+    assert summed.weight == 85
+    assert summed.examples == 85
+    assert summed.holdout_examples == 15
     assert np.count_nonzero(values) > 100
     manifest, blobs, file = next_version(site, 0.01)
     site.gateway.publish_model(manifest, blobs, missing=frozenset())
@@ -80,7 +80,7 @@ def test_a_round_and_the_patch_after_it(site: Site) -> None:
     status = site.wait_status(lambda s: s["model_version"] == 2 and s["rounds"][-1]["outcome"] == "accepted")
     assert status["model_sha256"] == hashlib.sha256(file).hexdigest()
     assert status["rejected"] == {}
-    assert status["rounds"][0]["steps"] == 5
+    assert status["rounds"][0]["steps"] == 6
     assert site.gateway.presence["d-1"].work_time == status["rounds"][0]["work_time"] > 0
     stop()
     site.gateway.wait(lambda: site.gateway.presence["d-1"].life is Life.SLEEPING)
@@ -107,7 +107,7 @@ def test_a_masked_round_and_a_restart_in_it(site: Site, helper: bool) -> None:
     ring = derive_scheme(plan, tuple(slot.size for slot in CARD.tensors)).ring
     values, meta = ring.layout.unpack(gateway.unmask(head, body, ring.layout.n_words, helper=helper))
     contribution = ring.meta.decode(meta)
-    assert (contribution.count, contribution.weight) == (1, 80)
+    assert (contribution.count, contribution.weight) == (1, 85)
     assert np.count_nonzero(values) > 100
     assert np.abs(values).max() <= levels(plan.quantization.bits)
     status = site.wait_status(lambda s: s["rounds"][0]["outcome"] == "accepted")

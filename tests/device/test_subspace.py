@@ -121,7 +121,7 @@ def test_the_trainer_stays_within_what_the_plan_lets_travel(tmp_path: Path) -> N
         data=DataConfig(path=tmp_path / "data.npz"),
     )
     made = update.make_update(TfliteTrainer(settings), job(tmp_path / "model.tflite", projection()), lambda: False)
-    assert made.training.steps == 10
+    assert made.training.steps == 12
     assert isinstance(made.body, bytes)
     values, _ = decode_body(made.body, dimension=projection().dimension, limit=127, meta_words=made.meta_words)
     assert made.dimension == values.size == projection().dimension

@@ -28,10 +28,10 @@ def test_a_file_that_grew_is_read_again_and_one_that_did_not_is_kept(tmp_path: P
     data = TrainingData(DataConfig(path=path, holdout=0.5))
     write(path, 10)
     first = data.read(CARD)
-    assert [len(part) for part in first] == [5, 5]
+    assert sum(map(len, first)) == 10
     assert data.read(CARD) is first
     write(path, 20)
-    assert [len(part) for part in data.read(CARD)] == [10, 10]
+    assert sum(map(len, data.read(CARD))) == 20
 
 
 def test_what_is_gone_is_not_trained_on(tmp_path: Path) -> None:
@@ -45,7 +45,7 @@ def test_what_is_gone_is_not_trained_on(tmp_path: Path) -> None:
             data.read(CARD)
         assert getattr(caught.value, "problem", None) is DataProblem.MISSING
     write(path, 4)
-    assert len(data.read(CARD)[0]) == 3
+    assert sum(map(len, data.read(CARD))) == 4
 
 
 def test_a_person_reads_what_there_is(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -53,16 +53,24 @@ def test_a_person_reads_what_there_is(tmp_path: Path, caplog: pytest.LogCaptureF
     write(path, 10)
     with path.open("a") as file:
         file.write("3,0.5")
-    data = TrainingData(DataConfig(path=path))
+    data = TrainingData(DataConfig(path=path, holdout=0))
     with caplog.at_level(logging.WARNING):
         assert data.describe(CARD).splitlines() == [
-            "8 training and 2 holdout examples of 8 x 8 x 1 values (float32)",
+            "10 training and 0 holdout examples of 8 x 8 x 1 values (float32)",
             "classes    3: 10 (examples of 1 of 10 classes)",
             "values     0.5 to 0.5; the model is made for 0 to 1 (brightness)",
+            "columns    'p0', 'p1', 'p2', 'p3', 'p4', 'p5' and 58 more",
             "note       line 12 is incomplete and was left out",
         ]
         data.describe(CARD)
     assert [record.getMessage() for record in caplog.records] == ["data: line 12 is incomplete and was left out"]
+
+
+def test_a_person_is_told_that_the_order_of_columns_is_not_checked(tmp_path: Path) -> None:
+    (tmp_path / "d.csv").write_text("light,warmth,label\n0.1,0.2,1\n")
+    for columns, told in (((), True), (("warmth", "light"), False)):
+        card = replace(CARD, inputs=(Input(shape=(2,), columns=columns),))
+        assert ("--columns" in TrainingData(DataConfig(path=tmp_path / "d.csv")).describe(card)) is told
 
 
 def test_names_of_classes_are_shown_without_a_model_too(tmp_path: Path) -> None:
@@ -75,7 +83,7 @@ def test_numbers_to_learn_and_several_inputs_are_described_too(tmp_path: Path) -
     card = replace(CARD, task=Task.REGRESSION, classes=0, output_shape=(1,), inputs=inputs)
     np.savez(tmp_path / "d.npz", image=np.ones((3, 2, 2)), place=np.full(3, 2), y=np.array([1.5, -2, 7]))
     assert TrainingData(DataConfig(path=tmp_path / "d.npz")).describe(card).splitlines() == [
-        "2 training and 1 holdout examples of 2 x 2 values (image, float32) and 1 values (place, int32)",
+        "2 training and 1 holdout examples of 2 x 2 values (image, float64) and 1 values (place, int64)",
         "targets    -2 to 7, 1 for each example",
         "values     image: 1 to 1",
         "values     place: 2 to 2; the model is made for 0 to 9",

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import bz2
 import contextlib
 import dataclasses
 import gzip
 import io
 import os
+import pickle
 import struct
 import zipfile
 from pathlib import Path
@@ -136,8 +138,8 @@ def test_numbered_columns_stand_in_their_order(tmp_path: Path) -> None:
         ("label,a,b\n1,2,3\n1,,3", "line 3, column 'a': the value is missing"),
         ("label,a,b\n1,2,3\n3,2,3", "line 3, column 'label': the label 3 is not one"),
         ("label,a,b\n" + "1,2,3\n" * 9, "exceed the limit"),
-        ("\x89PNG\r\n\0\0", "line 1: no column 'label'; there are: '.x89PNG'"),
-        ("MZ\0\0", "line 1: zero bytes: this is no text"),
+        ("label,a,b\n1,2,3,4\n", "line 2: 4 values, but 3 column names.*as in R"),
+        ("MZ\0\0", "line 1: zero bytes: this is not text.*data.function"),
     ],
 )
 def test_a_table_without_a_clear_meaning_is_refused(tmp_path: Path, text: str, says: str) -> None:
@@ -146,6 +148,42 @@ def test_a_table_without_a_clear_meaning_is_refused(tmp_path: Path, text: str, s
     with pytest.raises(DataError, match=says) as caught:
         load(DataConfig(path=path, max_examples=8), CARD)
     assert str(caught.value).startswith(str(path))
+
+
+@pytest.mark.parametrize(
+    ("content", "name"),
+    [
+        (b"RIFF\x24\0\0\0WAVEfmt ", "WAV audio"),
+        (b"\x89PNG\r\n\x1a\n\0\0", "a PNG image"),
+        (b'{"x": 0.1, "label": 1}\n{"x": 0.2, "label": 0}\n', "JSON Lines"),
+        (gzip.compress(b'[\n {"x": 0.1}]'), "JSON"),
+        (pickle.dumps([1.0]), "a Python pickle"),
+        (bz2.compress(b"label,a,b\n"), "a bzip2 archive"),
+        (b"PAR1\x15\x04", "a Parquet file"),
+        (b"\0\0\0\x18ftypmp42", "an MP4 file"),
+        (b"% weather\n@RELATION weather\n", "an ARFF table"),
+    ],
+    ids=lambda each: each if isinstance(each, str) else "",
+)
+def test_another_format_is_named_with_the_way_to_use_it(tmp_path: Path, content: bytes, name: str) -> None:
+    path = tmp_path / "data.npz"
+    path.write_bytes(content)
+    with pytest.raises(DataError, match=f"data.npz is {name}.*(data.function|Unpack it)"):
+        load(DataConfig(path=path), CARD)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        '"a","b","label"\n"1",2,3,1\n"2",4,5,0\n',
+        '"a" "b" "label"\n"x" 2 3 1\n"y" 4 5 0\n',
+        "PK,[b],label\n2,3,1\n4,5,0\n",
+    ],
+)
+def test_row_names_of_r_and_names_like_a_signature_are_read(tmp_path: Path, text: str) -> None:
+    (tmp_path / "d.csv").write_text(text)
+    data = load(DataConfig(path=tmp_path / "d.csv"), CARD)
+    assert (data.x.tolist(), data.y.tolist()) == ([[2, 3], [4, 5]], [1, 0])
 
 
 def test_columns_that_are_no_inputs_are_left_out(tmp_path: Path) -> None:
@@ -165,7 +203,7 @@ def test_a_file_that_may_not_be_read(tmp_path: Path) -> None:
 
 def test_a_pipe_does_not_hold_the_program_up(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
-    with pytest.raises(DataError, match="is no file"):
+    with pytest.raises(DataError, match="is not a regular file"):
         load(DataConfig(path=tmp_path / "pipe"))
 
 
@@ -234,7 +272,7 @@ def test_a_file_that_is_still_being_written(tmp_path: Path) -> None:
 def test_a_workbook_is_no_archive_of_arrays(tmp_path: Path) -> None:
     with zipfile.ZipFile(tmp_path / "d.xlsx", "w") as archive:
         archive.writestr("xl/workbook.xml", "")
-    with pytest.raises(DataError, match="save an Excel workbook as CSV") as caught:
+    with pytest.raises(DataError, match=r"is an Excel workbook.*Save it as CSV") as caught:
         load(DataConfig(path=tmp_path / "d.xlsx"))
     assert caught.value.problem is DataProblem.UNREADABLE
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import tracemalloc
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -18,7 +19,7 @@ from fleetfed.shared import config, dataset
 from fleetfed.shared.dataset import Dataset, load, source_stamp, split
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
-from fleetfed.shared.model.card import Input, ModelCard, Task
+from fleetfed.shared.model.card import Input, ModelCard, Scaling, Task
 
 
 def _npz(path: Path, **arrays: Any) -> Path:
@@ -118,11 +119,32 @@ def test_another_unit_is_noticed(tmp_path: Path, x: np.ndarray, bounds: tuple[fl
     config = DataConfig(path=_npz(tmp_path / "d.npz", x=x, y=np.zeros(50)))
     model = card(range=bounds, unit="u")
     if says is None:
-        assert load(config, model).notes == ()
+        assert all("raw units" in note for note in load(config, model).notes)
     else:
         with pytest.raises(DataError, match=says) as caught:
             load(config, model)
         assert caught.value.problem is DataProblem.UNFIT
+
+
+@pytest.mark.parametrize(
+    ("x", "scaling", "factor", "note"),
+    [
+        (PIXELS.astype(np.uint8), Scaling.RAW, 1, ""),
+        (PIXELS.astype(np.uint8), Scaling.NONE, 1 / 255, ""),
+        (PIXELS.astype(np.uint8), Scaling.OTHER, 1 / 255, ""),
+        (PIXELS / 255, Scaling.RAW, 1, "scales it down itself"),
+        (PIXELS, Scaling.NONE, 1, "looks like raw units"),
+        (GRAVITY + np.array([0, 1013, 0, 0]), Scaling.NONE, 1, "'pressure' looks like raw units"),
+        (GRAVITY + np.array([0, 1013, 0, 0]), Scaling.OTHER, 1, ""),
+        (GRAVITY * 1e-5, Scaling.NONE, 1, "looks like raw units"),
+        (GRAVITY * 9.81, Scaling.NONE, 1, ""),
+    ],
+)
+def test_a_model_gets_the_scale_that_it_needs_or_a_warning(x: Any, scaling: Scaling, factor: float, note: str) -> None:
+    model = card(shape=(4,), scaling=scaling, columns=("a", "pressure", "c", "d"))
+    data = load(DataConfig(), model, arrays=(x, np.zeros(50)))
+    np.testing.assert_allclose(data.batch(np.arange(50))[0], x * factor, rtol=1e-5)
+    assert [note in each for each in data.notes] == [True] * bool(note)
 
 
 def test_single_peaks_and_very_small_values_are_only_noted(tmp_path: Path) -> None:
@@ -249,7 +271,7 @@ def test_a_model_that_learns_its_own_input_needs_no_labels(tmp_path: Path) -> No
         data = load(source, AUTOENCODER)
         assert data.x.shape == (len(data), 2, 2, 1)
         assert data.batch(np.arange(2))[1].shape == (2, 0)
-        assert [len(part) for part in split(data, holdout=0.5, seed=1)] == [len(data) // 2] * 2
+        assert all(map(len, split(data, holdout=0.5, seed=1)))
         if source.path != tmp_path / "marked.csv":
             assert len(load(source)) == len(data), "while there is no model it may be one that needs no labels"
 
@@ -364,7 +386,7 @@ def test_processing(tmp_path: Path) -> None:
         ({"function": "nocolon"}, "expected module:function"),
         ({}, "no data"),
         ({"path": Path("/nowhere/d.npz")}, "No such file"),
-        ({"path": Path("/")}, "is no file"),
+        ({"path": Path("/")}, "is a directory"),
     ],
 )
 def test_sources_that_fail_say_why(changes: dict[str, Any], says: str) -> None:
@@ -387,24 +409,106 @@ def test_a_split_is_a_partition_that_only_the_seed_decides(labels: list[int], ho
     assert len(training) >= 1
     np.testing.assert_array_equal(training.x, again[0].x)
     np.testing.assert_array_equal(held.x, again[1].x)
-    assert abs(len(held) - holdout * len(y)) <= 5
+    assert len(held) or len(y) == 1 or holdout * len(y) <= 0.5
 
 
-def test_a_split_gives_every_label_its_share() -> None:
-    y = np.repeat(np.arange(4, dtype=np.int32), [50, 30, 15, 5])
-    data = Dataset(np.zeros((100, 1)), y)
-    training, held = split(data, holdout=0.2, seed=3)
-    assert np.bincount(held.y).tolist() == [10, 6, 3, 1]
-    assert np.bincount(training.y).tolist() == [40, 24, 12, 4]
+def test_an_example_stays_on_its_side_wherever_it_is_in_the_file() -> None:
+    """In a sliding window, in another order, with other labels, and in another dtype."""
+    rng, ids = np.random.default_rng(3), np.arange(3000)
+
+    def held_out(x: Any) -> set[int]:
+        return set(split(Dataset(x[:, None], rng.integers(0, 5, len(x))), holdout=0.2, seed=3)[1].x.flat)
+
+    held = held_out(ids)
+    assert len(held) == pytest.approx(600, abs=70)
+    for x in (ids[50:550], rng.permutation(ids), ids[:700].astype(np.float32), np.tile(ids[:300], 3)):
+        assert held_out(x) == held & set(x)
+    assert set(split(Dataset(ids[:, None], ids), holdout=0.2, seed=4)[1].x.flat) != held
 
 
-def test_appended_examples_leave_the_others_on_their_side() -> None:
-    y = np.random.default_rng(3).integers(0, 5, 1200).astype(np.int32)
-    data = Dataset(np.arange(1200)[:, None], y)
-    before, after = (
-        set(split(data.take(np.arange(size)), holdout=0.2, seed=3)[1].x[:, 0].tolist()) for size in (1000, 1200)
-    )
-    assert len(before & after) > 0.9 * len(before)
+def test_an_input_with_few_distinct_values_is_trained_on_in_all_of_them() -> None:
+    switches = np.random.default_rng(0).integers(0, 2, (4000, 5))
+    training, held = split(Dataset(switches, switches[:, 0]), holdout=0.2, seed=0)
+    assert len(np.unique(training.x, axis=0)) == 32
+    assert len(held) == pytest.approx(800, abs=100)
+
+
+LARGE = 24_000, 256
+
+
+def large_batches() -> Iterator[Any]:
+    for _ in range(100):
+        yield np.ones((LARGE[0] // 100, LARGE[1]), np.float32), np.zeros(LARGE[0] // 100, int)
+
+
+@pytest.mark.parametrize(
+    "kind", ["float32", "float64", "fortran", "idx", "inputs", "words", "masks", "function", "csv"]
+)
+def test_data_are_in_memory_once(tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    x, y, model = np.ones(LARGE, np.float32), np.zeros(LARGE[0], int), card(shape=(16, 16))
+    source = DataConfig(path=tmp_path / "d.npz")
+    arrays: dict[str, Any] = {"x": x, "y": y}
+    match kind:
+        case "float64":
+            arrays["x"] = x[:, :].astype(np.float64)
+        case "fortran":
+            arrays["x"] = np.asfortranarray(x)
+        case "inputs":
+            arrays["z"] = x
+            model = replace(model, inputs=(Input(shape=(256,)), Input(name="z", shape=(256,))))
+        case "words":
+            arrays["x"], model = x.astype(np.int16), card(shape=(256,), dtype="int32")
+        case "masks":
+            arrays = {"x": x.astype(np.uint8) * 99, "y": x.astype(np.uint8).reshape(-1, 16, 16)}
+            model = replace(model, output_shape=(16, 16, 3))
+        case "function":
+            source = DataConfig(function="sensor_of_this_test:large_batches")
+        case "idx":
+            source = DataConfig(path=tmp_path / "x", labels=tmp_path / "y.npy")
+            (tmp_path / "x").write_bytes(b"\0\0\x0d\x02" + np.array(LARGE, ">u4").tobytes() + x.astype(">f4").tobytes())
+            np.save(tmp_path / "y.npy", y)
+        case "csv":
+            # Parsing is slow while it is traced, so this table is small, and so are the blocks.
+            monkeypatch.setattr("fleetfed.shared.arrays.BLOCK_VALUES", 1000)
+            monkeypatch.setattr("fleetfed.shared.inputs._SAMPLED", 1000)
+            source, model = DataConfig(path=tmp_path / "d.csv"), replace(model, task=Task.REGRESSION, output_shape=(1,))
+            header = ",".join(f"p{n}" for n in range(256))
+            (tmp_path / "d.csv").write_text(f"label,{header}\n" + (",".join("1" * 257) + "\n") * 800)
+            arrays = {"x": x[:800]}
+    np.savez(tmp_path / "d.npz", **arrays)
+    tracemalloc.start()
+    try:
+        for part in split(load(source, model), holdout=0.2, seed=0):
+            assert part.batch(np.arange(4))[0].dtype != np.float64
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert peak < 1.45 * sum(each.nbytes for each in arrays.values())
+
+
+class Frame:
+    """As much of a data frame as is used."""
+
+    def __init__(self, **columns: list[int]) -> None:
+        self.columns = columns
+
+    def __getitem__(self, names: list[str]) -> Any:
+        return np.array([self.columns[name] for name in names]).T
+
+
+def test_named_columns_are_found_by_their_names(tmp_path: Path) -> None:
+    first, other = DataConfig(path=tmp_path / "first.csv"), DataConfig(path=tmp_path / "other.csv")
+    (tmp_path / "first.csv").write_text("warmth,label,light\n1,0,2\n")
+    (tmp_path / "other.csv").write_text("time,Light,warmth,label\n10:00,2,1,0\n")
+    model = dataset.name_columns(card(shape=(2,)), first)
+    assert ModelCard.decode(model.encode()).inputs[0].columns == ("warmth", "light")
+    assert dataset.name_columns(model, other) == model
+    assert load(other, model).x.tolist() == load(first, model).x.tolist() == [[1, 2]]
+    assert load(DataConfig(), model, arrays=(Frame(light=[2], warmth=[1]), [0])).x.tolist() == [[1, 2]]
+    (tmp_path / "other.csv").write_text("noise,warmth,label\n2,1,0\n")
+    with pytest.raises(DataError, match="one column named 'light', and the columns are 'noise', 'warmth'") as caught:
+        load(other, model)
+    assert caught.value.problem is DataProblem.UNFIT
 
 
 def test_settings_are_checked(tmp_path: Path) -> None:
@@ -421,4 +525,4 @@ def test_the_real_digits_when_they_are_here() -> None:
     if not path.exists():
         pytest.skip("no ../shared/data/mnist.npz")
     data = load(DataConfig(path=path, x="x_test", y="y_test"), zoo.load_card("fedkeeper_cnn"))
-    assert len(dataset.split(data, holdout=0.1, seed=1)[1]) == 1000
+    assert len(dataset.split(data, holdout=0.1, seed=1)[1]) == pytest.approx(1000, abs=100)

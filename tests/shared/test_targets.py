@@ -47,7 +47,7 @@ def test_targets_have_the_shape_that_the_task_asks_for(model: ModelCard, y: np.n
     found = Targets(model).fit(y, len(y), "data")
     assert found.tolist() == read
     assert found.shape[1:] == model.target_shape
-    assert found.dtype == (np.int32 if model.task is Task.CLASSIFICATION else np.float32)
+    assert Targets(model).dtype_of(found) == (np.int32 if model.task is Task.CLASSIFICATION else np.float32)
 
 
 @pytest.mark.parametrize(

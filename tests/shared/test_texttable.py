@@ -40,7 +40,6 @@ def test_a_last_line_that_was_cut_off_is_left_out_and_noted() -> None:
         (b"", "the file is empty"),
         (b"1,2\n3,4\n", "numbers where column names are expected"),
         (b"x,y\n1,2\n", "no column 'label'"),
-        (b"PK\x03\x04", "save it as CSV"),
         (b"x,label\n1\n2,3\n", "line 2: 1 values, but 2 column names"),
     ],
 )

@@ -17,7 +17,7 @@ from fleetfed.cloud_coordinator.models.builder import source as sources
 from fleetfed.cloud_coordinator.models.builder.environment import quiet, require_tensorflow, uncollected
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.files import write_atomic
-from fleetfed.shared.model.card import ModelCard, TensorKind
+from fleetfed.shared.model.card import ModelCard, Scaling, TensorKind
 from fleetfed.shared.model.table import WeightTable, write_weights
 from fleetfed.shared.wire import limits
 
@@ -138,13 +138,21 @@ def _card(
     slots: tuple[Any, ...],
     builder: str,
 ) -> ModelCard:
+    from fleetfed.cloud_coordinator.models.builder.scaling import find_scalings
+
+    inputs = tuple(
+        replace(each, scaling=Scaling.RAW if looked_up else scaling)
+        for each, scaling, looked_up in zip(
+            programs.interface.inputs, find_scalings(programs.interface), programs.takes_whole_numbers(), strict=True
+        )
+    )
     objective = programs.objective
     kinds = tuple(piece.kind for piece in programs.pieces)
     card = ModelCard(
         name=name,
         builder=builder,
         file_bytes=file_bytes,
-        inputs=programs.interface.inputs,
+        inputs=inputs,
         task=objective.task,
         loss=objective.loss,
         output_shape=tuple(map(int, programs.infer.outputs[0].shape[1:])),
@@ -184,6 +192,7 @@ def build_to_directory(
     *,
     input_range: tuple[float, float] | None = None,
     input_unit: str = "",
+    columns: Sequence[str] = (),
     **options: Any,
 ) -> BuiltPaths:
     """Build from a source (see `build_from_source`) and write ``NAME.tflite`` and ``NAME.card``.
@@ -193,15 +202,22 @@ def build_to_directory(
         directory: where the files go.
         input_range: smallest and largest value that the model is made for; devices refuse data in another unit.
         input_unit: what the values are, for people.
+        columns: names of the table columns that hold the input, in the model's order; devices find them by name.
         options: as in `build`.
 
     Raises:
-        ConfigError: as `build_from_source`, or the range is empty.
+        ConfigError: as `build_from_source`, the range is empty, or the columns do not fit.
     """
     if input_range is not None and not input_range[0] < input_range[1]:
         raise ConfigError(f"input range {input_range[0]:g} to {input_range[1]:g}: the first must be the smaller one")
     built = build_from_source(source, **options)
-    first = replace(built.card.inputs[0], range=input_range or (), unit=input_unit[:100])
+    first = replace(built.card.inputs[0], range=input_range or (), unit=input_unit[:100], columns=tuple(columns))
+    if columns and (len(built.card.inputs) > 1 or not first.takes_columns(columns)):
+        raise ConfigError(
+            f"--columns has {len(columns)} names, and the model's inputs have the shapes "
+            f"{', '.join(str(each.shape) for each in built.card.inputs)}. Give one distinct name for each value of a "
+            "single input"
+        )
     card = replace(built.card, inputs=(first, *built.card.inputs[1:]))
     paths = BuiltPaths(model=directory / f"{built.card.name}.tflite", card=directory / f"{built.card.name}.card")
     write_atomic(paths.model, built.data)

@@ -62,6 +62,12 @@ def source_options(function: output.F) -> output.F:
     metavar="LOW HIGH",
     help="Range of the model's inputs; devices refuse data in another unit.",
 )
+@click.option(
+    "--columns",
+    default="",
+    metavar="A,B,…",
+    help="Table columns that hold the input, in order; devices find them by name.",
+)
 @click.option("--input-unit", default="", help="Unit of the inputs, for people, such as g.")
 @click.option("--seed", type=click.IntRange(0), default=0, help="Seed for the initial weights of a ready model.")
 @output.json_option
@@ -77,6 +83,7 @@ def build(
     clip: bool,
     input_range: tuple[float, float] | None,
     input_unit: str,
+    columns: str,
     seed: int,
     as_json: bool,
 ) -> None:
@@ -91,7 +98,7 @@ def build(
     from fleetfed.shared.model.card import ModelCard
 
     if source in zoo.NAMES:
-        if batch is not None or name or class_names or loss or task or frozen or clip or input_range or input_unit:
+        if any((batch, name, class_names, loss, task, frozen, clip, input_range, input_unit, columns)):
             raise click.UsageError(f"{source} is a ready model: of these options it takes --out, --seed and --json")
         ready = zoo.load(source, seed)
         model_file, card_file = out / f"{source}.tflite", out / f"{source}.card"
@@ -117,6 +124,7 @@ def build(
             tell=tell,
             input_range=input_range,
             input_unit=input_unit,
+            columns=[each.strip() for each in columns.split(",") if columns],
         )
         model_file, card_file = paths.model, paths.card
     card = ModelCard.decode(card_file.read_bytes())

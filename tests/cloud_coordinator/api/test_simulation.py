@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -53,6 +54,30 @@ def test_only_the_seed_decides_and_neither_workers_nor_order_nor_a_pause(tmp_pat
     assert run(1, run(stop=lambda _: True, **settings), **settings).sha256 == whole
     assert run(model=as_run("digits").save(tmp_path / "first.tflite"), data=tmp_path, **settings).sha256 == whole
     assert run(model=as_run("digits"), seed=2, **settings).sha256 != whole
+
+
+def test_tables_are_read_by_their_column_names_and_raw_units_are_named(tmp_path: Path) -> None:
+    names = np.array([*(f"p{n}" for n in range(64)), "label"])
+
+    def write(orders: list[Any]) -> Path:
+        for (name, (x, y)), order in zip(PARTS.items(), orders, strict=False):
+            table = np.c_[x.reshape(len(x), -1), y][:, order]
+            np.savetxt(tmp_path / f"{name}.csv", table, delimiter=",", header=",".join(names[order]), comments="")
+        return tmp_path
+
+    usual = np.arange(65)
+    same = run(1, data=write([usual, usual]))
+    assert run(1, data=write([usual, usual[::-1]])).sha256 == same.sha256
+    assert same.card.inputs[0].columns == tuple(names[:64])
+    fleet = sources.load(
+        str(tmp_path), sources.Deal(devices=2), sources.name_columns(as_run("digits").card, str(tmp_path), None)
+    )
+    assert {each.tobytes() for each in fleet.devices[1].x} <= {each.tobytes() for each in PARTS["d-02"][0]}
+    ready = as_run("digits")
+    unranged = replace(ready, card=replace(ready.card, inputs=(replace(ready.card.inputs[0], range=()),)))
+    with pytest.warns(UserWarning, match="data of d-01: input 'x' looks like raw units") as warned:
+        run(2, unranged, [(X * 255, Y), (X, Y)], learning_rate=1e-5)
+    assert len(warned) == 1
 
 
 def test_a_device_trains_on_the_executor_that_has_its_data() -> None:

@@ -33,7 +33,7 @@ def function(tmp_path: Path) -> TrainingFunction:
 
 def test_each_platform_gets_the_reply_in_its_own_form(function: TrainingFunction) -> None:
     _, kind, body = function.answer(SECRET, call())
-    assert codec.decode(Reply, body, limit=len(body)).figures.seen == 16
+    assert codec.decode(Reply, body, limit=len(body)).figures.seen == 13
     headers = {SECRET_HEADER: SECRET}
     assert function.openfaas(SimpleNamespace(headers=headers, body=call())) == {
         "statusCode": 200,

@@ -121,7 +121,7 @@ def test_secret_and_headers_are_read_for_each_call(server: FunctionServer, tmp_p
     with pytest.raises(ConfigError, match=r"HTTP 401.*check faas\.secret"):
         trainer.prepare(MODEL.card)
     headers.write_text(f"X-FleetFed-Secret: {Path(server.settings['secret']).read_text()}")
-    assert "48 training" in trainer.prepare(MODEL.card)
+    assert "42 training" in trainer.prepare(MODEL.card)
     with pytest.raises(ConfigError, match="refused"):
         remote(server, url=f"http://127.0.0.1:{free_port()}").prepare(MODEL.card)
 
