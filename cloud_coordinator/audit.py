@@ -32,6 +32,9 @@ from fleetfed.shared.trust.keys import SigningKey, signature_is_good
 _log = logging.getLogger(__name__)
 
 LOG: Final = "audit.jsonl"
+RESTORE: Final = "coordinator.restore"
+CATCH_UP: Final = "coordinator.catch_up"
+"""Entries that mark a gap: a restored log lacks what was done between its backup and the restore."""
 MAX_LINE: Final = 8192
 """Most bytes of an entry."""
 _MAX_ABOUT: Final = 2000
@@ -166,12 +169,14 @@ class AuditReport:
         key: public key in hex that signed the head; empty without a valid head.
         problem: the first entry that was changed, removed or cut off, or what is wrong with the head; empty if the
             log is as it was written.
+        gaps: numbers of the entries before which others may be missing, because a backup was restored.
     """
 
     entries: tuple[AuditEntry, ...]
     count: int
     key: str
     problem: str
+    gaps: tuple[int, ...] = ()
 
 
 def read_log(
@@ -190,7 +195,7 @@ def read_log(
     if not path.exists():
         return AuditReport((), 0, "", "the log is missing: its program never ran, or somebody removed it")
     head, signer, no_head = None, "", ""
-    found, problem = [], ""
+    found, problem, gaps, before = [], "", [], ""
     number, position, last = 0, 0, _FIRST
     try:
         try:
@@ -206,6 +211,9 @@ def read_log(
                 problem = problem or wrong
                 if entry is not None:
                     number = entry.number
+                    if entry.what in (RESTORE, CATCH_UP) and before not in (RESTORE, CATCH_UP):
+                        gaps.append(number)
+                    before = entry.what
                     if wanted(entry):
                         found.append(entry)
     except OSError as error:
@@ -215,7 +223,7 @@ def read_log(
             problem = f"entry {number + 1} is missing, and all after it: {head.entries} were signed"
         elif (number, position, last) != (head.entries, head.size, head.hash):
             problem = "entries were rewritten: they fit each other, but not the signed head"
-    return AuditReport(tuple(found), number, signer, problem or no_head)
+    return AuditReport(tuple(found), number, signer, problem or no_head, tuple(gaps))
 
 
 def _check(line: bytes, number: int, before: str) -> tuple[AuditEntry | None, str, str]:
@@ -270,6 +278,16 @@ def _hash(before: str, line: bytes) -> str:
 def head_of(path: Path) -> Path:
     """Return the path of a log's signed head."""
     return path.with_suffix(".head")
+
+
+def signed_part(path: Path) -> dict[Path, bytes]:
+    """Return the content of a log's head, and of the log as far as that head signs it; nothing for an invalid head."""
+    try:
+        # The head is read first, since an entry may be added meanwhile.
+        head = head_of(path).read_bytes()
+        return {head_of(path): head, path: path.read_bytes()[: int(json.loads(head)["size"])]}
+    except (FileNotFoundError, ValueError, KeyError, TypeError):
+        return {}
 
 
 def _read_head(path: Path, key: bytes | None) -> tuple[_Head, str]:

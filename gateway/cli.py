@@ -33,7 +33,7 @@ example:
 """,
     load=load,
     make=_make,
-    replaceable=("journal.db*", "relay", "revoked.bin"),
+    replaceable=("journal.db*", "relay", "plan.bin", "revoked.bin"),
 )
 
 

@@ -9,6 +9,7 @@ from typing import Final, TypeVar
 
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.executor import SMALL, InstructionExecutor, WorkQueue
+from fleetfed.gateway.held import HeldMessages
 from fleetfed.gateway.journal import commit_event
 from fleetfed.gateway.relay import Relay
 from fleetfed.gateway.state import GatewayMachine
@@ -75,6 +76,8 @@ _SENDER_FAULTS: Final = frozenset(
 )
 """Reasons that lie with the sender and not with one message: everything that such a member sends is rejected."""
 
+_OUTDATED: Final = frozenset({RejectReason.REPLAYED, RejectReason.CONFLICT, RejectReason.BAD_METADATA})
+"""Reasons to reject a broadcast that may mean that its sender was restored from a backup."""
 
 _NEEDS_RECEIPT: Final = frozenset({Verb.UPDATE, Verb.DECLINE, Verb.PROPOSE, Verb.REVEAL})
 """Messages that a member repeats until it has a receipt."""
@@ -88,6 +91,7 @@ class GatewayReceiver:
         machine: decides whether to receive an update.
         executor: sends receipts and counts rejections.
         relay: takes manifests, chunks and requests for chunks.
+        held: answers a coordinator that is behind this gateway.
         worker: decodes large messages.
         site, upstream: topics of the site and of the one above.
         gateway: id of this gateway.
@@ -109,6 +113,7 @@ class GatewayReceiver:
         machine: GatewayMachine,
         executor: InstructionExecutor,
         relay: Relay,
+        held: HeldMessages,
         worker: WorkQueue,
         site: SiteTopics,
         upstream: SiteTopics,
@@ -132,6 +137,7 @@ class GatewayReceiver:
         self._machine = machine
         self._executor = executor
         self._relay = relay
+        self._held = held
         self._worker = worker
         self._site, self._upstream = site, upstream
         self._gateway = gateway
@@ -164,6 +170,7 @@ class GatewayReceiver:
             live: whether it was published just now, and not retained by the broker.
         """
         about: dict[str, str] = {}
+        where = None
         try:
             where = parse(topic)
             if isinstance(where, MemberTopic):
@@ -183,6 +190,8 @@ class GatewayReceiver:
                 raise RemoteProtocolError(RejectReason.WRONG_SITE, topic[:200])
         except RemoteProtocolError as error:
             self._executor.count(topic[:200], error.reason, error.detail, about=about)
+            if isinstance(where, BroadcastTopic) and error.reason in _OUTDATED:
+                self._held.offer()
         for waiting, message in self._waiting_broadcasts.ready():
             self.receive(waiting, message)
         for where, message in self._member_limits.due(self._clock()):
@@ -462,6 +471,10 @@ class GatewayReceiver:
                 self._on_event(ev.UpstreamResultsArrived(results=results))
             case BroadcastTopic(what=Broadcast.PLAN) if payload:
                 self._plan(payload)
+                if (number := parse_head(payload).header.round) == self._machine.last_round:
+                    self._held.keep_plan(payload)
+                elif number < self._machine.last_round:
+                    self._held.offer()
             case BroadcastTopic(what=Broadcast.MODEL) if payload:
                 manifest, _, _ = self._open(payload, Manifest, MessageKind.MANIFEST)
                 self._verifier.check_manifest(manifest)
@@ -482,6 +495,8 @@ class GatewayReceiver:
                     self._on_bridge_state(up)
             case MemberTopic(member=self._gateway, verb=Verb.RECEIPT):
                 self._receipt(payload)
+            case MemberTopic(member=self._gateway, verb=Verb.FETCH):
+                self._held.fetch(codec.decode(Need, payload, limit=limits.MAX_SMALL_MESSAGE))
             case MemberTopic(member=self._gateway, verb=Verb.COMMIT):
                 self._commit(payload)
 

@@ -139,6 +139,20 @@ class Relay:
         return self._current.manifest if self._current else None
 
     @property
+    def signed_manifest(self) -> bytes:
+        """The same manifest as it was signed; empty before the first."""
+        return self._current.raw if self._current else b""
+
+    def read_chunks(self, need: Need) -> dict[int, bytes]:
+        """Return the requested chunks by index; none unless their object is complete."""
+        ref = self._complete_ref(need.digest)
+        return {i: self._blobs.chunk(ref, i) for i in need.missing if i < part_count(ref)} if ref else {}
+
+    def _complete_ref(self, digest: bytes) -> BlobRef | None:
+        refs = (ref for offer in (self._current, self._target) if offer for ref in offer.all)
+        return next((ref for ref in refs if ref.digest == digest), None) if digest in self._complete else None
+
+    @property
     def is_fetching(self) -> bool:
         """Whether a file of the newest manifest is incomplete."""
         return self._target is not None and any(ref.digest not in self._complete for ref in self._target.all)
@@ -156,7 +170,9 @@ class Relay:
         latest = self._target or self._current
         if latest is not None and self._is_coordinator(parse_head(latest.raw).header.sender):
             if manifest.version < latest.manifest.version:
-                raise RemoteProtocolError(RejectReason.REPLAYED, f"version {manifest.version} after {latest.manifest}")
+                raise RemoteProtocolError(
+                    RejectReason.REPLAYED, f"version {manifest.version} after {latest.manifest.version}"
+                )
             if manifest.version == latest.manifest.version:
                 if manifest.sha256 != latest.manifest.sha256:
                     raise RemoteProtocolError(RejectReason.CONFLICT, f"two files of version {manifest.version}")
@@ -198,9 +214,8 @@ class Relay:
 
     def need(self, need: Need) -> None:
         """Publish chunks again that a member lacks, each at most every two seconds, and none that is on its way."""
-        offers = [offer for offer in (self._current, self._target) if offer]
-        ref = next((ref for offer in offers for ref in offer.all if ref.digest == need.digest), None)
-        if ref is None or ref.digest not in self._complete:
+        ref = self._complete_ref(need.digest)
+        if ref is None:
             return
         now = steady_ms()
         if len(self._republished) > _NEED_MEMORY:

@@ -16,12 +16,14 @@ import secrets
 from collections.abc import Coroutine
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
+from functools import partial
 from typing import Any, Final
 
 from fleetfed.gateway import events as ev
 from fleetfed.gateway import monitoring
 from fleetfed.gateway.config import GatewayConfig
 from fleetfed.gateway.executor import InstructionExecutor, JournalWriter, WorkQueue
+from fleetfed.gateway.held import HeldMessages
 from fleetfed.gateway.journal import Journal, JournalContents
 from fleetfed.gateway.monitoring import GatewayCounters, TelemetryCache
 from fleetfed.gateway.receiver import GatewayReceiver
@@ -159,11 +161,19 @@ class Gateway(Service):
             on_served=self._handle,
             is_coordinator=self._verifier.is_coordinator,
         )
+        self._held = HeldMessages(
+            state,
+            self.relay,
+            self.upstream,
+            trust=lambda: self.trust.bundle,
+            publish=partial(self._above.publish, self.upstream.up(MemberKind.GATEWAY, self.id, Verb.HELD)),
+        )
         self.receiver = GatewayReceiver(
             verifier=self._verifier,
             machine=self.machine,
             executor=self.executor,
             relay=self.relay,
+            held=self._held,
             worker=self._worker,
             site=self.site,
             upstream=self.upstream,
@@ -267,6 +277,7 @@ class Gateway(Service):
             self._run_timer(),
             self._watch_clock(),
             self.relay.run(),
+            self._held.run(),
             *(session.run() for session in dict.fromkeys((self._below, self._above))),
         ]
 

@@ -14,6 +14,7 @@ hashes, which of them are there, and chunks that a power cut has damaged are dow
 
 from __future__ import annotations
 
+import logging
 import secrets
 from collections.abc import Iterable
 from pathlib import Path
@@ -23,6 +24,10 @@ from fleetfed.shared.files import Disk
 from fleetfed.shared.wire.blobs import is_chunk, part_count, part_size, unwrap
 from fleetfed.shared.wire.envelope import Digest, digest
 from fleetfed.shared.wire.messages import BlobRef
+
+_log = logging.getLogger(__name__)
+
+_RESTART = "restart the program, which rebuilds the file or names the remedy"
 
 
 class BlobStore:
@@ -86,9 +91,9 @@ class BlobStore:
         try:
             data = path.read_bytes()
         except OSError as error:
-            raise StorageError(f"{path}: {error.strerror}; restore the state folder from a backup") from error
+            raise StorageError(f"{path}: {error.strerror}; {_RESTART}") from error
         if digest(data) != name:
-            raise StorageError(f"{path} is damaged; restore the state folder from a backup")
+            raise StorageError(f"{path} is damaged; {_RESTART}")
         return data
 
     def chunk(self, ref: BlobRef, index: int) -> bytes:
@@ -103,7 +108,7 @@ class BlobStore:
                 file.seek(index * ref.chunk)
                 return file.read(part_size(ref, index))
         except OSError as error:
-            raise StorageError(f"{path}: {error.strerror}; restore the state folder from a backup") from error
+            raise StorageError(f"{path}: {error.strerror}; {_RESTART}") from error
 
     def remove(self, name: bytes) -> None:
         """Delete an unreferenced object now, without waiting for `collect`."""
@@ -119,6 +124,16 @@ class BlobStore:
         for path in gone:
             self._disk.remove(path)
         return len(gone)
+
+    def discard_corrupt(self) -> list[bytes]:
+        """Delete the objects on this disk whose content is not what their name says; return their names."""
+        corrupt = []
+        for path in self._root.glob("[0-9a-f]" * 64):
+            if digest(path.read_bytes()).hex() != path.name:
+                _log.warning("%s is corrupt, and is deleted", path)
+                self._disk.remove(path)
+                corrupt.append(bytes.fromhex(path.name))
+        return corrupt
 
     # --- Downloads ----------------------------------------------------------------------------------------------------
 

@@ -10,6 +10,7 @@
     │   └── IllegalTransitionError   a state machine met an event that its table does not allow
     ├── RemoteProtocolError      bytes from a peer break a rule; carries a `RejectReason`
     └── StorageError             durable state is missing or damaged
+        └── CorruptStateError        a file's content is wrong; whoever runs the program adds the remedy
 
 One bad message is not an exception path of the program: a receiver catches `RemoteProtocolError`,
 counts its `reason` and goes on. Everything else stops the work at hand.
@@ -18,6 +19,7 @@ counts its `reason` and goes on. Everything else stops the work at hand.
 from __future__ import annotations
 
 from enum import StrEnum
+from pathlib import Path
 
 
 class RejectReason(StrEnum):
@@ -222,3 +224,15 @@ class NotReadyError(FleetFedError):
 
 class StorageError(FleetFedError):
     """Durable state is missing or damaged."""
+
+
+class CorruptStateError(StorageError):
+    """A file's content is wrong, although the disk works. The remedy depends on the program, which adds it.
+
+    Attributes:
+        path: the file; None for the program's database.
+    """
+
+    def __init__(self, detail: str, path: Path | None = None) -> None:
+        self.path = path
+        super().__init__(f"{path} is corrupt: {detail}" if path else detail)

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from fleetfed.shared.errors import FleetFedError, StorageError
+from fleetfed.shared.errors import CorruptStateError, FleetFedError, StorageError
 
 _FULL: Final = "the disk is full: free space there, then start again"
 _READ_ONLY: Final = (
@@ -30,6 +30,8 @@ _BY_SQLITE: Final = {
     sqlite3.SQLITE_READONLY: "its database may not be written: correct owner and permissions, then start again",
     sqlite3.SQLITE_IOERR: _BROKEN,
 }
+_CORRUPT: Final = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+"""The last one is a missing table or column: the statements are constant, so the stored schema has changed."""
 _ALMOST_FULL: Final = 1 << 20
 """Free bytes below which an input/output error of SQLite, which maps files into memory, means a full disk."""
 
@@ -69,6 +71,13 @@ def disk_remedy(error: BaseException, folder: Path) -> str:
             return _FULL if remedy == _BROKEN and shutil.disk_usage(folder).free < _ALMOST_FULL else remedy
         cause = cause.__cause__
     return ""
+
+
+def database_error(error: BaseException, path: Path) -> StorageError:
+    """Return the error for an SQLite file that could not be used: a `CorruptStateError` if its content is at fault."""
+    code = getattr(error, "sqlite_errorcode", None)
+    outside = isinstance(error, OSError) or (code is not None and code & 0xFF not in _CORRUPT)
+    return StorageError(f"{path}: {error}") if outside else CorruptStateError(str(error), path)
 
 
 def _leaves(error: BaseException) -> Iterator[BaseException]:

@@ -167,6 +167,7 @@ class FleetChanged:
         known: number of devices in any state, also of gateways that are not connected.
         tiers: largest number of gateways between a device and the coordinator.
         helper: whether a helper with a key is ready.
+        ahead: whether the fleet may be ahead of the database, so that no round may open.
     """
 
     gateways: frozenset[str]
@@ -177,6 +178,14 @@ class FleetChanged:
     known: int = 0
     tiers: int = 1
     helper: bool = False
+    ahead: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class RoundsSkipped:
+    """The fleet has run rounds up to ``last`` that the database lacked; the gap is stored."""
+
+    last: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -445,6 +454,7 @@ Event = (
     Started
     | ModelStored
     | FleetChanged
+    | RoundsSkipped
     | CertificatesRevoked
     | StartRequested
     | PauseRequested

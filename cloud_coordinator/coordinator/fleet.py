@@ -172,9 +172,8 @@ class KnownFleet:
         if middle <= version:
             return ""
         return (
-            f"its newer database: the gateways have version {middle} of the model, and the newest here is {version}, "
-            "so they refuse its rounds. Restore the coordinator's last backup; without one it needs another key "
-            '(docs/operations.md, "Trust metadata")'
+            f"the fleet's newer model: gateways have version {middle} of the model, and the newest here is {version}. "
+            "If this lasts, stop the coordinator and see `fleetfed coordinator catch-up --help`"
         )
 
     def update_progress(self, round: int) -> None:

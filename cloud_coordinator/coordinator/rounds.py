@@ -48,7 +48,7 @@ from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum, Ring
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.clock import ProcessorMeter
-from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import ConfigError, CorruptStateError, RejectReason, RemoteProtocolError
 from fleetfed.shared.metric import Metric, Score
 from fleetfed.shared.model.card import INFERENCE, ModelCard
 from fleetfed.shared.monitoring.failures import of_decline, of_rejection
@@ -637,15 +637,12 @@ class Rounds:
         try:
             secret = None if stored is None else SealSecret.from_bytes(stored, settings.suite)
         except RemoteProtocolError as error:
-            raise StorageError(f"the open round {record.number} cannot continue: {error}") from error
+            raise CorruptStateError(f"the open round {record.number} cannot continue: {error}") from error
         round_ = self._enter(plan, head.hash, record, secret, settings)
         assert self.current is not None
         assert self._sum is not None
         if secret is None and self._keeps_secret(record):
-            raise StorageError(
-                f"the seal secret of round {record.number} is missing although the round is open; "
-                "restore the state folder from a backup of this round"
-            )
+            raise CorruptStateError(f"the seal secret of round {record.number} is missing although the round is open")
         for each in self._store.exchanges(record.number):
             round_.exchanges[each.gateway] = Exchange(
                 proposal=Digest(each.proposal_head),
@@ -660,7 +657,7 @@ class Rounds:
                 try:
                     parts = self.current.stored_parts(self._store.words(record.number, each.gateway), each)
                 except RemoteProtocolError as error:
-                    raise StorageError(f"the stored partial sum of {each.gateway} is damaged: {error}") from error
+                    raise CorruptStateError(f"the stored partial sum of {each.gateway} is damaged: {error}") from error
                 self._sum.add(each.gateway, parts, apart=self._settings.robust is not Robust.NONE)
         _log.info("round %d: resumed with %d committed devices", record.number, round_.committed)
         return round_

@@ -12,7 +12,7 @@ import logging
 import os
 import secrets
 from collections import deque
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import asdict
 from typing import Any, Final
 
@@ -21,10 +21,13 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.control.handler import CommandHandler
 from fleetfed.cloud_coordinator.coordinator.publish import Outgoing
 from fleetfed.cloud_coordinator.coordinator.receiver import CoordinatorReceiver
+from fleetfed.cloud_coordinator.coordinator.recovery.adoption import PAUSED
+from fleetfed.cloud_coordinator.coordinator.recovery.catch_up import CatchUp
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import open_blobs
-from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, database_file
 from fleetfed.shared.clock import steady_ms, unix_ms
+from fleetfed.shared.errors import CorruptStateError, StorageError
 from fleetfed.shared.fleet_clock import FleetClock
 from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.mqtt.diagnosis import not_connected
@@ -33,7 +36,7 @@ from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.mqtt.packets import WillMessage
 from fleetfed.shared.mqtt.session import Session, SessionStatistics
 from fleetfed.shared.on_demand import IdleWatch, Workload
-from fleetfed.shared.service import Service
+from fleetfed.shared.service import Service, run_program
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.sequence import SequenceFile
@@ -115,6 +118,7 @@ class Runtime(Service):
 
     Attributes:
         coordinator: the coordinator without its connection.
+        catch_up: compares it with the fleet.
 
     Raises:
         ConfigError: a setting, the identity, the model or the validation set cannot be used.
@@ -128,9 +132,14 @@ class Runtime(Service):
         self._topics = SiteTopics(self.certificate.fleet, CLOUD_SITE)
         self._session_number = secrets.randbits(63)
         self._changed = asyncio.Event()
+        self._has_connected = asyncio.Event()
         # The coordinator's clock is the fleet's time, so no other clock corrects it.
         self._clock = FleetClock(self.certificate, own=unix_ms, steady=steady_ms)
         blobs = open_blobs(config.state / "blobs", config.storage.blobs, config.storage.blobs_options)
+        database = database_file(config.database_url)
+        if database and database.exists() and not database.stat().st_size and any((config.state / "blobs").iterdir()):
+            # SQLite takes an empty file for a new database.
+            raise CorruptStateError("it is empty", database)
         self._store = CoordinatorStore(config.database_url, blobs)
         try:
             self.coordinator = Coordinator(
@@ -144,11 +153,12 @@ class Runtime(Service):
                 send=self._send,
                 wake=self._changed.set,
             )
+            self.catch_up = CatchUp(self.coordinator)
             control = CommandHandler(self.coordinator)
             self._receiver = CoordinatorReceiver(self.coordinator, control.request)
             self._session = Session(
                 config.connection(self.id),
-                subscriptions=self._receiver.subscriptions,
+                subscriptions=[*self.catch_up.subscriptions, *self._receiver.subscriptions],
                 on_connect=self._connected,
                 on_message=self._message,
                 on_disconnect=self._disconnected,
@@ -167,8 +177,8 @@ class Runtime(Service):
         run = self.coordinator.machine.run.settings
         await self.coordinator.rounds.privacy.prepare(run, self.config.rounds)
         self.coordinator.start()
-        self.coordinator.publish_everything()
         return [
+            self.catch_up.run(self._session, self._has_connected),
             self._session.run(),
             self._sender.run(),
             self._run_timers(),
@@ -191,6 +201,7 @@ class Runtime(Service):
 
     async def _connected(self, session_present: bool) -> None:
         self._publish_presence()
+        self._has_connected.set()
         self.set_connected(True)
 
     def _publish_presence(self) -> None:
@@ -200,11 +211,15 @@ class Runtime(Service):
         self.set_connected(False)
 
     async def _message(self, topic: str, payload: bytes, retained: bool) -> None:
-        if not self.asleep:
+        if self.asleep:
+            return
+        if self.catch_up.is_for(topic):
+            await self.catch_up.message(topic, payload)
+        else:
             await self._receiver.message(topic, payload, live=not retained)
 
     async def _run_timers(self) -> None:
-        written = (-1, 0)
+        written = (-1, 0, "", 0)
         while True:
             self._changed.clear()
             deadline = self.coordinator.next_deadline()
@@ -221,7 +236,8 @@ class Runtime(Service):
                 self._publish_presence()
             self.coordinator.timer()
             newest = self.coordinator.newest()
-            progress = (self.coordinator.finished_rounds, 0 if newest is None else newest.version)
+            version = 0 if newest is None else newest.version
+            progress = (self.coordinator.finished_rounds, version, self.coordinator.lag, len(self.catch_up.report))
             if progress != written:
                 written = progress
                 self.record_activity()
@@ -248,7 +264,9 @@ class Runtime(Service):
 
     def workload(self, watch: IdleWatch) -> Workload:
         """Return what the coordinator has to do; it stays until the broker has the whole model."""
-        return Workload.BUSY if self._session.is_publishing else self.coordinator.workload()
+        if self._session.is_publishing:
+            return Workload.BUSY
+        return max(self.coordinator.workload(), Workload.EXPECTED if self.coordinator.behind else Workload.NONE)
 
     def not_ready_reason(self) -> str:
         """Return why the coordinator cannot work now; empty if it can."""
@@ -267,6 +285,11 @@ class Runtime(Service):
             "released_version": coordinator.released_version,
             "state": coordinator.machine.state,
             "round": coordinator.machine.last_round,
+            "catch_up": {
+                "waiting_for": coordinator.lag,
+                "steps": self.catch_up.report,
+                "paused": PAUSED if coordinator.machine.run.problem == PAUSED else "",
+            },
             "wire": asdict(self._session.meter.snapshot()),
             "rejected": coordinator.rejected.snapshot(),
             "trust": coordinator.trust.store.status(self._clock()),
@@ -289,7 +312,32 @@ class Runtime(Service):
         )
 
     def _send(self, packet: Outgoing) -> None:
-        if packet.retain:
-            self._session.retain(packet.topic, packet.payload, done=packet.done)
-        else:
+        if not packet.retain:
             self._sender.put(packet)
+        elif self.catch_up.has_read:
+            # Earlier ones might replace newer ones; the catch-up publishes everything once it has read those.
+            self._session.retain(packet.topic, packet.payload, done=packet.done)
+
+
+def run_coordinator(config: CoordinatorConfig, make: Callable[[], Runtime]) -> None:
+    """Run a coordinator in its state directory until it stops.
+
+    Raises:
+        ConfigError, StorageError: as `run_program`.
+    """
+    with naming_remedy(config):
+        run_program(config.state, make, replaceable=None)
+
+
+@contextlib.contextmanager
+def naming_remedy(config: CoordinatorConfig) -> Iterator[None]:
+    """Turn a `CorruptStateError` into a `StorageError` that names the file and the remedy."""
+    try:
+        yield
+    except CorruptStateError as error:
+        database = database_file(config.database_url) or "the PostgreSQL database"
+        raise StorageError(
+            f"{error if error.path else f'{database} is corrupt: {error}'}. Restore the latest backup with `fleetfed "
+            f"coordinator restore FILE`. Without a backup, move {database} away. Either way the coordinator then "
+            "catches up with the fleet"
+        ) from error

@@ -27,6 +27,7 @@ from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.modes import PlainUpdates
 from fleetfed.cloud_coordinator.coordinator.monitoring import CoordinatorCounters
 from fleetfed.cloud_coordinator.coordinator.publish import MANIFEST, PLAN, REVOCATIONS, Outgoing, Publisher
+from fleetfed.cloud_coordinator.coordinator.recovery.objects import repair
 from fleetfed.cloud_coordinator.coordinator.releases import RELEASES, ReleaseLog, ReleaseStage
 from fleetfed.cloud_coordinator.coordinator.rounds import Rounds
 from fleetfed.cloud_coordinator.coordinator.secure.cohorts import ShortSiteFinder
@@ -44,6 +45,7 @@ from fleetfed.shared.errors import RejectReason, StorageError
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.metric import Score
 from fleetfed.shared.on_demand import Workload
+from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.signer import SignedMessage, Signer
 from fleetfed.shared.wire import codec, limits
@@ -56,6 +58,8 @@ _log = logging.getLogger(__name__)
 
 RUN: Final = "run"
 """Name of the stored document with the operator's request (`events.RunRequest`)."""
+READING: Final = "a connection to the broker, and its retained messages"
+"""What every start waits for (`Coordinator.behind`)."""
 _WATCHED: Final = 12
 """Number of rounds in the published status, which every subscriber gets at every change."""
 _GATHER: Final = 30_000
@@ -78,6 +82,11 @@ class Coordinator:
         randomness: returns so many unpredictable bytes.
         send: takes a packet for the broker; must not block.
         wake: called when `next_deadline` may have moved.
+
+    Attributes:
+        behind: what a catch-up with the fleet waits for; empty for nothing. Meanwhile no round opens, and neither a
+            manifest nor a plan is published. Call `on_fleet_change` after a change.
+        opens_rounds: False in a process that only catches up.
 
     Raises:
         ConfigError: the first model or the validation set cannot be used.
@@ -107,6 +116,9 @@ class Coordinator:
         self.topics = SiteTopics(identity.certificate.fleet, CLOUD_SITE)
         self.rejected = Counters()
         self._outdated = ""
+        self.behind = ""
+        self.opens_rounds = True
+        self.key_id = signer.certificate.key_id
         self.clock = clock
         self.helpers = Helpers(
             self.verifier, lambda helper, chunk: self.send_to(MemberKind.HELPER, helper, Verb.ASK, chunk)
@@ -138,11 +150,12 @@ class Coordinator:
             clock=clock,
             publish=self.publisher.trust,
         )
-        self.rounds = Rounds(self, signer=signer.certificate.key_id, randomness=randomness)
+        self.rounds = Rounds(self, signer=self.key_id, randomness=randomness)
         stored = store.decoded_document(RELEASES, ReleaseLog, what="releases")
         self.releases = stored or ReleaseLog()
         self.surveys = Surveys(self)
         self.guard = CollapseGuard(config, store=store, versions=self.versions)
+        repair(self)
         self._publish_first_model()
         self.machine = self._restore()
         self.history = deque(
@@ -168,11 +181,11 @@ class Coordinator:
 
         Members reject keys that the owners no longer list.
         """
-        own = self._signer.certificate.key_id
+        own = self.key_id
         manifest, plan = self.store.document(MANIFEST), self.store.document(PLAN)
         if manifest is not None and parse_head(manifest).header.sender != own:
             with self.transaction():
-                self._store_manifest(self.clock())
+                self.store_manifest(self.clock())
         self.rounds.take_over_results(own, self.clock())
         if plan is not None and parse_head(plan).header.sender != own and self.machine.state is State.COLLECTING:
             self.handle(events.AbortRequested("the coordinator has another key than the one that planned this round"))
@@ -258,6 +271,9 @@ class Coordinator:
 
     def send(self, packet: Outgoing) -> None:
         """Send a packet once everything written so far is durable."""
+        if self.behind and packet.topic in map(self.topics.broadcast, (Broadcast.MODEL, Broadcast.PLAN)):
+            # These would replace the fleet's newer ones; `publish_everything` follows the catch-up.
+            return
         self._outgoing.append(packet)
         self._flush()
 
@@ -319,14 +335,27 @@ class Coordinator:
         self.fleet.update_progress(self.machine.last_round)
         newest, before = self.newest(), self._outdated
         self._outdated = self.fleet.newer_database(0 if newest is None else newest.version)
-        if self._outdated and not before:
-            _log.error("no round can open: this coordinator waits for %s", self._outdated)
-        summary = replace(self.fleet.summary(), helper=self.helpers.ready)
+        if self._outdated and not before and not self.behind:
+            _log.warning("this coordinator waits for %s", self._outdated)
+        ahead = bool(self.behind) or not self.opens_rounds
+        summary = replace(self.fleet.summary(), helper=self.helpers.ready, ahead=ahead)
         if summary != self.machine.fleet:
             self.handle(summary)
         if self._status_due is None:
             self._status_due = self.clock() + _STATUS_EVERY
             self.wake()
+
+    def revoke(self, message: bytes, revocations: Revocations, *, by: Certificate) -> None:
+        """Put a verified revocation list in force, store it in the surrounding transaction, and publish it."""
+        before = frozenset(self.verifier.revocations.serials)
+        self.verifier.revoke(revocations, by=by)
+        after = frozenset(self.verifier.revocations.serials)
+        self.store.put_document(REVOCATIONS, message)
+        self.publisher.revocations()
+        if after - before:
+            self.handle(events.CertificatesRevoked(len(after - before)))
+        if self.fleet.revoke(after):
+            self.on_fleet_change()
 
     def resend_commit(self, record: ExchangeRecord) -> None:
         """Send a stored commit to its gateway."""
@@ -415,7 +444,7 @@ class Coordinator:
             self.versions.add(record)
             if released is not None:
                 self._store_releases(released)
-            self._store_manifest(record.created)
+            self.store_manifest(record.created)
 
     @property
     def released_version(self) -> int:
@@ -446,14 +475,14 @@ class Coordinator:
             named = self.releases.named
             self._store_releases(changed)
             if changed.named != named:
-                self._store_manifest(self.clock())
+                self.store_manifest(self.clock())
                 self.publisher.model()
 
     def _store_releases(self, changed: ReleaseLog) -> None:
         self.releases = changed
         self.store.put_document(RELEASES, codec.encode(changed))
 
-    def _store_manifest(self, now: int) -> None:
+    def store_manifest(self, now: int) -> None:
         """Sign and store the manifest of the newest version."""
         named = self.releases.named if self.config.release.every else ()
         manifest = manifest_of(self.versions.recent, available=self.blobs.has, releases=named)
@@ -522,11 +551,16 @@ class Coordinator:
         signed = self.sign(MessageKind.STATUS, self.status(), now=self.clock())
         self.send(Outgoing(topic=self.topics.broadcast(Broadcast.STATUS), payload=signed.encode(), retain=True))
 
+    @property
+    def lag(self) -> str:
+        """What the coordinator lacks of the fleet's state, as far as it knows or gateways claim; empty for nothing."""
+        return self.behind or self._outdated
+
     def problem(self) -> str:
         """Return what keeps a round from opening or ending and needs an operator; empty for nothing."""
         machine = self.machine
-        if self._outdated:
-            return self._outdated
+        if self.lag:
+            return self.lag
         if waiting := ", ".join(self.helpers.asked):
             return f"the helper's masks for {waiting}; check that `fleetfed-helper run` is running"
         if machine.round is not None:

@@ -53,6 +53,7 @@ from fleetfed.cloud_coordinator.coordinator.events import (
     ResumeRequested,
     RevealVerified,
     RoundOpened,
+    RoundsSkipped,
     RunRequest,
     SendCommit,
     SendRejection,
@@ -396,7 +397,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     NAME = "coordinator"
     MOVES: ClassVar = {
         State.NO_MODEL: {State.IDLE, State.WAITING, State.PAUSED},
-        State.IDLE: {State.WAITING},
+        State.IDLE: {State.WAITING, State.PAUSED},
         State.WAITING: {State.OPENING, State.IDLE, State.PAUSED, State.FINISHED},
         State.OPENING: {State.COLLECTING, *_BETWEEN_ROUNDS},
         State.COLLECTING: {State.STEPPING, *_BETWEEN_ROUNDS},
@@ -519,6 +520,10 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
                 return self._check_clock(now)
             case FleetChanged():
                 return self._update_fleet(event, now)
+            case RoundsSkipped(last):
+                assert self.round is None
+                self.last_round = last
+                return [PublishEnd(), PublishStatus()]
             case CertificatesRevoked(count):
                 return self._count_revoked(count, now)
             case ModelStored():
@@ -595,7 +600,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def _fleet_is_ready(self) -> bool:
         settings = self.run.settings
         enough = bool(self.fleet.gateways) and self.fleet.devices >= self.needed
-        return enough and (self.fleet.helper or settings.seed_holders < 2)
+        return enough and not self.fleet.ahead and (self.fleet.helper or settings.seed_holders < 2)
 
     def _idle(self, now: int) -> list[Instruction]:
         """Enter the state between rounds; open the next round if the fleet is ready and the interval is over."""

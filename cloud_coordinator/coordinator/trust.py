@@ -108,6 +108,22 @@ class TrustPublisher:
         self.publish()
         return self.store.status(self._clock())
 
+    def catch_up(self, bundle: bytes) -> bool:
+        """Accept the fleet's metadata if its owners' part is newer than the one in force; return whether it is.
+
+        Raises:
+            RemoteProtocolError: it is not valid; nothing has changed.
+        """
+        if self._online is None or not self._online.is_behind(bundle):
+            return False
+        try:
+            self.offer(bundle)
+        except ConfigError as error:
+            # Only an unverified bundle says that keys are missing, so this must not end the coordinator.
+            _log.error("the fleet's newer trust metadata cannot be signed: %s", error)
+            return False
+        return True
+
     def _sign(self, online: OnlineTrust, work: Callable[..., bool]) -> bool:
         try:
             return work(now=self._clock())

@@ -67,9 +67,17 @@ class OnlineTrust:
             RemoteProtocolError: the owners' part is invalid or has expired.
             ConfigError: the identity folder lacks keys that the root lists.
         """
-        offered, held = _decode(self._initial), self._parts
-        news = _version(offered.targets) > _version(held.targets) or len(offered.roots) > len(held.roots)
-        return self.offer(self._initial, now=now) if news else self.renew(now=now)
+        return self.offer(self._initial, now=now) if self.is_behind(self._initial) else self.renew(now=now)
+
+    def is_behind(self, data: bytes) -> bool:
+        """Return whether a bundle claims a newer part of the owners or of the enrolment service; `offer` verifies it.
+
+        Raises:
+            RemoteProtocolError: it does not parse.
+        """
+        offered, held = _decode(data), self._parts
+        devices = bool(offered.devices) and (not held.devices or _version(offered.devices) > _version(held.devices))
+        return devices or _version(offered.targets) > _version(held.targets) or len(offered.roots) > len(held.roots)
 
     def offer(self, data: bytes, *, now: int) -> bool:
         """Accept metadata from the owners or the enrolment service, sign it as current, and put it in force.

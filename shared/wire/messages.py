@@ -664,6 +664,14 @@ class Need:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Held:
+    """Unsigned: a gateway's copy of a retained message of the coordinator's site; verified like the original."""
+
+    topic: Annotated[str, Length(1, 200)]
+    payload: Annotated[bytes, Length(1, limits.MAX_PACKET)]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Revocations:
     """Serial numbers that are void. Signed by the authority, retained; ``version`` never decreases."""
 

@@ -78,6 +78,10 @@ class Verb(StrEnum):
     """Gateway: chunks of a signed list of the updates that it holds."""
     REVEAL = "reveal"
     """Gateway: chunks of a signed partial sum over exactly the committed set."""
+    HELD = "held"
+    """Gateway: a copy of a retained message that a restored coordinator has lost."""
+    FETCH = "fetch"
+    """Down to a gateway: a restored coordinator asks for a chunk of the model."""
     KEY = "key"
     """Helper: signed, retained; the key that mask seeds are sealed to."""
     MASKS = "masks"
@@ -163,6 +167,8 @@ VERBS: Final[dict[Verb, VerbRule]] = {
     Verb.LINK: VerbRule(_GATEWAY, Direction.UP, retain=True),
     Verb.PROPOSE: VerbRule(_GATEWAY, Direction.UP),
     Verb.REVEAL: VerbRule(_GATEWAY, Direction.UP),
+    Verb.HELD: VerbRule(_GATEWAY, Direction.UP),
+    Verb.FETCH: VerbRule(_GATEWAY, Direction.DOWN),
     Verb.KEY: VerbRule(_HELPER, Direction.UP, retain=True),
     Verb.MASKS: VerbRule(_HELPER, Direction.UP),
     Verb.REQUEST: VerbRule(_OPERATOR, Direction.UP),

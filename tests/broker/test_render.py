@@ -67,6 +67,7 @@ def test_the_rendered_file_is_the_one_in_the_documentation() -> None:
         "pattern write ff1/demo/north/g/%u/up/link\n"
         "pattern write ff1/demo/north/g/%u/up/propose\n"
         "pattern write ff1/demo/north/g/%u/up/reveal\n"
+        "pattern write ff1/demo/north/g/%u/up/held\n"
         "pattern read ff1/demo/north/g/%u/dn/+\n"
         "pattern read ff1/demo/north/b/#\n"
     )

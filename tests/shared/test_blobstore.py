@@ -25,7 +25,7 @@ def test_a_damaged_or_missing_object_is_not_returned(blobs: BlobStore) -> None:
     blobs.path(name).write_bytes(b"other")
     with pytest.raises(StorageError, match="damaged"):
         blobs.get(name)
-    with pytest.raises(StorageError, match="restore the state folder"):
+    with pytest.raises(StorageError, match="restart the program"):
         blobs.get(b"x" * 32)
 
 

@@ -30,7 +30,6 @@ from fleetfed.cloud_coordinator.coordinator.control.errors import CLOCK, UNKNOWN
 from fleetfed.cloud_coordinator.coordinator.control.uploads import Uploads
 from fleetfed.cloud_coordinator.coordinator.events import (
     AbortRequested,
-    CertificatesRevoked,
     DesiredState,
     EvaluationRequested,
     Event,
@@ -40,8 +39,8 @@ from fleetfed.cloud_coordinator.coordinator.events import (
     StartRequested,
 )
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudgetError
-from fleetfed.cloud_coordinator.coordinator.publish import REVOCATIONS, Outgoing
-from fleetfed.cloud_coordinator.coordinator.service import Coordinator
+from fleetfed.cloud_coordinator.coordinator.publish import Outgoing
+from fleetfed.cloud_coordinator.coordinator.service import READING, Coordinator
 from fleetfed.cloud_coordinator.coordinator.state import State
 from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY, Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
@@ -338,8 +337,10 @@ class CommandHandler:
         coordinator = self._coordinator
         record = await _in_thread(make)
         release = await _in_thread(lambda: coordinator.versions.release_of(record))
-        # A round may have opened while the model was processed in a thread.
+        # A round may have opened, or a catch-up ended, while the model was processed in a thread.
         self._check_no_round(what)
+        if coordinator.behind not in ("", READING) or record.parent != getattr(coordinator.newest(), "version", 0):
+            raise CommandError("catching_up", f"{what} is not possible during a catch-up; see `fleetfed round status`")
 
         def apply() -> dict[str, Any]:
             coordinator.add_version(record, coordinator.releases.add_published(release, record))
@@ -377,15 +378,7 @@ class CommandHandler:
         revocations, by = open_revocations(message, coordinator.verifier, now=coordinator.clock())
 
         def apply() -> dict[str, Any]:
-            before = frozenset(coordinator.verifier.revocations.serials)
-            coordinator.verifier.revoke(revocations, by=by)
-            after = frozenset(coordinator.verifier.revocations.serials)
-            coordinator.store.put_document(REVOCATIONS, message)
-            coordinator.publisher.revocations()
-            if after - before:
-                coordinator.handle(CertificatesRevoked(len(after - before)))
-            if coordinator.fleet.revoke(after):
-                coordinator.on_fleet_change()
+            coordinator.revoke(message, revocations, by=by)
             return {"version": revocations.version, "revoked": len(revocations.serials)}
 
         return apply

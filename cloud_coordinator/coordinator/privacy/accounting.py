@@ -188,6 +188,23 @@ def calibrate(segment: Segment, budget: float, delta: float) -> float:
     return math.ceil(high * scale) / scale
 
 
+def costing(epsilon: float, delta: float) -> Segment:
+    """Return one Gaussian round that costs at least ``epsilon``, for rounds of which only the cost is known."""
+    segment = Segment(
+        mechanism=Mechanism.CENTRAL,
+        clip=1e6,
+        noise_multiplier=1.0,
+        max_participations=1,
+        min_separation=1,
+        honest=0,
+        band=1,
+        flag_noise=0.0,
+        dimension=1,
+    ).over(1)
+    # `calibrate` rounds the noise up, by a thousandth at most.
+    return replace(segment, noise_multiplier=calibrate(segment, epsilon, delta) * 0.999)
+
+
 def statement(privacy: Privacy, account: Account, *, number: int = 0) -> dict[str, Any]:
     """Return the complete privacy statement: epsilon with everything that is needed to interpret it.
 

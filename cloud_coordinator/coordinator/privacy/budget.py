@@ -20,7 +20,8 @@ from fleetfed.cloud_coordinator.coordinator.storage.store import NOISE, Coordina
 from fleetfed.cloud_coordinator.coordinator.training.robust import Robust
 from fleetfed.cloud_coordinator.coordinator.training.step import ClipState
 from fleetfed.shared.blobstore import BlobStore
-from fleetfed.shared.errors import FleetFedError
+from fleetfed.shared.errors import CorruptStateError, FleetFedError
+from fleetfed.shared.files import add_checksum, strip_checksum
 from fleetfed.shared.privacy.mechanism import coordinator_sigma
 from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.secure.kdf import Label, derive
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 
 ACCOUNT: Final = "privacy"
 """Name of the stored document with the `Account`."""
+_NOISE_LOST: Final = "noise_lost"
 _SLACK: Final = 1e-6
 """Relative tolerance for rounding errors in the comparison with the budget."""
 
@@ -84,7 +86,17 @@ class PrivacyBudget:
         Raises:
             StorageError: it is damaged.
         """
-        return self._store.decoded_document(ACCOUNT, Account, what="privacy account") or Account()
+        stored = self._store.document(ACCOUNT)
+        if stored is None:
+            return Account()
+        # One changed bit could make the account say that less was spent.
+        content = strip_checksum(stored)
+        if content is None:
+            raise CorruptStateError("the stored privacy account is damaged")
+        return codec.decode(Account, content, limit=len(content))
+
+    def _save(self, account: Account) -> None:
+        self._store.put_document(ACCOUNT, add_checksum(codec.encode(account)))
 
     def make_private(self, plan: Plan, settings: PrivacySettings, clips: ClipState) -> Plan:
         """Add the noise and its grid to the plan of a private round.
@@ -112,6 +124,11 @@ class PrivacyBudget:
         return plan
 
     def _check(self, plan: Plan, privacy: Privacy, limit: float) -> None:
+        if privacy.mechanism is Mechanism.MATRIX and self._store.document(_NOISE_LOST):
+            raise PrivacyBudgetError(
+                "the mechanism matrix cannot continue: its noise state was lost, and no backup holds it. "
+                'Set rounds.privacy.mechanism = "central"'
+            )
         now = self.account()
         then = now.after(self._segment(plan, privacy), plan.round)
         cost = then.epsilon(privacy.delta)
@@ -125,8 +142,44 @@ class PrivacyBudget:
     def spend(self, plan: Plan, privacy: Privacy) -> dict[str, Any]:
         """Add a private round that is being opened to the account; return the new privacy statement."""
         after = self.account().after(self._segment(plan, privacy), plan.round)
-        self._store.put_document(ACCOUNT, codec.encode(after))
+        self._save(after)
         return accounting.statement(privacy, after, number=plan.round)
+
+    def charge_unknown(
+        self, rounds: range, *, plan: Plan | None, settings: PrivacySettings | None, dimension: int
+    ) -> dict[str, Any]:
+        """Charge rounds whose records are lost, each in full; return the new privacy statement, empty for none.
+
+        Args:
+            rounds: their numbers.
+            plan: of the last of them, if it is known. Its parameters count before those of ``settings``.
+            settings: of private rounds, if there are any.
+            dimension: of the model; 0 if there is none.
+        """
+        if plan is not None and plan.privacy is not None:
+            privacy, dimension = plan.privacy, plan.dimension
+        elif settings is not None and dimension:
+            privacy = self.privacy_of(settings, dimension)
+        else:
+            return {}
+        account, segment = self.account(), Segment.of(privacy, dimension, signer=self._signer)
+        for number in rounds:
+            account = account.after(segment, number)
+        self._save(account)
+        if privacy.mechanism is Mechanism.MATRIX:
+            self.lose_noise()
+        return accounting.statement(privacy, account, number=rounds[-1])
+
+    def charge_at_least(self, epsilon: float, delta: float) -> None:
+        """Add the cost that a signed manifest states, if the account has less: lost rounds had unknown parameters."""
+        account = self.account()
+        if account.epsilon(delta) < epsilon * (1 - _SLACK):
+            self._save(Account(segments=(*account.segments, accounting.costing(epsilon, delta))))
+
+    def lose_noise(self) -> None:
+        """Record that the state of correlated noise is lost or outdated, which ends rounds with `Mechanism.MATRIX`."""
+        self._store.delete_document(NOISE)
+        self._store.put_document(_NOISE_LOST, b"1")
 
     def sums(self, plan: Plan, plan_hash: bytes, secret: SealSecret | None, settings: RoundSettings) -> PrivateSums:
         """Return the sums of an open private round, whose noise is drawn from the round's secret.

@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import sqlalchemy as sa
@@ -33,7 +34,8 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     VersionRecord,
 )
 from fleetfed.shared.blobstore import BlobStore
-from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import ConfigError, CorruptStateError, RejectReason, RemoteProtocolError, StorageError
+from fleetfed.shared.fatal import database_error
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.envelope import Digest, Head, MessageId, decode_message
 from fleetfed.shared.wire.messages import BlobRef
@@ -52,6 +54,8 @@ _EXCHANGE: Final = tuple(
     for column in tables.exchanges.c
     if column.name not in ("reveal_words", "reveal_blob", "update_bytes", "count")
 )
+_COPIED: Final = 50
+"""Rows that are copied at once; one can have megabytes."""
 _BATCH: Final = 500
 """Ids per query: PostgreSQL and SQLite both limit the parameters of a statement."""
 
@@ -63,6 +67,7 @@ _ALIVE: Final = (
     "SET tcp_user_timeout = 50000"
 )
 """Settings that make PostgreSQL release the lock of a machine that disappeared within a minute."""
+_CHECK: Final = "PRAGMA integrity_check(1)"
 _BUSY: Final = 5_000
 _BUSY_SHORT: Final = 200
 """Milliseconds to wait for another program that has locked the database."""
@@ -100,6 +105,11 @@ def _claim_postgresql(connection: Any, _record: Any) -> None:
         )
 
 
+def database_file(url: str) -> Path | None:
+    """Return the file of an SQLite database; None for a database of another kind."""
+    return Path(url.removeprefix("sqlite:///")) if url.startswith("sqlite:///") else None
+
+
 def own_message(message: bytes, cls: type[T]) -> tuple[T, Head]:
     """Decode a stored message, which was verified or signed before it was stored.
 
@@ -113,7 +123,7 @@ def own_message(message: bytes, cls: type[T]) -> tuple[T, Head]:
             raise StorageError(
                 f'the database is of another version: {error.detail}; see docs/operations.md, "Upgrade"'
             ) from error
-        raise StorageError(f"a stored {cls.__name__} is damaged: {error}") from error
+        raise CorruptStateError(f"a stored {cls.__name__} is damaged: {error}") from error
 
 
 def _values(table: sa.Table, record: object) -> dict[str, Any]:
@@ -141,6 +151,7 @@ class CoordinatorStore:
 
     def __init__(self, url: str, blobs: BlobStore) -> None:
         self._blobs = blobs
+        self._file = database_file(url)
         try:
             self._engine: Engine = sa.create_engine(make_url(url), poolclass=NullPool)
         except (ArgumentError, NoSuchModuleError, ModuleNotFoundError) as error:
@@ -157,14 +168,24 @@ class CoordinatorStore:
             try:
                 self._connection: Connection = self._engine.connect()
                 opened.callback(self._connection.close)
+                if self._file and (found := self._connection.exec_driver_sql(_CHECK).scalar()) != "ok":
+                    raise CorruptStateError(f"the database fails its check: {found}", self._file)
                 tables.metadata.create_all(self._connection)
                 self._connection.commit()
-            except StatementError as error:
-                raise StorageError(f"database {self._engine.url!r}: {error.orig}") from error
+            except (StatementError, UnicodeDecodeError) as error:
+                raise self._error(error) from error
+            except CorruptStateError:
+                raise
             except StorageError as error:
                 raise StorageError(f"database {self._engine.url!r}: {error}") from None
             self._check_schema()
             opened.pop_all()
+
+    def _error(self, error: Exception) -> StorageError:
+        cause = getattr(error, "orig", None) or error
+        return (
+            database_error(cause, self._file) if self._file else StorageError(f"database {self._engine.url!r}: {cause}")
+        )
 
     def _check_schema(self) -> None:
         found = self.document(_SCHEMA_KEY)
@@ -214,7 +235,7 @@ class CoordinatorStore:
             self._depth = 0
             self._connection.rollback()
             if isinstance(error, StatementError):
-                raise StorageError(f"database: {error.orig}") from error
+                raise self._error(error) from error
             raise
         self._depth -= 1
         if self._depth == 0:
@@ -224,7 +245,7 @@ class CoordinatorStore:
         try:
             self._connection.commit()
         except StatementError as error:
-            raise StorageError(f"database: {error.orig}") from error
+            raise self._error(error) from error
         if self._wipe_due:
             self._wipe_due = False
             if not self.wipe():
@@ -248,9 +269,36 @@ class CoordinatorStore:
             if not self._depth:
                 # A read opens a transaction as well, which would keep the log from being truncated.
                 self._connection.rollback()
-        except StatementError as error:
-            raise StorageError(f"database: {error.orig}") from error
+        # The last two are a column with a value that its type does not have.
+        except (StatementError, LookupError, TypeError) as error:
+            raise self._error(error) from error
         return rows
+
+    def replace_content(self, url: str) -> None:
+        """Replace all rows by one consistent snapshot of another database, which may be in use; secrets are left out.
+
+        Raises:
+            StorageError: one of the two databases cannot be used; nothing has changed.
+        """
+        file = database_file(url)
+        engine = sa.create_engine(
+            url, poolclass=NullPool, isolation_level="SERIALIZABLE" if file else "REPEATABLE READ"
+        )
+        with self.transaction():
+            for table in tables.metadata.sorted_tables:
+                self._write(sa.delete(table))
+            try:
+                with engine.connect() as source:
+                    if file:
+                        # Python's SQLite driver begins no transaction for reading.
+                        source.exec_driver_sql("BEGIN")
+                    for table in (each for each in tables.metadata.sorted_tables if each is not tables.seals):
+                        rows = source.execute(sa.select(table).execution_options(yield_per=_COPIED)).mappings()
+                        for batch in rows.partitions():
+                            self._write(sa.insert(table), [dict(row) for row in batch])
+            except (StatementError, LookupError) as error:
+                cause = getattr(error, "orig", None) or error
+                raise (database_error(cause, file) if file else StorageError(f"{engine.url!r}: {cause}")) from error
 
     # --- Documents ----------------------------------------------------------------------------------------------------
 
@@ -277,7 +325,7 @@ class CoordinatorStore:
         try:
             return codec.decode(kind, stored, limit=len(stored))
         except RemoteProtocolError as error:
-            raise StorageError(f"the stored {what} is damaged: {error}") from error
+            raise CorruptStateError(f"the stored {what} is damaged: {error}") from error
 
     def put_document(self, name: str, value: bytes) -> None:
         """Store the value of ``name``."""
@@ -286,11 +334,26 @@ class CoordinatorStore:
             if not self._write(sa.update(t).where(t.c.name == name).values(value=value)):
                 self._write(sa.insert(t).values(name=name, value=value))
 
+    def delete_document(self, name: str) -> None:
+        """Delete the value of ``name``, if there is one."""
+        self._write(sa.delete(tables.documents).where(tables.documents.c.name == name))
+
     # --- Versions -----------------------------------------------------------------------------------------------------
 
     def add_version(self, record: VersionRecord) -> None:
         """Store a new version."""
         self._write(sa.insert(tables.versions).values(**_values(tables.versions, record)))
+
+    def update_version(self, record: VersionRecord) -> None:
+        """Store a changed version."""
+        t = tables.versions
+        self._write(sa.update(t).where(t.c.version == record.version).values(**_values(t, record)))
+
+    def forget_objects(self, names: Sequence[bytes]) -> None:
+        """Mark the files and states with these names as no longer kept."""
+        t = tables.versions
+        for column in (t.c.file, t.c.state):
+            self._write(sa.update(t).where(column.in_(names)).values({column: None}))
 
     def version(self, number: int) -> VersionRecord | None:
         """Return one version; None if it does not exist."""
@@ -488,7 +551,7 @@ class CoordinatorStore:
             self._connection.exec_driver_sql(f"PRAGMA busy_timeout={_BUSY}")
             self._connection.rollback()
         except StatementError as error:
-            raise StorageError(f"database: {error.orig}") from error
+            raise self._error(error) from error
         return not busy
 
     # --- Devices ------------------------------------------------------------------------------------------------------

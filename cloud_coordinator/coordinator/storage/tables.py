@@ -27,7 +27,7 @@ from sqlalchemy import (
 
 from fleetfed.cloud_coordinator.coordinator.events import GOOD, RevealResult, UpdateHead
 from fleetfed.cloud_coordinator.coordinator.training.step import ClipState
-from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import CorruptStateError, RejectReason, RemoteProtocolError
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import Digest, MessageId
 from fleetfed.shared.wire.messages import BlobRef
@@ -37,6 +37,8 @@ PRIVACY: Final = "privacy"
 """Key of the privacy statement (`accounting.statement`) in a round's report."""
 EVALUATES: Final = "evaluates"
 """Key of the version that an evaluation round measures, in its report."""
+LOST: Final = "lost"
+"""Outcome of a round that a restored database knows only by its number; it also stands for unknown rounds before it."""
 
 
 class Origin(StrEnum):
@@ -114,7 +116,7 @@ class RoundRecord:
         base: the version that devices start from.
         awaited: gateways that it waits for.
         opened, expires: unix milliseconds.
-        outcome: empty while open, else of `messages.Outcome`.
+        outcome: empty while open, else of `messages.Outcome`, or `LOST`.
         reason: why it was aborted.
         closed: unix milliseconds, 0 while open.
         version: that it made; 0 for none.
@@ -246,8 +248,8 @@ class Packed(TypeDecorator[Any]):
         """
         try:
             return self.value(None if value is None else codec.unpack(bytes(value), limit=len(value)))
-        except RemoteProtocolError as error:
-            raise StorageError(f"database: {error}") from error
+        except (RemoteProtocolError, TypeError, ValueError) as error:
+            raise CorruptStateError(str(error)) from error
 
 
 class Encoded(TypeDecorator[Any]):
@@ -272,8 +274,8 @@ class Encoded(TypeDecorator[Any]):
         """
         try:
             return None if value is None else codec.decode(self.kind, value, limit=len(value))
-        except RemoteProtocolError as error:
-            raise StorageError(f"database: {error}") from error
+        except (RemoteProtocolError, TypeError) as error:
+            raise CorruptStateError(str(error)) from error
 
 
 def _plain_members(members: tuple[UpdateHead, ...]) -> list[Any]:

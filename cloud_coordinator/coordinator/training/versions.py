@@ -143,6 +143,23 @@ class Versions:
             ConfigError: the weights or the metrics are not finite, or the file is too large to publish.
             RemoteProtocolError: `LARGE_STEP`: devices would reject it because of the policy's ``largest_step``.
         """
+        return self._with_patch(self._whole(source, self.recent[0].version if self.recent else 0, now), source.patch)
+
+    def of_fleet(self, source: SourceModel, parent: int, now: int) -> VersionRecord:
+        """Return the record of the version after ``parent``, whose file the fleet has and the database lacks.
+
+        Raises:
+            ConfigError: as `of_file`.
+        """
+        record = self._whole(source, parent, now)
+        # Old clips fit a trained model better than those that are guessed from its weights.
+        return (
+            replace(record, clips=self.recent[0].clips)
+            if self.recent and self.recent[0].card == record.card
+            else record
+        )
+
+    def _whole(self, source: SourceModel, parent: int, now: int) -> VersionRecord:
         metrics = {} if self.evaluator is None else self.evaluator.evaluate(source.file, source.card)
         if not all(math.isfinite(value) for value in metrics.values()):
             raise ConfigError(
@@ -157,8 +174,7 @@ class Versions:
         except (ValueError, LocalProtocolError) as error:
             raise ConfigError(f"model {source.card.name}: {error}") from error
         file, card_name, *_ = self._blobs.put(source.file, source.encoded_card, full.data, card.data)
-        parent = self.recent[0].version if self.recent else 0
-        record = VersionRecord(
+        return VersionRecord(
             version=parent + 1,
             parent=parent,
             origin=Origin.PUBLISHED,
@@ -173,7 +189,6 @@ class Versions:
             created=now,
             clips=clips,
         )
-        return self._with_patch(record, source.patch)
 
     def of_version(self, source: VersionRecord, now: int) -> VersionRecord:
         """Return the record of a rollback: a new version with an old file and the server's old state.

@@ -97,7 +97,7 @@ def audit(
     tampered = any(report.problem for report in reports.values())
     if as_json:
         checked = [
-            {"log": path, "entries": report.count, "key": report.key, "problem": report.problem}
+            {"log": path, "entries": report.count, "key": report.key, "problem": report.problem, "gaps": report.gaps}
             for path, report in reports.items()
         ]
         output.print_json({"entries": entries, "logs": checked})
@@ -119,6 +119,11 @@ def _cells(entry: AuditEntry) -> tuple[object, ...]:
 def _verdict(path: Path, report: AuditReport) -> str:
     if report.problem:
         return f"{path}: CHECK FAILED: {report.problem}"
+    if report.gaps:
+        return (
+            f"{path}: {report.count} entries, none changed; signed by {report.key}. The coordinator was restored "
+            f"from a backup, so entries may be missing before entry {', '.join(map(str, report.gaps))}"
+        )
     return f"{path}: {report.count} entries, none changed, removed or cut off; signed by {report.key}"
 
 

@@ -8,6 +8,7 @@ import click
 
 from fleetfed.cloud_coordinator.coordinator.control.errors import CommandFailedError
 from fleetfed.cloud_coordinator.operator.cli import output
+from fleetfed.cloud_coordinator.operator.cli.recovery import backup, catch_up, config_option, restore
 from fleetfed.shared.logs import FORMATS, LEVELS
 from fleetfed.shared.on_demand import WAIT, WAIT_HELP
 
@@ -77,18 +78,12 @@ def coordinator() -> None:
     """Set up and run the coordinator."""
 
 
-_config = click.option(
-    "--config",
-    "-c",
-    type=click.Path(path_type=Path, dir_okay=False),
-    default=Path("coordinator.toml"),
-    show_default=True,
-    help="Settings of the coordinator.",
-)
+for _command in (backup, restore, catch_up):
+    coordinator.add_command(_command)
 
 
 @coordinator.command(epilog=output.example("fleetfed coordinator init --host mqtt.example.org --model digits.tflite"))
-@_config
+@config_option
 @click.option(
     "--identity", default="keys/identities/coordinator", show_default=True, help="Identity folder of the coordinator."
 )
@@ -123,7 +118,7 @@ def init(config: Path, identity: str, host: str, port: int, model: str, as_json:
 
 
 @coordinator.command(epilog=output.example("fleetfed coordinator run --config coordinator.toml"))
-@_config
+@config_option
 @click.option("--log-level", type=click.Choice(LEVELS), help="Log level.  [default: from the settings]")
 @click.option("--log-format", type=click.Choice(FORMATS), help="Log format.  [default: from the settings]")
 @click.option("--until-idle", is_flag=True, help="Run the rounds that are due, then exit; for timers and jobs.")
@@ -131,23 +126,22 @@ def init(config: Path, identity: str, host: str, port: int, model: str, as_json:
 def run(config: Path, log_level: str | None, log_format: str | None, until_idle: bool, wait: float) -> int:
     """Run the coordinator until SIGTERM or Ctrl-C; it resumes where it stopped at the next start."""
     from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
-    from fleetfed.cloud_coordinator.coordinator.runtime import Runtime
+    from fleetfed.cloud_coordinator.coordinator.runtime import Runtime, run_coordinator
     from fleetfed.shared import plugins
     from fleetfed.shared.logs import configure_logging
-    from fleetfed.shared.service import run_program
 
     # Functions named in the settings may be in files beside them.
     plugins.search_in(config.parent)
     settings = CoordinatorConfig.load(config)
     configure_logging("coordinator", log_level or settings.log_level, log_format=log_format or settings.log_format)
-    run_program(settings.state, lambda: Runtime(settings).until_idle(wait if until_idle else None), replaceable=None)
+    run_coordinator(settings, lambda: Runtime(settings).until_idle(wait if until_idle else None))
     return 0
 
 
 @coordinator.command(
     epilog=output.example("fleetfed coordinator status --json", "fleetfed coordinator status --healthy")
 )
-@_config
+@config_option
 @click.option(
     "--healthy", is_flag=True, help="Exit with 0 if it runs and is connected, else print why not and exit with 1."
 )

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable
@@ -198,6 +199,26 @@ async def test_a_restart_goes_on_and_a_newcomer_gets_everything(tmp_path: Path, 
         manifest = late.manifests[-1]
         file = await late.fetch(manifest)
         assert len(file) == manifest.size
+
+
+async def test_a_coordinator_without_its_state_continues_from_the_brokers_model(
+    tmp_path: Path, any_broker: Any
+) -> None:
+    fleet = Fleet()
+    config = config_of(tmp_path, any_broker, fleet)
+    north = LiveGateway(any_broker, fleet, "north", ["a", "b", "c", "d", "e"])
+    async with connected(north):
+        async with running(config):
+            await eventually(lambda: any(status.state == "finished" for status in north.statuses))
+        shutil.rmtree(config.state)
+        newest, seen = north.manifests[-1], len(north.manifests)
+        async with running(config):
+            await eventually(lambda: north.statuses[-1].version == 5 and north.manifests[-1].version == 5)
+    # Although it starts rounds automatically, it has published neither its version 1 nor a plan.
+    assert {(each.version, each.sha256) for each in north.manifests[seen:]} == {(5, newest.sha256)}
+    assert [each.file for each in north.manifests[-1].releases] == [each.file for each in newest.releases]
+    assert sorted(plan.round for plan in north.plans.values()) == [1, 2, 3]
+    assert (north.statuses[-1].state, north.statuses[-1].round) == ("paused", 3)
 
 
 async def test_a_broker_that_forgets_is_told_again(tmp_path: Path, embedded_broker: Callable[..., Any]) -> None:

@@ -14,6 +14,7 @@ import numpy as np
 
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.executor import InstructionExecutor, JournalWriter, WorkQueue
+from fleetfed.gateway.held import HeldMessages
 from fleetfed.gateway.journal import Journal
 from fleetfed.gateway.receiver import GatewayReceiver
 from fleetfed.gateway.relay import Relay
@@ -123,6 +124,7 @@ class GatewayHarness:
             on_served=self.executor.handle,
         )
         self.receiver = GatewayReceiver(
+            held=HeldMessages(self.state, self.relay, self.upstream, trust=bytes, publish=lambda _: asyncio.sleep(0)),
             verifier=self.verifier,
             machine=self.machine,
             executor=self.executor,

@@ -1,0 +1,261 @@
+"""Write a backup of the coordinator while it runs, and restore one.
+
+A backup is a tar file. Its database is SQLite whichever one the coordinator uses, so it restores into either::
+
+    backup.json      what it is a backup of, and the SHA-256 of the database
+    coordinator.db   one consistent snapshot
+    blobs/HASH       the objects that the snapshot names
+    audit.head  audit.jsonl  trust.bin
+
+It holds no key, and nothing that the coordinator must destroy: no secret or partial sum of the open round, and no noise
+state. So the open round cannot continue from it.
+"""
+
+from __future__ import annotations
+
+import getpass
+import hashlib
+import io
+import json
+import os
+import shutil
+import tarfile
+import tempfile
+from contextlib import closing
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from fleetfed.cloud_coordinator.audit import LOG, RESTORE, AuditEntry, AuditLog, signed_part
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.events import DesiredState, RunRequest
+from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
+from fleetfed.cloud_coordinator.coordinator.publish import PLAN
+from fleetfed.cloud_coordinator.coordinator.service import RUN
+from fleetfed.cloud_coordinator.coordinator.storage.objectstore import open_blobs
+from fleetfed.cloud_coordinator.coordinator.storage.store import NOISE, CoordinatorStore, database_file
+from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST
+from fleetfed.shared import schema
+from fleetfed.shared.blobstore import BlobStore
+from fleetfed.shared.clock import format_time
+from fleetfed.shared.errors import ConfigError, StorageError
+from fleetfed.shared.files import DISK, lock_directory, write_atomic
+from fleetfed.shared.schema import SchemaError
+from fleetfed.shared.state_directory import check_format
+from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.version import FORMAT, VERSION, other_format
+from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.envelope import digest
+
+_ABOUT: Final = "backup.json"
+_DATABASE: Final = "coordinator.db"
+_TRUST: Final = "trust.bin"
+_ATTEMPTS: Final = 3
+"""Snapshots to try: the running coordinator may delete an object of a snapshot before it is copied."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Backup:
+    """What a backup holds.
+
+    Attributes:
+        format, software: of the program that wrote it.
+        fleet, authority: name of the fleet, and its authority's public key in hex.
+        created: unix milliseconds.
+        version, round: the newest ones in it; 0 for none.
+        database: SHA-256 of the database file, in hex.
+    """
+
+    format: int = FORMAT
+    software: str = VERSION
+    fleet: str
+    authority: str
+    created: int
+    version: int
+    round: int
+    database: str
+
+
+def write_backup(config: CoordinatorConfig, file: Path, *, now: int) -> Backup:
+    """Write a backup to ``file``, which is replaced only by a complete one. The coordinator may run meanwhile.
+
+    Raises:
+        ConfigError: the coordinator has never run with these settings.
+        StorageError: the database or an object cannot be read.
+    """
+    identity = Identity.load(config.identity, role=Role.COORDINATOR)
+    if (database := database_file(config.database_url)) and not database.exists():
+        raise ConfigError(f"{database} does not exist, so there is nothing to back up; is this the right --config?")
+    blobs = open_blobs(config.state / "blobs", config.storage.blobs, config.storage.blobs_options)
+    file.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=file.parent, prefix=f".{file.name}.") as scratch:
+        attempts, partial = _ATTEMPTS, Path(scratch, "backup.tar")
+        while True:
+            attempts -= 1
+            try:
+                with tarfile.open(partial, "w") as archive:
+                    about = _write(archive, config, blobs, identity, Path(scratch, f"{attempts}.db"), now)
+                break
+            except StorageError:
+                if not attempts:
+                    raise
+        partial.chmod(0o600)
+        with partial.open("rb") as written:
+            os.fsync(written.fileno())
+        partial.replace(file)
+    DISK.sync(file.parent)
+    return about
+
+
+def _write(
+    archive: tarfile.TarFile, config: CoordinatorConfig, blobs: BlobStore, identity: Identity, copy: Path, now: int
+) -> Backup:
+    with closing(CoordinatorStore(f"sqlite:///{copy}", blobs)) as store:
+        store.replace_content(config.database_url)
+        last = _make_restorable(store, blobs, now)
+        newest, names = store.newest_version(), store.references()
+        # Parts of the manifest before the newest may be gone since a repair; the coordinator runs without them.
+        optional = set(store.published())
+    about = Backup(
+        fleet=identity.certificate.fleet,
+        authority=identity.authority_key.hex(),
+        created=now,
+        version=newest.version if newest else 0,
+        round=last,
+        database=_sha256(copy),
+    )
+
+    def add(name: str, content: bytes) -> None:
+        member = tarfile.TarInfo(name)
+        member.size, member.mtime, member.mode = len(content), now // 1000, 0o600
+        archive.addfile(member, io.BytesIO(content))
+
+    add(_ABOUT, json.dumps(asdict(about), indent=2).encode())
+    archive.add(copy, _DATABASE)
+    for name in sorted(names):
+        if name not in optional or blobs.has(name):
+            add(f"blobs/{name.hex()}", blobs.get(name))
+    for path, content in signed_part(config.state / LOG).items():
+        add(path.name, content)
+    if (config.state / _TRUST).exists():
+        add(_TRUST, (config.state / _TRUST).read_bytes())
+    return about
+
+
+def _make_restorable(store: CoordinatorStore, blobs: BlobStore, now: int) -> int:
+    """End the open round of a snapshot, remove its secrets and pause its rounds; return the last round's number."""
+    last = next(iter(store.rounds(limit=1)), None)
+    with store.transaction():
+        if last is not None and not last.outcome:
+            ended = {"outcome": LOST, "reason": "it was open during the backup", "closed": now}
+            store.update_round(replace(last, report=last.report | {"expected": 0}, **ended))  # type: ignore[arg-type]
+            store.forget_words(last.number)
+            store.delete_document(PLAN)
+        if store.document(NOISE) is not None:
+            PrivacyBudget(store, blobs, signer=b"").lose_noise()
+        run = store.decoded_document(RUN, RunRequest, what="run")
+        if run is not None and run.wish is DesiredState.ROUNDS:
+            problem = f"the backup of {format_time(now)} was restored; `fleetfed round start` continues"
+            store.put_document(
+                RUN, codec.encode(replace(run, wish=DesiredState.PAUSE, problem=problem, evaluation=None))
+            )
+    return last.number if last else 0
+
+
+def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[Backup, Path | None]:
+    """Replace the database by that of a backup, and add its objects. An existing audit log stays: it is newer.
+
+    Returns:
+        What the backup holds, and the directory to which the replaced database was moved; None if there was none.
+
+    Raises:
+        ConfigError: the file is not an intact backup of this fleet and format, or the coordinator is running. The
+            database is unchanged.
+        StorageError: the state directory or the database cannot be written.
+    """
+    identity, state = Identity.load(config.identity, role=Role.COORDINATOR), config.state
+    with lock_directory(state), tempfile.TemporaryDirectory(dir=state, prefix=".restore.") as scratch:
+        check_format(state, replaceable=None)
+        unpacked = Path(scratch)
+        about = _unpack(file, unpacked, identity)
+        blobs = open_blobs(state / "blobs", config.storage.blobs, config.storage.blobs_options)
+        blobs.discard_corrupt()
+        for path in (unpacked / "blobs").iterdir():
+            blobs.put(path.read_bytes())
+        replaced = _set_aside(config, blobs, state / f"replaced-{now}")
+        with closing(CoordinatorStore(config.database_url, blobs)) as store:
+            store.replace_content(f"sqlite:///{unpacked / _DATABASE}")
+        for names in ((_TRUST,), ("audit.head", LOG)):
+            if not (state / names[-1]).exists():
+                for name in (name for name in names if (unpacked / name).exists()):
+                    write_atomic(state / name, (unpacked / name).read_bytes())
+        facts = {"created": format_time(about.created), "version": about.version, "round": about.round}
+        AuditLog(state, identity.key).append(AuditEntry(who=getpass.getuser(), what=RESTORE, about=facts), now=now)
+    return about, replaced
+
+
+def _unpack(file: Path, target: Path, identity: Identity) -> Backup:
+    """Extract a backup and verify it."""
+    (target / "blobs").mkdir()
+    try:
+        with tarfile.open(file) as archive:
+            for member in archive:
+                # Only the last part of a name is used, so that no member can be written outside of the target.
+                directory = target / "blobs" if member.name.startswith("blobs/") else target
+                if member.isfile() and (content := archive.extractfile(member)):
+                    with content, (directory / Path(member.name).name).open("wb") as copy:
+                        shutil.copyfileobj(content, copy)
+        table = json.loads((target / _ABOUT).read_bytes())
+        if table["format"] != FORMAT:
+            written = other_format(f"{file}, written by FleetFed {table['software']},", table["format"])
+            raise ConfigError(f"{written}: restore it with that version")
+        about = schema.build(Backup, table)
+        if about.database != _sha256(target / _DATABASE):
+            raise ValueError("SHA-256 mismatch of the database")
+        unpacked = BlobStore(target / "blobs")
+        with closing(CoordinatorStore(f"sqlite:///{target / _DATABASE}", unpacked)) as store:
+            needed = store.references() - set(store.published())
+        found = {digest(path.read_bytes()) for path in (target / "blobs").iterdir()}
+        if needed - found or found != {bytes.fromhex(path.name) for path in (target / "blobs").iterdir()}:
+            raise ValueError("a model file is missing or corrupt")
+    except (tarfile.TarError, FileNotFoundError, EOFError, ValueError, KeyError, TypeError, SchemaError) as error:
+        raise ConfigError(
+            f"{file} is not an intact backup ({str(error).splitlines()[0]}); use another file that `fleetfed "
+            "coordinator backup` wrote"
+        ) from error
+    if (about.fleet, about.authority) != (identity.certificate.fleet, identity.authority_key.hex()):
+        raise ConfigError(f"{file} is a backup of another fleet ({about.fleet}, authority {about.authority[:12]})")
+    return about
+
+
+def _set_aside(config: CoordinatorConfig, blobs: BlobStore, directory: Path) -> Path | None:
+    """Keep the database that a restore replaces, and its objects, in ``directory``; return None if there is none."""
+    database = database_file(config.database_url)
+    if database is None:
+        # This also takes PostgreSQL's lock, which a coordinator on another machine would hold.
+        with closing(CoordinatorStore(config.database_url, blobs)) as store:
+            if store.newest_version() is None:
+                return None
+    elif not database.exists():
+        return None
+    shutil.copytree(config.state / "blobs", directory / "blobs", copy_function=_link_or_copy)
+    if database is None:
+        with closing(CoordinatorStore(f"sqlite:///{directory / _DATABASE}", blobs)) as store:
+            store.replace_content(config.database_url)
+    else:
+        for path in database.parent.glob(f"{database.name}*"):
+            shutil.move(path, directory / path.name)
+    return directory
+
+
+def _link_or_copy(source: str, target: str) -> None:
+    try:
+        os.link(source, target)
+    except OSError:
+        shutil.copy(source, target)
+
+
+def _sha256(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()

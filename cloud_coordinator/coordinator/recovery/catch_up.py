@@ -1,0 +1,244 @@
+"""Notice that the fleet is ahead of the database, as after a restore, and fetch what the fleet has.
+
+There are two sources. The broker retains the coordinator's last messages, and they are read at every start before any
+is replaced. A gateway that is sent an older message than it has returns the newer ones (`Held`), which covers a broker
+that was restored or emptied too.
+
+Neither source is trusted. A manifest or a plan counts only with this coordinator's own signature, a revocation list or
+trust metadata only with that of their signers, and a chunk only with the hash that the manifest names.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import logging
+from typing import Final, TypeVar
+
+from fleetfed.cloud_coordinator.coordinator.publish import refs_of
+from fleetfed.cloud_coordinator.coordinator.recovery import adoption
+from fleetfed.cloud_coordinator.coordinator.recovery.objects import assemble
+from fleetfed.cloud_coordinator.coordinator.service import READING, Coordinator
+from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
+from fleetfed.shared.member_limits import MemberLimits
+from fleetfed.shared.mqtt.errors import BrokerRefusedError, SessionLostError
+from fleetfed.shared.mqtt.session import Session
+from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire.blobs import is_chunk, part_count
+from fleetfed.shared.wire.envelope import MessageKind, parse_head
+from fleetfed.shared.wire.messages import BlobRef, Held, Manifest, Need, Plan, Revocations, RoundEnd
+from fleetfed.shared.wire.topics import BlobTopic, Broadcast, BroadcastTopic, MemberKind, MemberTopic, Verb, parse
+
+_log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_RETAINED: Final = (Broadcast.TRUST, Broadcast.REVOKED, Broadcast.PLAN, Broadcast.MODEL)
+_BROKER: Final = ""
+"""The broker among the sources of a chunk; the others are ids of gateways."""
+_PATIENCE: Final = 5.0
+_MOST_PATIENCE: Final = 300.0
+"""Seconds to wait for a chunk. The wait doubles whenever all sources have missed it, since their links may be slow."""
+
+
+class CatchUp:
+    """The catch-up of one coordinator process. Until it has read the broker's messages, no round opens.
+
+    Args:
+        coordinator: not started yet.
+
+    Attributes:
+        has_read: whether the broker's retained messages were read, so that they may be replaced.
+        report: what was caught up so far, one sentence for each step.
+    """
+
+    def __init__(self, coordinator: Coordinator) -> None:
+        self.has_read = False
+        self.report: list[str] = []
+        self._coordinator = coordinator
+        self._topics = coordinator.topics
+        self._limits = MemberLimits()
+        self._read = asyncio.Event()
+        self._changed = asyncio.Event()
+        self._ahead: tuple[Manifest, bytes] | None = None
+        self._source = _BROKER
+        self._patience = _PATIENCE
+        self._wanted: tuple[BlobRef, int] | None = None
+        self._chunk = b""
+        coordinator.behind = READING
+
+    @property
+    def subscriptions(self) -> list[str]:
+        """The topic filters to subscribe to before all others."""
+        return [*map(self._topics.broadcast, _RETAINED), self._topics.all_up(MemberKind.GATEWAY, Verb.HELD)]
+
+    def is_for(self, topic: str) -> bool:
+        """Return whether a message on this topic is for `message`."""
+        return topic.startswith(f"{self._topics.root}/b/") or topic.endswith(f"/up/{Verb.HELD}")
+
+    async def run(self, session: Session, connected: asyncio.Event) -> None:
+        """Read the broker's messages, publish the coordinator's, and from then on fetch every model that is ahead."""
+        coordinator, last = self._coordinator, self._topics.broadcast(Broadcast.NODE)
+        await connected.wait()
+        # MQTT does not say that nothing is retained. But this presence is, and it arrives after the other topics.
+        with contextlib.suppress(TimeoutError, SessionLostError, BrokerRefusedError):
+            await session.subscribe([last])
+            async with asyncio.timeout(_PATIENCE):
+                await self._read.wait()
+        self.has_read = True
+        self._continue()
+        with contextlib.suppress(SessionLostError):
+            await session.unsubscribe([*map(self._topics.broadcast, _RETAINED), last])
+        while True:
+            while self._ahead is None:
+                self._changed.clear()
+                await self._changed.wait()
+            manifest, signed = self._ahead
+            if not await self._fetch(session, manifest):
+                continue
+            try:
+                source = await asyncio.to_thread(assemble, manifest, coordinator.blobs)
+                self.report.append(await adoption.adopt(coordinator, source, version=manifest.version, signed=signed))
+            except RemoteProtocolError as error:
+                raise ConfigError(f"the fleet's version {manifest.version} cannot be used: {error}") from error
+            if self._ahead[0] is manifest:
+                self._ahead = None
+            self._continue()
+
+    def _continue(self) -> None:
+        """Publish, and let rounds open unless a model is still to be fetched."""
+        if self._ahead is None:
+            self._coordinator.behind = ""
+        self._coordinator.publish_everything()
+        self._coordinator.on_fleet_change()
+
+    # --- Messages -----------------------------------------------------------------------------------------------------
+
+    async def message(self, topic: str, payload: bytes) -> None:
+        """Handle a retained message of the coordinator's own site, or a gateway's copy of one; count a bad one."""
+        coordinator, source = self._coordinator, _BROKER
+        try:
+            where = parse(topic)
+            if isinstance(where, MemberTopic):
+                source = where.member
+                if source != self._source or self._wanted is None:
+                    self._limits.check(where, b"", coordinator.clock())
+                held = codec.decode(Held, payload, limit=limits.MAX_PACKET)
+                where, payload = parse(held.topic), held.payload
+            match where:
+                case BroadcastTopic(what=Broadcast.NODE) if source == _BROKER:
+                    self._read.set()
+                case BroadcastTopic(what=what) if payload:
+                    await self._compare(what, payload, source)
+                case BlobTopic() if self._wanted is not None and is_chunk(*self._wanted, payload):
+                    self._chunk = payload
+                    self._changed.set()
+        except RemoteProtocolError as error:
+            if source != _BROKER:
+                coordinator.rejected.add(error.reason)
+            _log.info("catch-up: ignored %s: %s", topic, error)
+
+    async def _compare(self, what: Broadcast, payload: bytes, source: str) -> None:
+        """Catch up with a message if it is newer than the database."""
+        coordinator = self._coordinator
+        match what:
+            case Broadcast.TRUST if coordinator.trust.catch_up(payload):
+                self._note("took the fleet's newer trust metadata")
+            case Broadcast.REVOKED:
+                verifier, now = coordinator.verifier, coordinator.clock()
+                revocations, _, by = verifier.open(payload, Revocations, kind=MessageKind.REVOCATIONS, now=now)
+                if not verifier.has_list or revocations.version > verifier.revocations.version:
+                    with coordinator.transaction():
+                        coordinator.revoke(payload, revocations, by=by)
+                    self._note(f"took the fleet's newer revocation list {revocations.version}")
+            case Broadcast.PLAN if (header := parse_head(payload).header).round > coordinator.machine.last_round:
+                is_plan = header.kind is MessageKind.PLAN
+                self._own(payload, Plan if is_plan else RoundEnd, header.kind if is_plan else MessageKind.ROUND_END)
+                self.report += filter(None, [await adoption.skip_rounds(coordinator, header.round, payload)])
+            case Broadcast.MODEL:
+                manifest = self._own(payload, Manifest, MessageKind.MANIFEST)
+                if self._is_ahead(manifest):
+                    coordinator.behind = f"the fleet's version {manifest.version}"
+                    coordinator.on_fleet_change()
+                    await adoption.pause(coordinator)
+                    self._ahead, self._source = (manifest, payload), source
+                    self._changed.set()
+
+    def _note(self, text: str) -> None:
+        _log.warning("catch-up: %s", text)
+        self.report.append(text)
+
+    def _own(self, message: bytes, cls: type[T], kind: MessageKind) -> T:
+        """Verify that this coordinator's key signed a message: another one may have been stolen and replaced since."""
+        body, head, _ = self._coordinator.verifier.open(message, cls, kind=kind, now=self._coordinator.clock())
+        if head.header.sender != self._coordinator.key_id:
+            raise RemoteProtocolError(RejectReason.WRONG_SENDER, "signed by another coordinator key")
+        return body
+
+    def _is_ahead(self, manifest: Manifest) -> bool:
+        """Return whether members that have this manifest would reject the newest one that is known here."""
+        newest, decided = self._coordinator.newest(), self._coordinator.releases.decided
+        if self._ahead is not None:
+            fetched = self._ahead[0]
+            return (manifest.version, _decided(manifest)) > (fetched.version, _decided(fetched))
+        if newest is None or manifest.version != newest.version:
+            return newest is None or manifest.version > newest.version
+        return manifest.sha256 != newest.sha256 or _decided(manifest) > decided
+
+    # --- Objects ------------------------------------------------------------------------------------------------------
+
+    async def _fetch(self, session: Session, manifest: Manifest) -> bool:
+        """Store all objects of a manifest; return False if a newer manifest arrived meanwhile."""
+        blobs = self._coordinator.blobs
+        for ref in (ref for ref in refs_of(manifest) if not blobs.has(ref.digest)):
+            chunks = []
+            for index in range(part_count(ref)):
+                self._wanted, self._chunk = (ref, index), b""
+                for attempt in itertools.count():
+                    await self._ask(session, ref, index)
+                    if self._chunk:
+                        break
+                    if self._ahead is not None and self._ahead[0] is not manifest:
+                        return False
+                    self._next_source(manifest, warn=not attempt)
+                chunks.append(self._chunk)
+            self._wanted = None
+            await asyncio.to_thread(blobs.put, b"".join(chunks))
+        return True
+
+    async def _ask(self, session: Session, ref: BlobRef, index: int) -> None:
+        """Ask the current source for one chunk; return when it or a newer manifest is here, or after a while."""
+        topic, source = self._topics.blob(ref.digest, index), self._source
+        self._changed.clear()
+        with contextlib.suppress(SessionLostError, BrokerRefusedError):
+            if source == _BROKER:
+                await session.subscribe([topic])
+            else:
+                need = codec.encode(Need(digest=ref.digest, missing=(index,)))
+                self._coordinator.send_to(MemberKind.GATEWAY, source, Verb.FETCH, need)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._patience):
+                await self._changed.wait()
+        if source == _BROKER:
+            with contextlib.suppress(SessionLostError):
+                await session.unsubscribe([topic])
+
+    def _next_source(self, manifest: Manifest, *, warn: bool) -> None:
+        coordinator = self._coordinator
+        self._source = min(
+            (each for each in coordinator.machine.fleet.gateways if each > self._source), default=_BROKER
+        )
+        if self._source == _BROKER:
+            self._patience = min(2 * self._patience, _MOST_PATIENCE)
+        coordinator.behind = (
+            f"the files of the fleet's version {manifest.version}, from the broker or a gateway. If none has them, "
+            f"stop the coordinator and run `fleetfed coordinator catch-up --version {manifest.version} --model FILE`"
+        )
+        coordinator.on_fleet_change()
+        if warn:
+            _log.warning("catch-up: waiting for %s", coordinator.behind)
+
+
+def _decided(manifest: Manifest) -> int:
+    return max((release.decided for release in manifest.releases), default=0)

@@ -1,0 +1,88 @@
+"""Rebuild the coordinator's objects from each other: a model from its published parts, and these from the model."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+from contextlib import suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+from fleetfed.cloud_coordinator.coordinator.publish import MANIFEST, refs_of
+from fleetfed.cloud_coordinator.coordinator.storage.store import NOISE, own_message
+from fleetfed.cloud_coordinator.coordinator.training.versions import REACH, SourceModel
+from fleetfed.shared.blobstore import BlobStore
+from fleetfed.shared.errors import ConfigError, CorruptStateError, RejectReason, RemoteProtocolError
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.patch import apply_patch
+from fleetfed.shared.wire.messages import Manifest
+
+if TYPE_CHECKING:
+    from fleetfed.cloud_coordinator.coordinator.service import Coordinator
+
+_log = logging.getLogger(__name__)
+
+
+def assemble(manifest: Manifest, blobs: BlobStore) -> SourceModel:
+    """Return the model of a manifest, made of its published objects in ``blobs``.
+
+    Raises:
+        RemoteProtocolError: an object is missing, or the objects do not make the file that the manifest names.
+    """
+    encoded_card, file = blobs.unpack(manifest.card), blobs.unpack(manifest.full)
+    card = ModelCard.decode(encoded_card)
+    for patch in manifest.patches:
+        if patch.base_version >= manifest.full_version:
+            file = bytes(apply_patch(file, card.table, blobs.unpack(patch.blob)))
+    if hashlib.sha256(file).digest() != manifest.sha256:
+        raise RemoteProtocolError(RejectReason.BODY_MISMATCH, f"version {manifest.version}: SHA-256 mismatch")
+    return SourceModel(file=file, card=card, encoded_card=encoded_card)
+
+
+def repair(coordinator: Coordinator) -> None:
+    """Delete corrupt objects, and rebuild those that the newest version needs; call it before anything is published.
+
+    An old version whose file is corrupt is no longer kept. A corrupt optimizer state starts again from zero.
+
+    Raises:
+        CorruptStateError: the newest model, or a release, cannot be rebuilt.
+    """
+    store, blobs, versions = coordinator.store, coordinator.blobs, coordinator.versions
+    corrupt, stored = blobs.discard_corrupt(), store.document(MANIFEST)
+    if stored is None:
+        return
+    manifest, newest = own_message(stored, Manifest)[0], versions.recent[0]
+    if newest.file is None or newest.sha256 != manifest.sha256:
+        raise CorruptStateError(f"version {newest.version} does not match its manifest")
+    for name in (newest.file, newest.card):
+        if not blobs.has(name):
+            with suppress(RemoteProtocolError):
+                source = assemble(manifest, blobs)
+                blobs.put(source.file, source.encoded_card)
+        if not blobs.has(name):
+            raise CorruptStateError("the newest model cannot be rebuilt", blobs.path(name))
+    with store.transaction():
+        if lost := [name for name in (*corrupt, newest.state) if name and not blobs.has(name)]:
+            store.forget_objects(lost)
+            versions.recent = store.versions(limit=REACH)
+        if (noise := store.document(NOISE)) and not blobs.has(noise):
+            coordinator.rounds.privacy.lose_noise()
+        if not all(blobs.has(ref.digest) for ref in refs_of(manifest)):
+            _publish_whole(coordinator)
+
+
+def _publish_whole(coordinator: Coordinator) -> None:
+    """Compress the newest version and the releases again. A patch cannot be made again, so the manifest omits it."""
+    store, blobs, versions = coordinator.store, coordinator.blobs, coordinator.versions
+    for release in coordinator.releases.named:
+        if record := store.version(release.version):
+            with suppress(ConfigError):
+                versions.release_of(record)
+    whole = versions.release_of(versions.recent[0])
+    for ref in (ref for release in coordinator.releases.named for ref in (release.card, release.file)):
+        if not blobs.has(ref.digest):
+            raise CorruptStateError("a released model cannot be rebuilt", blobs.path(ref.digest))
+    versions.recent[0] = replace(versions.recent[0], full_ref=whole.file, card_ref=whole.card)
+    store.update_version(versions.recent[0])
+    coordinator.store_manifest(coordinator.clock())
+    _log.warning("version %d is published again as a whole file, because a part of it was lost", whole.version)

@@ -1,0 +1,65 @@
+"""Run the coordinator only until it has caught up, for `fleetfed coordinator catch-up`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Coroutine
+from pathlib import Path
+from typing import Any, Final
+
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.recovery import adoption
+from fleetfed.cloud_coordinator.coordinator.runtime import Runtime
+from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel, read_model
+from fleetfed.shared.errors import ConfigError
+
+_POLL: Final = 0.5
+
+
+class CatchUpOnce(Runtime):
+    """A coordinator that opens no round, and stops when neither the broker nor a gateway has anything newer.
+
+    Args:
+        config: the settings.
+        version, last: the fleet's newest version and last round, as an operator gives them; None if unknown.
+        model: the file of that version; None for the newest one in the database.
+        wait: most seconds to run.
+    """
+
+    def __init__(
+        self, config: CoordinatorConfig, *, version: int | None, last: int | None, model: Path | None, wait: float
+    ) -> None:
+        super().__init__(config)
+        self.coordinator.opens_rounds = False
+        self._version, self._last, self._model, self._wait = version, last, model, wait
+
+    async def start(self) -> list[Coroutine[Any, Any, None]]:
+        """Apply what the operator has given, and return the tasks of a coordinator that stops automatically."""
+        coordinator, source = self.coordinator, self._source() if self._version else None
+        tasks = await super().start()
+        if self._last and self._last > coordinator.machine.last_round:
+            self.catch_up.report.append(await adoption.skip_rounds(coordinator, self._last))
+        if self._version and source:
+            await adoption.pause(coordinator)
+            self.catch_up.report.append(await adoption.adopt(coordinator, source, version=self._version))
+        return [*tasks, self._stop_when_done()]
+
+    def _source(self) -> SourceModel:
+        newest, blobs, model = self.coordinator.newest(), self.coordinator.blobs, self._model
+        if model is not None and (model.with_suffix(".card").exists() or newest is None):
+            return read_model(model, model.with_suffix(".card"))
+        if newest is None or newest.file is None:
+            raise ConfigError("the database has no model; name the fleet's file with --model")
+        return read_model(model or blobs.path(newest.file), blobs.path(newest.card))
+
+    async def _stop_when_done(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._wait):
+                # A gateway's messages arrive one after the other, so one quiet moment is not enough.
+                quiet = 0
+                while quiet < 2:
+                    await asyncio.sleep(_POLL)
+                    heard = self.catch_up.report or self.coordinator.fleet.censuses
+                    quiet = quiet + 1 if heard and not (self.coordinator.lag or self._session.is_publishing) else 0
+        self.stop()

@@ -1,0 +1,121 @@
+"""Covers a fleet of processes whose coordinator is restored from an old backup."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from fleetfed_testing.local_fleet import LocalFleet, running
+
+from fleetfed.cloud_coordinator.demo.layout import BROKER, COORDINATOR
+from fleetfed.shared.wire.messages import Command
+
+pytestmark = pytest.mark.slow
+
+MASKED = {"mode": "split", "minimum_cohort": 3}
+PRIVATE = {"privacy": {"mechanism": "central", "noise_multiplier": 9.0, "participations": 9, "epsilon": 8.0}}
+
+
+async def fleetfed(*words: object) -> str:
+    command = (sys.executable, "-P", "-m", "fleetfed.cloud_coordinator", *map(str, words))
+    process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
+    printed, _ = await process.communicate()
+    assert process.returncode == 0, printed
+    return printed.decode()
+
+
+async def coordinator(fleet: LocalFleet, *words: object) -> Any:
+    return json.loads(await fleetfed("coordinator", *words, "--json", "--config", fleet.folder.config(COORDINATOR)))
+
+
+async def lose_three_rounds(fleet: LocalFleet, file: Path, *, broker: bool) -> str:
+    """Back up after round 1, and restore after round 4; return the SHA-256 of version 5."""
+    await fleet.begin(1)
+    await fleet.finished(1)
+    await coordinator(fleet, "backup", file)
+    await fleet.begin(3)
+    await fleet.finished(4)
+    newest = await fleet.held_by_all(5)
+    await fleet.kill(COORDINATOR)
+    shutil.rmtree(fleet.folder.role(COORDINATOR) / "state")
+    if broker:
+        await fleet.kill(BROKER)
+        fleet.forget_broker_state()
+        await fleet.start_again(BROKER)
+    assert (await coordinator(fleet, "restore", file))["version"] == 2
+    return newest
+
+
+async def continues(fleet: LocalFleet, newest: str) -> dict[str, Any]:
+    """Expect that the fleet's file is version 6, and that round 5 commits; return its row."""
+    await fleet.until(lambda status: (status.state, status.version, status.round) == ("paused", 6, 4))
+    assert await fleet.held_by_all(6) == newest
+    await fleet.begin(1)
+    row = await fleet.finished(5)
+    assert (row["outcome"], row["version"], row["contributors"]) == ("committed", 7, len(fleet.devices))
+    return row
+
+
+@pytest.mark.parametrize(
+    ("rounds", "broker"), [({}, True), (MASKED, False), (PRIVATE, True)], ids=["plain", "masked", "private"]
+)
+async def test_the_next_round_starts_from_the_fleets_newest_model(
+    tmp_path: Path, rounds: dict[str, Any], broker: bool
+) -> None:
+    async with running(tmp_path / "fleet", devices=3, rounds=rounds, width=20_000 if not rounds else 12) as fleet:
+        newest = await lose_three_rounds(fleet, tmp_path / "fleet.tar", broker=broker)
+        before = fleet.statuses[-1].history[-1]
+        await fleet.start_again(COORDINATOR)
+        row = await continues(fleet, newest)
+        assert "as version 6" in (await coordinator(fleet, "catch-up"))["steps"][-1]
+        if "privacy" in rounds:
+            assert row["epsilon"] > before["epsilon"]
+            assert (await fleet.ask(Command.ROUND_STATUS))["privacy"]["rounds"] == 5
+
+
+async def test_the_command_takes_trust_metadata_and_revocations_too(tmp_path: Path) -> None:
+    async with running(tmp_path / "fleet", devices=2, rounds={"start_when": 1}, without=["d-02"]) as fleet:
+        fleet.tree = type(fleet.tree)(gateways=fleet.tree.gateways, devices=fleet.tree.devices[:1])
+        state, keys = fleet.folder.role(COORDINATOR) / "state", ("--dir", fleet.folder.keys)
+        await fleet.ask(Command.ROUND_STATUS)
+        await coordinator(fleet, "backup", tmp_path / "fleet.tar")
+        operator = ("--config", fleet.folder.path / "operator.toml")
+        await fleetfed("keys", "renew", "targets", *keys)
+        await fleetfed("keys", "publish", *keys, *operator)
+        await fleetfed("keys", "revoke", "d-02", *keys, *operator)
+        versions = (await fleet.ask(Command.ROUND_STATUS))["trust"]["versions"]
+        await fleet.begin(1)
+        await fleet.finished(1)
+        await fleet.kill(COORDINATOR)
+        await fleet.kill(BROKER)
+        fleet.forget_broker_state()
+        shutil.rmtree(state)
+        await fleet.start_again(BROKER)
+        await coordinator(fleet, "restore", tmp_path / "fleet.tar")
+        result = await coordinator(fleet, "catch-up", "--wait", 120)
+        assert (result["version"], result["round"]) == (3, 1)
+        assert any("revocation list" in step for step in result["steps"])
+        assert fleet.folder.status(COORDINATOR)["trust"]["versions"]["targets"] == versions["targets"] > 1
+        await fleet.start_again(COORDINATOR)
+        await fleet.begin(1)
+        assert (await fleet.finished(2))["outcome"] == "committed"
+
+
+async def test_a_model_that_only_devices_have_is_given_by_hand(tmp_path: Path) -> None:
+    async with running(tmp_path / "fleet", devices=1) as fleet:
+        newest = await lose_three_rounds(fleet, tmp_path / "fleet.tar", broker=False)
+        (gateway,) = (each.id for each in fleet.tree.gateways)
+        for name in (gateway, BROKER):
+            await fleet.kill(name)
+            shutil.rmtree(fleet.folder.role(name) / "state")
+        for name in (BROKER, gateway):
+            await fleet.start_again(name)
+        file = fleet.folder.role("d-01") / "state" / "models" / f"{newest}.tflite"
+        await coordinator(fleet, "catch-up", "--version", 5, "--round", 4, "--model", file, "--wait", 120)
+        await fleet.start_again(COORDINATOR)
+        await continues(fleet, newest)
