@@ -207,8 +207,11 @@ def test_the_bridge_carries_what_the_gateway_says_and_hears(tmp_path: Path) -> N
     assert "notification_topic ff1/demo/_/g/g-north/up/link" in lines
     root = "topic ff1/demo/_"
     assert [line for line in lines if line.startswith("topic")] == [
-        *(f"{root}/g/g-north/up/{verb} out 1" for verb in ("state", "need", "census", "devices", "propose", "reveal")),
-        *(f"{root}/g/g-north/dn/{verb} in 1" for verb in ("receipt", "commit")),
+        *(
+            f"{root}/g/g-north/up/{verb} out 1"
+            for verb in ("state", "need", "census", "devices", "propose", "reveal", "held")
+        ),
+        *(f"{root}/g/g-north/dn/{verb} in 1" for verb in ("fetch", "receipt", "commit")),
         *(f"{root}/b/{what} in 1" for what in ("revoked", "trust", "model", "results", "plan", "node")),
         f"{root}/b/blob/# in 1",
     ]
