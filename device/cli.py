@@ -243,7 +243,7 @@ def _status(options: argparse.Namespace) -> int:
 
 def _read(path: Path) -> str:
     try:
-        return path.read_text("utf-8-sig")
+        return path.read_text("utf-8-sig", errors="replace")
     except FileNotFoundError:
         raise ConfigError(f"{path}: there is no status yet; start the device with `fleetfed-device run`") from None
 

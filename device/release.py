@@ -60,6 +60,8 @@ _log = logging.getLogger(__name__)
 _SURE: Final = 3.0
 """Standard errors by which a version must be worse. About one good version in a thousand is held back by chance."""
 _NEW: Final = "new"
+_SUM: Final = ".sum"
+"""Suffix of the file with the SHA-256 of a version's card and its JSON file; the latter has that of the model."""
 _TUNED: Final = "tuned"
 """File in a version's folder with two lines: the settings of its personal layers, and what came of them."""
 _MOST_OUTPUT: Final = 2000
@@ -114,6 +116,7 @@ class Releases:
         self._personal = personal
         self._tolerance = settings.tolerance
         self.folder = ReleaseFolder(folder, group=settings.group)
+        self.folder.discard_corrupt()
         self._trainer = trainer
         self._on_state = on_state
         command = settings.command
@@ -180,7 +183,7 @@ class Releases:
         """Tune a release once for these settings; return what applications use then, and the result in words."""
         settings = self._personal
         with suppress(FileNotFoundError):
-            tried, _, result = (current.folder / _TUNED).read_text().partition("\n")
+            tried, _, result = (current.folder / _TUNED).read_text(errors="replace").partition("\n")
             if tried == repr(settings):
                 return current, result
         if "fleet" in current.about:
@@ -451,6 +454,23 @@ class ReleaseFolder:
         """Return the released version; None if there is none or it is damaged."""
         return _released((self._folder / "current").resolve(), "model")
 
+    def discard_corrupt(self) -> None:
+        """Withdraw every version with a corrupt file; the device then releases it again, from a new download."""
+        folder = (self._folder / "current").resolve()
+        for released in filter(None, (_released(folder, name) for name in ("model", "previous", "earlier"))):
+            hashes = {released.fleet_model: released.fleet_sha256, released.model: released.about.get("sha256")}
+            corrupt = [path for path, expected in hashes.items() if not path.exists() or _sha256(path) != expected]
+            sums = released.card.with_suffix(_SUM)
+            described = (released.card.read_bytes(), released.card.with_suffix(".json").read_bytes())
+            if corrupt or not sums.exists() or sums.read_bytes() != _sum(*described):
+                _log.warning(
+                    "%s has a corrupt file; the version is fetched again if it is needed",
+                    released.card.with_suffix(".*"),
+                )
+                # Without its card a version counts as missing here, while applications keep an intact model file.
+                for path in (*corrupt, released.card):
+                    path.unlink(missing_ok=True)
+
     def put(self, model: Path, card: bytes, about: Mapping[str, Any], *, personal: bytes = b"") -> Released:
         """Release a version, or the one in use with other personal layers.
 
@@ -473,7 +493,9 @@ class ReleaseFolder:
             disk.write(after.model, personal)
         disk.write(staging / "model.card", card)
         lines = (f"{json.dumps(name)}: {json.dumps(value)}" for name, value in about.items())
-        disk.write(staging / "model.json", ("{\n " + ",\n ".join(lines) + "\n}\n").encode())
+        described = ("{\n " + ",\n ".join(lines) + "\n}\n").encode()
+        disk.write(staging / "model.json", described)
+        disk.write(staging / f"model{_SUM}", _sum(card, described))
         if before is not None:
             # A version is kept once, so that a stage that is taken back displaces none that a rollback leads to.
             own = after.version, after.fleet_sha256
@@ -486,7 +508,7 @@ class ReleaseFolder:
         disk.sync(staging)
         numbers = [int(each.name) for each in self._versions.iterdir() if each.name.isdecimal()]
         folder = self._versions / str(max(numbers, default=0) + 1)
-        names = [path.name for path in staging.iterdir() if path.stem != "earlier"]
+        names = [path.name for path in staging.iterdir() if path.stem != "earlier" and path.suffix != _SUM]
         staging.rename(folder)
         disk.sync(self._versions)
         for name in names:
@@ -522,6 +544,15 @@ class ReleaseFolder:
             # A change of the mode would wake programs that watch the folder.
             if stat.S_IMODE(status.st_mode) != mode:
                 path.chmod(mode)
+
+
+def _sum(card: bytes, described: bytes) -> bytes:
+    return hashlib.sha256(card + described).hexdigest().encode()
+
+
+def _sha256(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
 
 
 def _link(source: Path, target: Path) -> None:

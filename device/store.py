@@ -39,7 +39,7 @@ from fleetfed.device.modes import PrivacySpending, Residual
 from fleetfed.device.state import Answer, AnswerKind, DurableState, Fate, HeldModel
 from fleetfed.shared.blobstore import BlobStore
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError, StorageError
-from fleetfed.shared.files import Disk, lock_directory, write_atomic
+from fleetfed.shared.files import Disk, add_checksum, lock_directory, strip_checksum, write_atomic
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.model.step import StepBound, VersionPath, step_rms
@@ -69,6 +69,7 @@ _LEDGER_LOST: Final = (
     "this device cannot know its privacy spending and takes part in no round: issue a new identity under a new id, "
     "with an empty state folder"
 )
+_RESTART: Final = "restart the device, which then discards the file"
 _NO_BOUND: Final = StepBound()
 _REPLACEABLE: Final = ("record", "models", "cards", "parts", "answers", "revoked", "optimizer.bin")
 """What is discarded of a state directory of another format. The ledger stays, and so does the applications' model."""
@@ -96,7 +97,7 @@ class DeviceStore:
 
     Raises:
         ConfigError: another process uses the folder.
-        StorageError: the record, the ledger or an answer is damaged.
+        StorageError: the ledger is damaged. Any other corrupt file is discarded.
     """
 
     def __init__(self, directory: Path, *, disk: Disk | None = None) -> None:
@@ -111,9 +112,12 @@ class DeviceStore:
             self.downloads = BlobStore(directory / "parts", disk=self._disk)
             for folder in (self._models, self._cards, self._answers):
                 folder.mkdir(exist_ok=True)
-            self._record = self._read_record()
+            record = self._read_record()
+            self._record = record or _Record()
             self._ledger = Ledger(directory / "ledger", disk=self._disk, spent=self._record.spent)
-            self._outbox = Outbox(self._answers, disk=self._disk)
+            if record is None:
+                self._ledger.forget_plans()
+            self._outbox = Outbox(self._answers, disk=self._disk, on_corrupt=self._ledger.forget_plans)
             self._check_models()
             self._remove_leftovers()
         except BaseException:
@@ -189,7 +193,7 @@ class DeviceStore:
         """
         raw = self.downloads.unpack(ref)
         card = ModelCard.decode(raw)
-        self._replace(self._card_path(ref.digest), raw)
+        self._replace(self._card_path(ref.digest), add_checksum(raw))
         return card
 
     def has_card(self, card: bytes) -> bool:
@@ -207,11 +211,9 @@ class DeviceStore:
     def _card(self, card: bytes) -> ModelCard:
         path = self._card_path(card)
         try:
-            return ModelCard.decode(path.read_bytes())
+            return ModelCard.decode(strip_checksum(path.read_bytes()) or b"")
         except (OSError, RemoteProtocolError) as error:
-            raise StorageError(
-                f"{path}: {error}; delete {self._models}, and the device downloads the model again"
-            ) from error
+            raise StorageError(f"{path}: {error}; {_RESTART}") from error
 
     def model_path(self, model: HeldModel) -> Path:
         """Return the file of a model on disk; it never changes."""
@@ -379,19 +381,12 @@ class DeviceStore:
             self._write_record(replace(self._record, spent=self._ledger.spent))
 
     def hedge(self) -> bytes:
-        """Return the device's own secret of 32 bytes, which is created at the first call.
-
-        Raises:
-            StorageError: its file is damaged.
-        """
+        """Return the device's own secret of 32 bytes, which is created at the first call, or if its file is corrupt."""
         path = self.directory / "hedge"
-        try:
-            secret = path.read_bytes()
-        except FileNotFoundError:
+        secret = path.read_bytes() if path.exists() else b""
+        if len(secret) != _HEDGE or not any(secret):
             secret = os.urandom(_HEDGE)
             self._replace(path, secret)
-        if len(secret) != _HEDGE:
-            raise StorageError(f"{path}: damaged; delete it, and the device makes a new one")
         return secret
 
     # --- Revocations --------------------------------------------------------------------------------------------------
@@ -416,31 +411,35 @@ class DeviceStore:
         fates = {a.plan: a for a in self._record.fates}
         return [*fates.values(), *(a for a in self._outbox.answers() if a.plan not in fates)]
 
-    def _read_record(self) -> _Record:
+    def _read_record(self) -> _Record | None:
+        """Return the record; None if it is corrupt."""
         path = self.directory / "record"
         try:
-            raw = path.read_bytes()
+            raw = strip_checksum(path.read_bytes())
         except FileNotFoundError:
             return _Record()
+        if raw is None:
+            # The privacy ledger is a file of its own, so nothing that was spent is forgotten.
+            _log.warning("%s is corrupt; the device starts like a new one, and downloads the model again", path)
+            return None
         try:
-            if digest(raw[:-_DIGEST]) != raw[-_DIGEST:]:
-                raise StorageError(
-                    f"{path}: damaged; restore it from a backup, or enrol the device again with an empty state folder"
-                )
-            return codec.decode(_Record, raw[:-_DIGEST], limit=limits.MAX_SMALL_MESSAGE)
+            return codec.decode(_Record, raw, limit=limits.MAX_SMALL_MESSAGE)
         except RemoteProtocolError as error:
             raise StorageError(f"{path}: {error}; a newer program may have written it") from error
 
     def _write_record(self, record: _Record) -> None:
-        raw = codec.encode(record)
-        self._replace(self.directory / "record", raw + digest(raw))
+        self._replace(self.directory / "record", add_checksum(codec.encode(record)))
         self._record = record
 
     def _replace(self, path: Path, data: bytes | bytearray) -> None:
         write_atomic(path, memoryview(data), mode=0o600, disk=self._disk)
 
     def _check_models(self) -> None:
-        """Drop models whose files are damaged; they can be downloaded again, and the floor stays."""
+        """Drop cards and models whose files are corrupt; they can be downloaded again, and the floor stays."""
+        for path in self._cards.glob("*.card"):
+            if strip_checksum(path.read_bytes()) is None:
+                _log.warning("%s is corrupt; it will be downloaded again", path)
+                self._disk.remove(path)
         good = []
         for model in self._record.models:
             try:
@@ -450,7 +449,8 @@ class DeviceStore:
             if intact and self._card_path(model.card).exists():
                 good.append(model)
             else:
-                _log.warning("model version %d is damaged or incomplete; it will be downloaded again", model.version)
+                text = "model version %d is damaged or incomplete (%s); it will be downloaded again"
+                _log.warning(text, model.version, self.model_path(model))
         self._record = replace(self._record, models=tuple(good))
 
     def _remove_leftovers(self) -> None:
@@ -500,21 +500,22 @@ class _File:
     start: int
 
     @classmethod
-    def read(cls, path: Path) -> _File:
+    def read(cls, path: Path) -> _File | None:
+        """Read the header; return None if it is corrupt, or the message after it is cut off."""
         with path.open("rb") as file:
             raw = file.read(_PREFIX.size + _MAX_HEADER + _DIGEST)
-        damaged = StorageError(f"{path}: damaged; delete it only when its round is over")
         if len(raw) < _PREFIX.size:
-            raise damaged
+            return None
         magic, size = _PREFIX.unpack_from(raw)
         end = _PREFIX.size + size
         if magic != _MAGIC or size > _MAX_HEADER or digest(raw[:end]) != raw[end : end + _DIGEST]:
-            raise damaged
+            return None
         try:
             header = codec.decode(_Header, raw[_PREFIX.size : end], limit=_MAX_HEADER)
         except RemoteProtocolError as error:
             raise StorageError(f"{path}: {error}; a newer program may have written it") from error
-        return cls(path, header, end + _DIGEST)
+        start = end + _DIGEST
+        return cls(path, header, start) if path.stat().st_size >= start + header.answer.size else None
 
     @property
     def is_sum(self) -> bool:
@@ -553,17 +554,21 @@ class Outbox:
     Args:
         directory: the existing folder.
         disk: writes the files.
-
-    Raises:
-        StorageError: an answer is damaged.
+        on_corrupt: called before a corrupt file is deleted.
     """
 
-    def __init__(self, directory: Path, *, disk: Disk) -> None:
+    def __init__(self, directory: Path, *, disk: Disk, on_corrupt: Callable[[], None] = lambda: None) -> None:
         self._directory = directory
         self._disk = disk
         self._guard = threading.Lock()
-        files = [_File.read(path) for path in sorted(directory.glob("*.bin"))]
-        self._files = {file.header.answer.plan: file for file in files}
+        self._files: dict[bytes, _File] = {}
+        for path in sorted(directory.glob("*.bin")):
+            if file := _File.read(path):
+                self._files[file.header.answer.plan] = file
+            else:
+                _log.warning("%s is corrupt, and is deleted; its round may lack this device's update", path)
+                on_corrupt()
+                disk.remove(path)
 
     def answers(self) -> list[Answer]:
         """Return the answers that have a file, as they were when it was written."""
@@ -594,7 +599,7 @@ class Outbox:
             opened.seek(file.start)
             message = opened.read(file.header.answer.size)
         if len(message) != answer.size:
-            raise StorageError(f"{file.path}: {len(message)} of {answer.size} bytes")
+            raise StorageError(f"{file.path}: {len(message)} of {answer.size} bytes; {_RESTART}")
         return message
 
     def residual(self, layout: bytes, answers: Iterable[Answer]) -> Residual | None:
@@ -768,21 +773,27 @@ class Ledger:
         self._write(accounts)
         return True
 
+    def forget_plans(self) -> None:
+        """Forget which plans were debited, because an answer may be lost: a second one would have to be paid for."""
+        if self._accounts:
+            self._write({fleet: replace(each, last_plan=b"") for fleet, each in self._accounts.items()})
+
     def _write(self, accounts: dict[str, PrivacySpending]) -> None:
         if len(accounts) > _MOST_FLEETS:
             raise LocalProtocolError(f"{self._path}: more than {_MOST_FLEETS} fleets")
-        raw = codec.encode(_LedgerFile(accounts=accounts))
-        write_atomic(self._path, raw, digest(raw), mode=0o600, disk=self._disk)
+        write_atomic(
+            self._path, add_checksum(codec.encode(_LedgerFile(accounts=accounts))), mode=0o600, disk=self._disk
+        )
         self._accounts = accounts
 
     def _read(self) -> dict[str, PrivacySpending]:
         try:
-            raw = self._path.read_bytes()
+            raw = strip_checksum(self._path.read_bytes())
         except FileNotFoundError:
             return {}
-        if digest(raw[:-_DIGEST]) != raw[-_DIGEST:]:
+        if raw is None:
             raise StorageError(f"{self._path}: the privacy ledger is damaged; {_LEDGER_LOST}")
         try:
-            return codec.decode(_LedgerFile, raw[:-_DIGEST], limit=limits.MAX_SMALL_MESSAGE).accounts
+            return codec.decode(_LedgerFile, raw, limit=limits.MAX_SMALL_MESSAGE).accounts
         except RemoteProtocolError as error:
             raise StorageError(f"{self._path}: {error}; a newer program may have written it") from error

@@ -131,17 +131,14 @@ class InstructionExecutor:
         """Build the sum of a round again from the journal.
 
         Raises:
-            StorageError: a stored update cannot be decrypted or decoded.
+            RemoteProtocolError: a stored update cannot be decrypted or decoded.
         """
         self._cosign = stored.cosign
         self._relay_plan(stored.plan)
         if rnd.state in (RoundState.REVEALED, RoundState.CLOSED):
             return
         self._sum = rnd.rules.summation(stored.secrets, site=self._site.site)
-        try:
-            self._sum.rebuild(self._journal.updates(rnd.record.own_part()), self._journal.reveals())
-        except RemoteProtocolError as error:
-            raise StorageError(f"the journal holds an update that does not decode: {error}") from error
+        self._sum.rebuild(self._journal.updates(rnd.record.own_part()), self._journal.reveals())
 
     def _publish_results(self, results: Results) -> None:
         signed = self._sign(MessageKind.RESULTS, results).encode() if results != Results() else b""

@@ -23,9 +23,12 @@ from pathlib import Path
 from typing import Any, BinaryIO, Final, cast
 
 from fleetfed.gateway import events as ev
+from fleetfed.gateway.results import SiteResults
 from fleetfed.gateway.round import AcceptedUpdate, ChildContribution, SavedRound, SentMessage
 from fleetfed.gateway.state import PreviousRound
-from fleetfed.shared.errors import RemoteProtocolError, StorageError
+from fleetfed.shared.errors import CorruptStateError, RemoteProtocolError
+from fleetfed.shared.fatal import database_error
+from fleetfed.shared.files import add_checksum, strip_checksum
 from fleetfed.shared.wire.envelope import Digest, MessageId, decode_message, parse_head
 from fleetfed.shared.wire.messages import Commit, Plan, Proposal
 from fleetfed.shared.wire.selection import narrow, split_fraction
@@ -38,16 +41,12 @@ CREATE TABLE IF NOT EXISTS updates (message_id BLOB PRIMARY KEY, device TEXT NOT
 CREATE TABLE IF NOT EXISTS declines (device TEXT PRIMARY KEY, reason TEXT NOT NULL);
 CREATE TABLE IF NOT EXISTS children (gateway TEXT PRIMARY KEY, message_id BLOB NOT NULL, proposal BLOB NOT NULL,
     receipt BLOB NOT NULL, reveal_id BLOB, reveal BLOB, reveal_receipt BLOB);
-DROP TABLE IF EXISTS previous;
 CREATE TABLE IF NOT EXISTS secrets (value BLOB NOT NULL);
 """
 _FORMAT: Final = 2
-_DAMAGED: Final = "move it away to start without the round that it holds"
-_NEWER: Final = f"a newer program wrote it: install that one again, or {_DAMAGED}"
 _PAGE: Final = 32_768
 _LOG: Final = 16 << 20
 """Bytes in the log from which SQLite moves it into the database file."""
-_FROM_FORMAT_1: Final = "ALTER TABLE updates ADD COLUMN owner TEXT NOT NULL DEFAULT ''"
 _LAST: Final = ("last_round", "last_hash", "results")
 """Facts that outlive their round."""
 _VOID: Final = "void:"
@@ -74,7 +73,7 @@ def round_rows(event: ev.StoreRound, *, secrets: bytes = b"", cosign: bytes = b"
         (_FACT, ("plan_hash", event.hash)),
         (_FACT, ("sizes", json.dumps(event.sizes).encode())),
         (_FACT, ("awaited", json.dumps([event.devices, event.gateways]).encode())),
-        (_FACT, ("last_round", str(event.round).encode())),
+        (_FACT, ("last_round", _round_number(event.round))),
         (_FACT, (_COUNTED + parse_head(split_fraction(event.raw)[0]).header.sender.hex(), str(event.round).encode())),
         *([("INSERT INTO secrets VALUES (?)", (secrets,))] if secrets else []),
         *([(_FACT, ("cosign", cosign))] if cosign else []),
@@ -145,7 +144,7 @@ def forget_rows(event: ev.ForgetRound) -> Rows:
     return [
         *_clear(),
         (_FACT, ("results", event.results)),
-        (_FACT, ("last_round", str(event.round).encode())),
+        (_FACT, ("last_round", _round_number(event.round))),
         (_FACT, ("last_hash", event.hash)),
     ]
 
@@ -156,8 +155,13 @@ def lower_rows(event: ev.LowerRound) -> Rows:
     return [
         *(("DELETE FROM facts WHERE name = ?", (_COUNTED + key.hex(),)) for key in sorted(event.forget)),
         (f"DELETE FROM facts WHERE name = 'last_hash' AND {above}", (event.round,)),  # noqa: S608
-        (_FACT, ("last_round", str(event.round).encode())),
+        (_FACT, ("last_round", _round_number(event.round))),
     ]
+
+
+def _round_number(number: int) -> bytes:
+    """Return the stored form of the last round's number: a corrupt one would make the gateway reject every plan."""
+    return add_checksum(b"%d " % number)
 
 
 def _erase() -> Rows:
@@ -208,7 +212,7 @@ class Journal:
         path: the file; created if it is missing.
 
     Raises:
-        StorageError: it is damaged or of a newer format.
+        StorageError: it cannot be opened; a `CorruptStateError` if its content is at fault.
     """
 
     def __init__(self, path: Path) -> None:
@@ -226,8 +230,8 @@ class Journal:
                 # An earlier process may have crashed between deleting secrets and truncating the log.
                 self._log_cut = self._cut_log()
                 self._reader = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
-            except sqlite3.Error as error:
-                raise StorageError(f"{path}: {error}; {_DAMAGED}") from error
+            except (sqlite3.Error, UnicodeDecodeError) as error:
+                raise database_error(error, path) from error
             opened.pop_all()
 
     def _prepare(self) -> None:
@@ -241,16 +245,16 @@ class Journal:
         # FAST: what is deleted within a page is overwritten. Whole pages that get free are not, which would write
         # every body twice: a body is nothing without the secret that it was sealed to.
         self._writer.execute("PRAGMA secure_delete = FAST")
-        (check,) = self._writer.execute("PRAGMA quick_check(1)").fetchone()
+        (check,) = self._writer.execute("PRAGMA integrity_check(1)").fetchone()
         (version,) = self._writer.execute("PRAGMA user_version").fetchone()
         if check != "ok":
-            raise StorageError(f"{self._path}: {check}; {_DAMAGED}")
-        if version not in (0, 1, _FORMAT):
-            raise StorageError(f"{self._path}: format {version}, this is {_FORMAT}; {_NEWER}")
-        old = [_FROM_FORMAT_1] if version == 1 else []
+            raise CorruptStateError(check, self._path)
+        if version not in (0, _FORMAT):
+            # The state directory's marker has shown that this program wrote it.
+            raise CorruptStateError(f"schema {version} instead of {_FORMAT}", self._path)
         steps = [each for each in _SCHEMA.split(";") if each.strip()]
         self._writer.execute("BEGIN IMMEDIATE")
-        for step in (*old, *steps, f"PRAGMA user_version = {_FORMAT}"):
+        for step in (*steps, f"PRAGMA user_version = {_FORMAT}"):
             self._writer.execute(step)
         self._writer.execute("COMMIT")
 
@@ -284,7 +288,7 @@ class Journal:
             if not self._log_cut:
                 self._log_cut = self._cut_log()
         except sqlite3.Error as error:
-            raise StorageError(f"{self._path}: {error}") from error
+            raise database_error(error, self._path) from error
 
     def load(self) -> JournalContents:
         """Read everything except the bodies.
@@ -295,15 +299,17 @@ class Journal:
         try:
             facts = dict(self._reader.execute("SELECT name, value FROM facts").fetchall())
             previous = PreviousRound(
-                round=int(facts.get("last_round", b"0")),
+                round=int(strip_checksum(facts.get("last_round", _round_number(0))) or b"checksum mismatch"),
                 hash=Digest(facts["last_hash"]) if "last_hash" in facts else None,
             )
             record = self._record(facts) if "plan" in facts else None
             sizes = tuple(int(size) for size in json.loads(facts.get("sizes", b"[]")))
             found = self._reader.execute("SELECT value FROM secrets").fetchall()
             secrets = bytes(found[0][0]) if found else b""
-        except (sqlite3.Error, RemoteProtocolError, KeyError, ValueError) as error:
-            raise StorageError(f"{self._path}: {error}; {_DAMAGED}") from error
+            counted = _counted(facts, previous.round)
+            SiteResults(facts.get("results", b""))
+        except (sqlite3.Error, RemoteProtocolError, KeyError, ValueError, TypeError, AttributeError) as error:
+            raise database_error(error, self._path) from error
         last_round = max(previous.round, record.plan.round if record else 0)
         return JournalContents(
             last_round=last_round,
@@ -313,7 +319,7 @@ class Journal:
             sizes=sizes,
             secrets=secrets,
             cosign=facts.get("cosign", b""),
-            counted=_counted(facts, last_round),
+            counted=counted,
             results=facts.get("results", b""),
         )
 
@@ -395,14 +401,14 @@ class Journal:
     def _one(self, query: str, key: object) -> tuple[Any, ...]:
         found = self._rows(query, key)
         if not found:
-            raise StorageError(f"{self._path}: a row is missing: {query}")
+            raise CorruptStateError(f"a row is missing: {query}", self._path)
         return found[0]
 
     def _rows(self, query: str, *values: object) -> list[tuple[Any, ...]]:
         try:
             return self._reader.execute(query, values).fetchall()
         except sqlite3.Error as error:
-            raise StorageError(f"{self._path}: {error}") from error
+            raise database_error(error, self._path) from error
 
 
 def _joined(batch: Sequence[Statement]) -> Iterator[Statement]:

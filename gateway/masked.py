@@ -25,7 +25,7 @@ from fleetfed.shared.aggregate.accumulator import (
     masked_size,
 )
 from fleetfed.shared.aggregate.lanes import Words
-from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import CorruptStateError, RejectReason, RemoteProtocolError
 from fleetfed.shared.secure.box import SealSecret, check_suite
 from fleetfed.shared.secure.buckets import assign_buckets, commit_nonce
 from fleetfed.shared.secure.kdf import KEY_SIZE
@@ -73,14 +73,14 @@ class RoundSecrets:
         """Decode what `encode` returned.
 
         Raises:
-            StorageError: it is damaged.
+            CorruptStateError: it is damaged.
         """
         if len(stored) != KEY_SIZE + _NONCE_SIZE + 1:
-            raise StorageError(f"the journal's secrets of a masked round are damaged: {len(stored)} bytes")
+            raise CorruptStateError(f"the journal's secrets of a masked round are damaged: {len(stored)} bytes")
         try:
             seal = SealSecret.from_bytes(stored[:KEY_SIZE], stored[-1])
         except RemoteProtocolError as error:
-            raise StorageError(f"the journal's secrets of a masked round are damaged: {error}") from error
+            raise CorruptStateError(f"the journal's secrets of a masked round are damaged: {error}") from error
         return cls(seal, stored[KEY_SIZE:-1])
 
 
@@ -112,7 +112,7 @@ class MaskedRules(ModeRules):
     def summation(self, secrets: bytes, *, site: str) -> Summation:
         """Return an empty sum, or one with buckets if the plan asks for them."""
         if not secrets:
-            raise StorageError("the journal holds a round of masked updates without its key")
+            raise CorruptStateError("the journal holds a round of masked updates without its key")
         decoded = RoundSecrets.decode(secrets)
         return BucketSums(self, decoded, site=site) if self.split.bucket else MaskedSum(self, decoded)
 

@@ -415,7 +415,7 @@ class Relay:
             return {name: int(count) for name, count in content.items() if len(bytes.fromhex(name)) == 16}
         except FileNotFoundError:
             return {}
-        except (ValueError, AttributeError) as error:
+        except (ValueError, AttributeError, TypeError) as error:
             _log.warning(
                 "ignored the damaged published.json (%s); old model files may stay retained on the broker", error
             )

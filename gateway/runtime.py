@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import logging
 import secrets
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from functools import partial
@@ -34,7 +34,7 @@ from fleetfed.shared import health
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.clock import steady_ms, unix_ms
 from fleetfed.shared.counters import Counters
-from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import ConfigError, CorruptStateError, RemoteProtocolError
 from fleetfed.shared.files import write_atomic
 from fleetfed.shared.fleet_clock import FleetClock
 from fleetfed.shared.machine import TimerFired
@@ -121,7 +121,8 @@ class Gateway(Service):
         self.writer = JournalWriter(self._journal, self._disk_thread)
         self._worker = WorkQueue(self._work_thread)
         self._make_sessions(identity)
-        stored = self._journal.load()
+        with self._closing_on_error():
+            stored = self._journal.load()
         context = GatewayContext(
             gateway=self.id,
             direct=config.upstream.site == CLOUD_SITE,
@@ -197,7 +198,17 @@ class Gateway(Service):
         ):
             if raw:
                 self._below.retain(self.site.broadcast(what), raw)
-        self._restore(stored)
+        with self._closing_on_error():
+            self._restore(stored)
+
+    @contextlib.contextmanager
+    def _closing_on_error(self) -> Iterator[None]:
+        """Close the journal if the body fails, so that a corrupt one can be replaced."""
+        try:
+            yield
+        except BaseException:
+            self._journal.close()
+            raise
 
     def _restore(self, stored: JournalContents) -> None:
         served = self.relay.served_now()
@@ -209,9 +220,9 @@ class Gateway(Service):
         try:
             ring = derive_scheme(stored.record.plan, stored.sizes).ring
             rnd = self.machine.restore(stored.record, ring, self.clock())
-        except RemoteProtocolError as error:
-            raise StorageError(f"{self.config.state}: the stored plan does not fit its model: {error}") from error
-        self.executor.restore(rnd, stored)
+            self.executor.restore(rnd, stored)
+        except (RemoteProtocolError, CorruptStateError, ValueError) as error:
+            raise CorruptStateError(f"its round cannot continue: {error}", self.config.state / "journal.db") from error
         plan, text = rnd.record.plan, "round %d continues after a restart (%s mode, %s) with %d updates"
         _log.info(text, plan.round, plan.mode, rnd.state, len(rnd.record.accepted))
 

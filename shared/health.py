@@ -51,7 +51,7 @@ def read(path: Path) -> dict[str, Any]:
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}; it is written when the program starts") from error
     except ValueError as error:
-        raise StorageError(f"{path}: {error}") from error
+        raise StorageError(f"{path} is corrupt: {error}; the program writes it again when it runs") from error
     if not isinstance(table, dict):
         raise StorageError(f"{path}: not a status")
     return table

@@ -21,6 +21,7 @@ from typing import Any, Final, Protocol, Self
 
 from fleetfed.shared import health
 from fleetfed.shared.clock import steady_ms, unix_ms
+from fleetfed.shared.errors import CorruptStateError
 from fleetfed.shared.fatal import single_error
 from fleetfed.shared.files import lock_directory, write_atomic
 from fleetfed.shared.logs import set_log_identity
@@ -56,7 +57,7 @@ def run_program(state: Path | None, make: Callable[[], Runnable], *, replaceable
     Args:
         state: its folder, which no second process may use meanwhile; None for a program without one.
         make: creates the program, on its event loop.
-        replaceable: as for `check_format`.
+        replaceable: as for `check_format`. Such a file is also deleted if it is corrupt, and the program starts again.
 
     Raises:
         ConfigError: a setting is wrong, or another process uses the folder.
@@ -72,7 +73,16 @@ def run_program(state: Path | None, make: Callable[[], Runnable], *, replaceable
     with single_error(state or Path()), lock_directory(state) if state else contextlib.nullcontext():
         if state:
             check_format(state, replaceable=replaceable)
-        asyncio.run(run())
+        try:
+            with single_error(state or Path()):
+                asyncio.run(run())
+        except CorruptStateError as error:
+            if error.path is None or not any(map(error.path.match, replaceable or ())):
+                raise
+            _log.warning("%s. The file is deleted, and the program starts again without it", error)
+            for path in error.path.parent.glob(f"{error.path.name}*"):
+                path.unlink()
+            asyncio.run(run())
 
 
 class Service(ABC):

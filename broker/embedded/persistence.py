@@ -10,21 +10,24 @@ from __future__ import annotations
 import contextlib
 import sqlite3
 import time
+import zlib
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
 from fleetfed.broker.embedded.sessions import ApplicationMessage, ClientSession, Delivery, Grant
-from fleetfed.shared.errors import StorageError
+from fleetfed.shared.errors import CorruptStateError
+from fleetfed.shared.fatal import database_error
 
-_VERSION: Final = 1
+_VERSION: Final = 2
 _SCHEMA: Final = """
 CREATE TABLE message (
   row INTEGER PRIMARY KEY, topic TEXT NOT NULL, payload BLOB NOT NULL, qos INTEGER NOT NULL,
-  retain INTEGER NOT NULL, properties BLOB NOT NULL, expires_at REAL
+  retain INTEGER NOT NULL, properties BLOB NOT NULL, expires_at REAL, checksum INTEGER NOT NULL
 );
 CREATE TABLE retained (
-  topic TEXT PRIMARY KEY, payload BLOB NOT NULL, qos INTEGER NOT NULL, properties BLOB NOT NULL, expires_at REAL
+  topic TEXT PRIMARY KEY, payload BLOB NOT NULL, qos INTEGER NOT NULL, properties BLOB NOT NULL, expires_at REAL,
+  checksum INTEGER NOT NULL
 ) WITHOUT ROWID;
 CREATE TABLE session (
   client_id TEXT PRIMARY KEY, username TEXT, expiry REAL NOT NULL, expires_at REAL NOT NULL
@@ -39,6 +42,18 @@ CREATE TABLE delivery (
 );
 CREATE INDEX delivery_client ON delivery (client_id, row);
 """
+_INVALID: Final = (
+    "SELECT row, retain FROM message WHERE checksum IS NOT crc(topic, payload, qos, properties) OR expires_at >= ''",
+    "SELECT 1 FROM retained WHERE checksum IS NOT crc(topic, payload, qos, properties) OR expires_at >= ''",
+    "SELECT username FROM session WHERE expiry + expires_at IS NULL OR expiry >= '' OR expires_at >= ''",
+    "SELECT no_local, retain_as_published FROM subscription WHERE qos NOT IN (0, 1, 2) OR typeof(filter) != 'text'",
+    "SELECT client_id, retain FROM delivery WHERE qos NOT IN (0, 1, 2) OR message NOT IN (SELECT row FROM message)",
+)
+"""Queries for corrupt rows, which SQLite's own check does not see. It sorts every number before the empty text."""
+
+
+def _checksum(topic: str, payload: bytes | bytearray | memoryview, qos: int, properties: bytes) -> int:
+    return zlib.crc32(payload, zlib.crc32(f"{qos} {topic}".encode() + properties))
 
 
 class SqliteStore:
@@ -61,23 +76,32 @@ class SqliteStore:
                 self._db = sqlite3.connect(path, isolation_level=None, timeout=5)
                 opened.callback(self._db.close)
                 self._prepare()
-            except (sqlite3.Error, OSError) as error:
-                raise StorageError(f"{path}: {error}") from error
+                (last,) = self._db.execute(
+                    "SELECT max((SELECT coalesce(max(row), 0) FROM message), "
+                    "(SELECT coalesce(max(row), 0) FROM delivery))"
+                ).fetchone()
+            except (sqlite3.Error, OSError, TypeError, ValueError) as error:
+                raise database_error(error, path) from error
             opened.pop_all()
-        (last,) = self._db.execute(
-            "SELECT max((SELECT coalesce(max(row), 0) FROM message), (SELECT coalesce(max(row), 0) FROM delivery))"
-        ).fetchone()
         self._next_row: int = last + 1
         self._open = False
 
     def _prepare(self) -> None:
+        self._db.create_function("crc", 4, _checksum, deterministic=True)
         self._db.execute("PRAGMA journal_mode=WAL")
         self._db.execute("PRAGMA synchronous=NORMAL")
         (version,) = self._db.execute("PRAGMA user_version").fetchone()
         if version == 0:
             self._db.executescript(f"BEGIN;{_SCHEMA}PRAGMA user_version={_VERSION};COMMIT;")
         elif version != _VERSION:
-            raise StorageError(f"{self._path}: schema {version}, this program knows {_VERSION}; move the file away")
+            raise CorruptStateError(f"schema {version} instead of {_VERSION}", self._path)
+        (found,) = self._db.execute("PRAGMA integrity_check(1)").fetchone()
+        # Text that is not UTF-8 fails when it is read.
+        self._db.execute(
+            "SELECT client_id, username FROM session UNION ALL SELECT client_id, filter FROM subscription"
+        ).fetchall()
+        if found != "ok" or any(self._db.execute(query).fetchone() for query in _INVALID):
+            raise CorruptStateError("a row is invalid" if found == "ok" else found, self._path)
 
     def _write(self, statement: str, values: tuple[object, ...]) -> None:
         if self._failure is not None:
@@ -174,7 +198,7 @@ class SqliteStore:
             message.row = self._take_row()
             expires_at = time.time() + message.expires_at - now if message.expires_at is not None else None
             self._write(
-                "INSERT INTO message VALUES (?, ?, ?, ?, ?, ?, ?)",
+                "INSERT INTO message VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
                 (
                     message.row,
                     message.topic,
@@ -183,6 +207,7 @@ class SqliteStore:
                     message.retain,
                     message.properties,
                     expires_at,
+                    _checksum(message.topic, message.payload, message.qos, message.properties),
                 ),
             )
         message.uses += 1
@@ -204,9 +229,9 @@ class SqliteStore:
     def save_retained(self, message: ApplicationMessage, now: float) -> None:
         """Store a retained message."""
         expires_at = time.time() + message.expires_at - now if message.expires_at is not None else None
+        values = (message.topic, message.payload, message.qos, message.properties)
         self._write(
-            "INSERT OR REPLACE INTO retained VALUES (?, ?, ?, ?, ?)",
-            (message.topic, message.payload, message.qos, message.properties, expires_at),
+            "INSERT OR REPLACE INTO retained VALUES (?, ?, ?, ?, ?, ?)", (*values, expires_at, _checksum(*values))
         )
 
     def delete_retained(self, topic: str) -> None:
@@ -226,7 +251,7 @@ class SqliteStore:
             except sqlite3.Error as error:
                 self._failure = error
         if self._failure is not None:
-            raise StorageError(f"{self._path}: {self._failure}") from self._failure
+            raise database_error(self._failure, self._path) from self._failure
 
     def close(self) -> None:
         """Commit and close.

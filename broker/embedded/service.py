@@ -12,6 +12,9 @@ from fleetfed.shared.errors import ConfigError, FleetFedError
 
 _LOG = logging.getLogger(__name__)
 
+REPLACEABLE = ("broker.sqlite*",)
+"""The broker can start without its database: clients that find no session publish their retained messages again."""
+
 
 class BrokerProgram:
     """The broker, its files read again on SIGHUP; for `fleetfed.shared.service.run_program`.

@@ -98,6 +98,6 @@ def sign_metadata(enroller: Enroller, *, now: int, days: int) -> bytes:
     if enroller.identity.key.id not in listed:
         raise ConfigError("the owners do not list this service yet: they sign with `fleetfed keys sign`, then import")
     newest = Directory(revocations=enroller.revocations_version())
-    metadata, data = authoring.devices(enroller.next_metadata(), now + days * DAY, newest)
+    metadata, data = authoring.devices(enroller.next_metadata(now=now), now + days * DAY, newest)
     tuf.sign(metadata, enroller.identity.key)
     return codec.encode(replace(bundle, devices=metadata.to_bytes(), files={**bundle.files, files.DIRECTORY: data}))

@@ -8,23 +8,25 @@ from __future__ import annotations
 
 import getpass
 import os
+import re
 import ssl
 import threading
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from fleetfed.cloud_coordinator.audit import AuditEntry, AuditLog
+from fleetfed.cloud_coordinator.audit import LOG, AuditEntry, AuditLog
 from fleetfed.cloud_coordinator.enrolment.config import EnrollConfig
-from fleetfed.cloud_coordinator.enrolment.store import Device, EnrolmentStore, IssuedCertificate, Token
+from fleetfed.cloud_coordinator.enrolment.store import Device, EnrolmentStore, IssuedCertificate, Token, register_error
 from fleetfed.cloud_coordinator.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.keys.tls_authority import ClientKey, RevokedCertificate, TlsAuthority, read_request
 from fleetfed.shared.clock import DAY
-from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import certificates, enrolment
 from fleetfed.shared.trust.certificates import SERIALS, Certificate, Role
 from fleetfed.shared.trust.enrolment import ANSWER, REQUEST, OpenedMessage
@@ -84,6 +86,10 @@ class Enroller:
         register = settings.state / "enroll.sqlite"
         if not register.exists():
             raise ConfigError(f"{settings.state}: no register here; run `fleetfed-enroll init` first")
+        if not register.stat().st_size:
+            # SQLite takes an empty file for a new database.
+            raise register_error(ValueError("it is empty"), register)
+        self._logged_serial = _last_logged_serial(settings.state / LOG)
         self._store = EnrolmentStore(register)
 
     def close(self) -> None:
@@ -269,8 +275,9 @@ class Enroller:
         days = self.settings.days
         # Serials of an earlier identity of this service lie below those of the present one.
         base = self.identity.certificate.serial * SERIALS
+        logged = self._logged_serial if base < self._logged_serial < base + SERIALS - 1 else 0
         certificate = Certificate(
-            serial=max(base, self._store.last_serial()) + 1,
+            serial=max(base, self._store.last_serial(), logged) + 1,
             role=Role.DEVICE,
             fleet=self._fleet,
             id=device.id,
@@ -382,8 +389,9 @@ class Enroller:
         self._store.put_fact("revocations", message)
         return message
 
-    def _count(self, name: str) -> int:
-        number = int(self._store.fact(name) or b"0") + 1
+    def _count(self, name: str, least: int = 1) -> int:
+        stored = self._store.fact(name) or b""
+        number = max(least, int(stored) + 1 if stored.isdigit() else 1)
         self._store.put_fact(name, str(number).encode())
         return number
 
@@ -417,10 +425,10 @@ class Enroller:
         signed = self.revocations()
         return 0 if signed is None else _list_in(signed).version
 
-    def next_metadata(self) -> int:
-        """Return a version for the service's next signed metadata, never the same twice."""
+    def next_metadata(self, *, now: int) -> int:
+        """Return a version for the service's next signed metadata, which follows the clock to survive a restore."""
         with self._writing():
-            return self._count("directory")
+            return self._count("directory", now // 1000)
 
     def tidy(self, *, now: int) -> None:
         """Delete answers that no device can need any more."""
@@ -444,6 +452,13 @@ class Enroller:
         return AuditEntry(who=who, what=what, about=about)
 
 
+def _last_logged_serial(log: Path) -> int:
+    """Return the last serial number in the audit log, 0 for none: a restored register does not know the latest ones."""
+    text = log.read_bytes() if log.exists() else b""
+    found = re.match(rb"\d+", text.rpartition(b'"serial":')[2])
+    return int(found[0]) if found else 0
+
+
 def _list_in(message: bytes) -> Revocations:
     """Decode a revocation list that this service signed.
 
@@ -453,4 +468,4 @@ def _list_in(message: bytes) -> Revocations:
     try:
         return decode_message(Revocations, message)[0]
     except RemoteProtocolError as error:
-        raise StorageError(f"the stored revocation list is damaged: {error}") from error
+        raise register_error(error, Path("state/enroll.sqlite")) from error

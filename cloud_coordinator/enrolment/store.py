@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from fleetfed.shared.errors import StorageError
+from fleetfed.shared.errors import CorruptStateError, StorageError
+from fleetfed.shared.fatal import database_error
 
 _VERSION: Final = 2
 _CERTIFICATES: Final = """
@@ -112,6 +113,14 @@ _TABLES: Final = {Token: "token", Device: "device", IssuedCertificate: "certific
 """Columns have the names of the record's fields."""
 
 
+def register_error(error: Exception, path: Path) -> StorageError:
+    """Return the error for a register that cannot be used; with the remedy, if its content is at fault."""
+    found = database_error(error, path)
+    if isinstance(found, CorruptStateError):
+        return StorageError(f'{found}. Restore this file alone from its latest backup (docs/enrolment.md, "Back up")')
+    return found
+
+
 class EnrolmentStore:
     """An open register; use it from one thread at a time.
 
@@ -131,8 +140,8 @@ class EnrolmentStore:
                 opened.callback(self._db.close)
                 path.chmod(0o600)
                 version = self._prepare()
-            except (sqlite3.Error, OSError) as error:
-                raise StorageError(f"{path}: {error}; restore the register from a backup") from error
+            except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
+                raise register_error(error, path) from error
             if version > _VERSION:
                 raise StorageError(f"{path}: of version {version}, this program knows {_VERSION}; install a newer one")
             opened.pop_all()
@@ -142,6 +151,9 @@ class EnrolmentStore:
         self._db.execute("PRAGMA journal_mode = WAL")
         # A power failure must not lose an answer that was sent.
         self._db.execute("PRAGMA synchronous = FULL")
+        (found,) = self._db.execute("PRAGMA integrity_check(1)").fetchone()
+        if found != "ok":
+            raise register_error(ValueError(found), self._path)
         with self.transaction():
             (version,) = self._db.execute("PRAGMA user_version").fetchone()
             if version < _VERSION:
@@ -171,7 +183,7 @@ class EnrolmentStore:
                     self._db.execute("ROLLBACK")
                 raise
         except sqlite3.Error as error:
-            raise StorageError(f"{self._path}: {error}") from error
+            raise register_error(error, self._path) from error
 
     def add(self, record: Token | Device | IssuedCertificate) -> None:
         """Store a new record."""
@@ -183,7 +195,7 @@ class EnrolmentStore:
         try:
             return self._db.execute(query, values).fetchall()
         except sqlite3.Error as error:
-            raise StorageError(f"{self._path}: {error}") from error
+            raise register_error(error, self._path) from error
 
     def _select(self, cls: type[R], rest: str, *values: object) -> list[R]:
         rows = self._rows(f"SELECT {_columns(cls)} FROM {_TABLES[cls]} {rest}", *values)  # noqa: S608

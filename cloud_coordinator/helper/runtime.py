@@ -21,7 +21,7 @@ from fleetfed.cloud_coordinator.helper.state import HelperMachine
 from fleetfed.cloud_coordinator.helper.store import HelperStore
 from fleetfed.shared.clock import steady_ms, unix_ms
 from fleetfed.shared.counters import Counters
-from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
+from fleetfed.shared.errors import ConfigError, CorruptStateError, RejectReason, RemoteProtocolError
 from fleetfed.shared.files import write_atomic
 from fleetfed.shared.fleet_clock import FleetClock
 from fleetfed.shared.machine import TimerFired
@@ -36,14 +36,25 @@ from fleetfed.shared.on_demand import IdleWatch, Workload
 from fleetfed.shared.presence import OwnPresence
 from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.service import Service
+from fleetfed.shared.trust import certificates
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.trust.keys import signature_is_good
 from fleetfed.shared.trust.sequence import SequenceFile
 from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.trust.waiting import PendingBroadcasts
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.chunks import Assembler, split
-from fleetfed.shared.wire.envelope import Digest, Head, MessageKind, decode_message, digest, open_body, parse_head
+from fleetfed.shared.wire.envelope import (
+    Digest,
+    Head,
+    MessageKind,
+    decode_message,
+    digest,
+    open_body,
+    parse_head,
+    signed_bytes,
+)
 from fleetfed.shared.wire.masking import MaskRequest, MaskSums, SealKey
 from fleetfed.shared.wire.messages import Commit, Life, Presence, Receipt, Revocations
 from fleetfed.shared.wire.presence import format_mismatch, read_presence
@@ -104,12 +115,16 @@ class Helper(Service):
         self.trust = TrustStore(config.state / "trust.bin", identity, self._verifier)
         self._signer = identity.signer(sequence=SequenceFile(config.state / "sequence"), randomness=secrets.token_bytes)
         self.store = HelperStore(config.state / "helper.db")
-        self.machine = HelperMachine(
-            period=round(config.rotate_hours * _HOUR),
-            suite=config.suite,
-            keys=self.store.keys(),
-            claims=self.store.claims(),
-        )
+        try:
+            self.machine = HelperMachine(
+                period=round(config.rotate_hours * _HOUR),
+                suite=config.suite,
+                keys=[self._verified(key, identity.authority_key) for key in self.store.keys()],  # noqa: SIM118
+                claims=self.store.claims(),
+            )
+        except BaseException:
+            self.store.close()
+            raise
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="helper-work")
         self._assembler = Assembler(self._admit)
         self._one = asyncio.Lock()
@@ -130,6 +145,19 @@ class Helper(Service):
             on_disconnect=self._on_disconnect,
             will=lost,
         )
+
+    def _verified(self, key: ev.Key, authority: bytes) -> ev.Key:
+        """Return a stored key if its parts agree: a corrupt one would fail every round until it expires."""
+        try:
+            body, head = decode_message(SealKey, key.message)
+            header, signer = head.header, certificates.verify(head.certificate, authority)
+            stated = (body.seal_key, self.store.secret(key.public).public, header.issued_at, header.expires_at)
+            signed = signature_is_good(signer.public_key, signed_bytes(header.kind, head.signed), head.signature)
+        except (RemoteProtocolError, TypeError, ValueError):
+            signed = False
+        if not signed or stated != (key.public, key.public, key.issued, key.expires):
+            raise CorruptStateError("a key does not match its signed message", self.config.state / "helper.db")
+        return key
 
     def _topic(self, verb: Verb) -> str:
         return self.topics.up(MemberKind.HELPER, self.id, verb)

@@ -2,6 +2,8 @@
 
 Deleted secrets are overwritten (``secure_delete``) and the write-ahead log is emptied afterwards, so that a later copy
 of the folder reveals nothing. Used from one thread at a time.
+
+A corrupt file may be deleted: the secrets go with the record of what they have answered, so no answer repeats.
 """
 
 from __future__ import annotations
@@ -14,7 +16,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from fleetfed.cloud_coordinator.helper.events import Claim, Key
-from fleetfed.shared.errors import StorageError
+from fleetfed.shared.errors import CorruptStateError, StorageError
+from fleetfed.shared.fatal import database_error
 from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.masking import suite_of
@@ -49,10 +52,8 @@ class HelperStore:
                 self._file = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
                 opened.callback(self._file.close)
                 self._prepare()
-            except (sqlite3.Error, OSError) as error:
-                raise StorageError(
-                    f"{path}: {error}; never start without it in an open round: answers would repeat"
-                ) from error
+            except (sqlite3.Error, OSError, UnicodeDecodeError) as error:
+                raise database_error(error, path) from error
             opened.pop_all()
         # An earlier process may have died between a deletion and the emptying of the log.
         self._wipe()
@@ -60,10 +61,10 @@ class HelperStore:
     def _prepare(self) -> None:
         for pragma in ("journal_mode = WAL", "synchronous = FULL", "secure_delete = ON"):
             self._file.execute(f"PRAGMA {pragma}")
-        (check,) = self._file.execute("PRAGMA quick_check(1)").fetchone()
+        (check,) = self._file.execute("PRAGMA integrity_check(1)").fetchone()
         (version,) = self._file.execute("PRAGMA user_version").fetchone()
         if check != "ok" or version not in (0, _FORMAT):
-            raise StorageError(f"{self._path}: {check if check != 'ok' else f'format {version}, this is {_FORMAT}'}")
+            raise CorruptStateError(check if check != "ok" else f"schema {version} instead of {_FORMAT}", self._path)
         self._file.executescript(_SCHEMA)
         self._file.execute(f"PRAGMA user_version = {_FORMAT}")
 
@@ -156,16 +157,16 @@ class HelperStore:
                     self._file.execute("ROLLBACK")
                 raise
         except sqlite3.Error as error:
-            raise StorageError(f"{self._path}: {error}") from error
+            raise database_error(error, self._path) from error
 
     def _wipe(self) -> None:
         try:
             self._file.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
         except sqlite3.Error as error:
-            raise StorageError(f"{self._path}: {error}") from error
+            raise database_error(error, self._path) from error
 
     def _rows(self, query: str, *values: object) -> list[tuple[Any, ...]]:
         try:
             return self._file.execute(query, values).fetchall()
         except sqlite3.Error as error:
-            raise StorageError(f"{self._path}: {error}") from error
+            raise database_error(error, self._path) from error

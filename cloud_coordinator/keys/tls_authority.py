@@ -92,12 +92,10 @@ class TlsAuthority:
             raise ConfigError(
                 f"{error.filename}: {error.strerror}; create the TLS authority first, or correct the path"
             ) from error
-        except ValueError as error:
-            raise StorageError(
-                f"{key.parent}: the TLS authority {key.stem!r} is damaged: {error}; restore it"
-            ) from error
+        except (ValueError, UnsupportedAlgorithm, x509.InvalidVersion) as error:
+            raise StorageError(f"{certificate} or {key} is damaged: {error}; restore both from a backup") from error
         if not isinstance(private, ec.EllipticCurvePrivateKey) or private.public_key() != public.public_key():
-            raise StorageError(f"{key} is not the key of {certificate}; restore both together")
+            raise StorageError(f"{key} is not the key of {certificate}; restore both from a backup")
         return cls(public, private)
 
     @property

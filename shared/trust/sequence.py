@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import logging
 from pathlib import Path
 from typing import Final
 
-from fleetfed.shared.errors import StorageError
+from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.files import write_atomic
 
+_log = logging.getLogger(__name__)
+
 _BLOCK: Final = 1024
+_DIGITS: Final = 18
+"""Most digits of a number that fits into a header."""
 
 
 class SequenceFile:
@@ -16,19 +21,22 @@ class SequenceFile:
 
     It is written once per block of 1024 numbers, so a crash skips some and repeats none, and flash is spared.
 
-    Raises:
-        StorageError: the file is damaged. Do not delete it: numbers would repeat.
+    A corrupt file is replaced by a number from the clock, which is far above any that counting reaches. A repeated
+    number would be harmless all the same: it only orders messages that were signed in the same millisecond.
     """
 
     def __init__(self, path: Path) -> None:
         self._path = path
         try:
-            text = path.read_text()
-            self._next = int(text)
+            stored = path.read_bytes()
         except FileNotFoundError:
-            self._next = 1
-        except ValueError as error:
-            raise StorageError(f"{path}: {text!r:.40} is no number; restore it or issue the identity again") from error
+            stored = b"1"
+        if stored.strip().isdigit() and len(stored) <= _DIGITS:
+            self._next = int(stored)
+        else:
+            _log.warning("%s is corrupt; the numbers continue from the clock", path)
+            self._next = unix_ms() * _BLOCK
+            write_atomic(path, str(self._next).encode())
         self._reserved = self._next
 
     def __call__(self) -> int:

@@ -255,8 +255,8 @@ def test_the_hedge_secret_is_made_once(tmp_path: Path) -> None:
     path = tmp_path / "a" / "hedge"
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     path.write_bytes(secret[:-1])
-    with pytest.raises(StorageError, match="delete it"):
-        again.hedge()
+    assert again.hedge() == path.read_bytes() != secret
+    assert len(again.hedge()) == len(secret)
     again.close()
     other = DeviceStore(tmp_path / "b")
     assert other.hedge() != secret

@@ -14,9 +14,10 @@ import pytest
 from fleetfed_testing.fragile_disk import FragileDisk, PowerCutError
 
 from fleetfed.cloud_coordinator.models import zoo
+from fleetfed.device.modes import PrivacySpending
 from fleetfed.device.state import Answer, AnswerKind, Fate, HeldModel
 from fleetfed.device.store import KEPT, DeviceStore
-from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.model.patch import make_patch
 from fleetfed.shared.model.step import StepBound
 from fleetfed.shared.model.table import read_weights, write_weights
@@ -381,20 +382,24 @@ def test_a_second_process_is_turned_away(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["record", "answer"])
-def test_damage_is_told_and_not_guessed_at(tmp_path: Path, name: str) -> None:
+def test_a_corrupt_file_is_discarded_and_a_second_answer_is_not_free(
+    tmp_path: Path, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
     store = DeviceStore(tmp_path)
     store.raise_floor(3)
+    spent = PrivacySpending(participations=2, rounds={"": 1}, last_plan=bytes(32))
+    store.debit("fleet", spent)
     put(store, 1)
     store.close()
     path = tmp_path / "record" if name == "record" else next((tmp_path / "answers").glob("*.bin"))
     raw = bytearray(path.read_bytes())
     raw[20] ^= 1
     path.write_bytes(raw)
-    with pytest.raises(StorageError, match="damaged"):
-        DeviceStore(tmp_path)
-    raw[20] ^= 1
-    path.write_bytes(raw)
-    DeviceStore(tmp_path).close()
+    store = DeviceStore(tmp_path)
+    store.close()
+    assert f"{path} is corrupt" in caplog.text
+    assert (store.floor, store.durable_state().answer is None) == ((0, False) if name == "record" else (3, True))
+    assert store.spending("fleet") == PrivacySpending(participations=2, rounds={"": 1})
 
 
 # --- Power cuts -------------------------------------------------------------------------------------------------------

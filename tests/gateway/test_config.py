@@ -75,11 +75,14 @@ def test_a_gateway_cannot_be_a_member_of_its_own_site(tmp_path: Path, capsys: py
     assert "the site that this gateway serves itself" in capsys.readouterr().err
 
 
-def test_a_damaged_journal_is_exit_code_3(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_corrupt_journal_is_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     SignedFleet().identity("g-1", Role.GATEWAY, "north").save(tmp_path / "identity")
     (tmp_path / "state").mkdir()
     (tmp_path / "state/journal.db").write_bytes(b"nothing that SQLite knows" * 50)
-    assert cli.main(["run", "--config", str(write(tmp_path, SHORT))]) == BAD_STORAGE
+    monkeypatch.setattr(Gateway, "run", Gateway.close)
+    assert cli.main(["run", "--config", str(write(tmp_path, SHORT))]) == OK
     assert "journal.db" in capsys.readouterr().err
 
 

@@ -297,21 +297,3 @@ async def test_a_masked_round_without_its_key_is_damaged(gateway: GatewayHarness
     gateway.journal._writer.execute("DELETE FROM facts")
     gateway.journal.close()
     await gateway.start()
-
-
-def test_a_journal_of_the_format_before_goes_on(tmp_path: Path) -> None:
-    path = tmp_path / "journal.db"
-    connection = sqlite3.connect(path)
-    connection.executescript(
-        """
-        CREATE TABLE updates (message_id BLOB PRIMARY KEY, device TEXT NOT NULL UNIQUE, serial TEXT NOT NULL,
-            hash BLOB NOT NULL, head BLOB NOT NULL, body BLOB NOT NULL, receipt BLOB NOT NULL);
-        INSERT INTO updates VALUES (x'01', 'd-1', '7', x'02', x'03', x'04', x'05');
-        PRAGMA user_version = 1;
-        """
-    )
-    connection.close()
-    for _ in range(2):
-        journal = Journal(path)
-        assert journal._rows("SELECT device, owner FROM updates") == [("d-1", "")]
-        journal.close()

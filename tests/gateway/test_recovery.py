@@ -364,17 +364,17 @@ def test_what_was_written_survives_a_copy_of_the_files_without_a_close(tmp_path:
     copy.close()
 
 
-def test_a_damaged_journal_is_an_error_that_says_what_to_do(tmp_path: Path) -> None:
+def test_a_damaged_journal_is_named(tmp_path: Path) -> None:
     (tmp_path / "journal.db").write_bytes(b"this is no database" * 100)
-    with pytest.raises(StorageError, match="move it away"):
+    with pytest.raises(StorageError, match=r"journal\.db is corrupt"):
         Journal(tmp_path / "journal.db")
 
 
-def test_a_journal_of_a_newer_format_is_refused(tmp_path: Path) -> None:
+def test_a_journal_with_another_schema_is_refused(tmp_path: Path) -> None:
     connection = sqlite3.connect(tmp_path / "journal.db")
     connection.execute("PRAGMA user_version = 99")
     connection.close()
-    with pytest.raises(StorageError, match="format 99"):
+    with pytest.raises(StorageError, match="schema 99"):
         Journal(tmp_path / "journal.db")
 
 

@@ -33,12 +33,12 @@ def run(config: Path, log_format: str) -> int:
 
     It is made for the demo, for tests and for a small site; use Mosquitto for larger ones.
     """
-    from fleetfed.broker.embedded.service import BrokerProgram
+    from fleetfed.broker.embedded.service import REPLACEABLE, BrokerProgram
     from fleetfed.shared.service import run_program
 
     configure_logging("broker", log_format=log_format)
     settings = load_config(config)
-    run_program(settings.persistence_dir, lambda: BrokerProgram(settings))
+    run_program(settings.persistence_dir, lambda: BrokerProgram(settings), replaceable=REPLACEABLE)
     return 0
 
 

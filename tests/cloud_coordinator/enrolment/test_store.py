@@ -34,21 +34,12 @@ def test_a_register_with_a_log_of_its_own_is_taken_over(tmp_path: Path) -> None:
             assert store.certificates("d-1") == store.certificates() == [CERTIFICATE]
 
 
-def test_a_damaged_register_is_named_whatever_is_read(tmp_path: Path) -> None:
+def test_a_damaged_register_is_named_with_its_remedy(tmp_path: Path) -> None:
     path = tmp_path / "enroll.sqlite"
     EnrolmentStore(path).close()
-    # The first page has the schema, and is all that is read at the start.
     path.write_bytes(path.read_bytes()[:4096].ljust(path.stat().st_size, b"A"))
-    with closing(EnrolmentStore(path)) as store:
-        for read in (
-            store.devices,
-            store.tokens,
-            store.last_serial,
-            lambda: store.fact("x"),
-            lambda: store.answer(b"x"),
-        ):
-            with pytest.raises(StorageError, match=r"enroll\.sqlite: database disk image is malformed"):
-                read()
+    with pytest.raises(StorageError, match=r"(?s)enroll\.sqlite is corrupt: .*Restore this file"):
+        EnrolmentStore(path)
 
 
 def test_a_register_of_a_later_version_is_refused(tmp_path: Path) -> None:

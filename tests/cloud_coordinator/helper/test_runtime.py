@@ -25,7 +25,7 @@ from fleetfed.cloud_coordinator.helper.config import HelperConfig, load
 from fleetfed.cloud_coordinator.helper.runtime import Helper
 from fleetfed.cloud_coordinator.helper.store import HelperStore
 from fleetfed.shared.clock import unix_ms
-from fleetfed.shared.commandline import BAD_CONFIG, BAD_STORAGE, OK
+from fleetfed.shared.commandline import BAD_CONFIG, OK
 from fleetfed.shared.errors import ConfigError, RejectReason
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.session import Session
@@ -372,12 +372,15 @@ def test_a_gateways_identity_cannot_run_a_helper(tmp_path: Path, capsys: pytest.
     assert "needs helper" in capsys.readouterr().err
 
 
-def test_a_damaged_state_is_exit_code_3(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_corrupt_database_is_replaced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(Helper, "run", Helper.close)
     SignedFleet().identity(NAME, Role.HELPER, "_").save(tmp_path / "identity")
     (tmp_path / "helper.toml").write_text(SHORT.format(port=1))
     (tmp_path / "state").mkdir()
     (tmp_path / "state" / "helper.db").write_bytes(b"nothing that SQLite knows" * 50)
-    assert cli.main(["run", "--config", str(tmp_path / "helper.toml")]) == BAD_STORAGE
+    assert cli.main(["run", "--config", str(tmp_path / "helper.toml")]) == OK
     assert "helper.db" in capsys.readouterr().err
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from fleetfed.shared.errors import ConfigError, StorageError
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import CERTIFICATE_FILE, FLEET_FILE, KEY_FILE, Identity
 from fleetfed.shared.trust.keys import SigningKey
@@ -65,7 +65,7 @@ def test_a_file_of_another_user_is_not_made_anew(saved: Path, name: str, monkeyp
 
     # The tests may run as root, who can read everything.
     monkeypatch.setattr(Path, "read_bytes", read_bytes)
-    monkeypatch.setattr(Path, "read_text", lambda path: read_bytes(path).decode())
+    monkeypatch.setattr(Path, "read_text", lambda path, *_: read_bytes(path).decode())
     with pytest.raises(ConfigError, match=rf"{name}: Permission denied; .*chown"):
         Identity.load(saved)
 
@@ -104,8 +104,8 @@ def test_a_sequence_never_repeats_across_crashes(tmp_path: Path) -> None:
     assert all(a < b for a, b in itertools.pairwise(seen))
 
 
-def test_a_damaged_sequence_is_never_begun_anew(tmp_path: Path) -> None:
+@pytest.mark.parametrize("content", [b"", b"10\xb25", b"-5", b"9" * 30])
+def test_a_corrupt_sequence_continues_above_all_earlier_numbers(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "sequence"
-    path.write_text("garbage")
-    with pytest.raises(StorageError, match="garbage"):
-        SequenceFile(path)
+    path.write_bytes(content)
+    assert 10**12 < SequenceFile(path)() < SequenceFile(path)() < 2**63

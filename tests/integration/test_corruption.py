@@ -1,0 +1,247 @@
+"""Covers corrupt state: every file that a role has written is emptied, cut and changed in turn."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import json
+import random
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from fleetfed_testing.enrolment import NOW, EnrolmentHarness
+from fleetfed_testing.local_fleet import LocalFleet, prepared, running
+from fleetfed_testing.waiting import eventually
+
+from fleetfed.broker.config import load_config
+from fleetfed.broker.embedded.service import REPLACEABLE, BrokerProgram
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.publish import MANIFEST, refs_of
+from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup, write_backup
+from fleetfed.cloud_coordinator.coordinator.recovery.objects import assemble
+from fleetfed.cloud_coordinator.coordinator.runtime import Runtime, run_coordinator
+from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
+from fleetfed.cloud_coordinator.demo.layout import BROKER, COORDINATOR, HELPER
+from fleetfed.cloud_coordinator.enrolment.enroller import Enroller
+from fleetfed.cloud_coordinator.helper.cli import COMMANDS as HELPER_COMMANDS
+from fleetfed.device import config as device_config
+from fleetfed.device.release import ReleaseFolder
+from fleetfed.device.runtime import DeviceRuntime
+from fleetfed.device.store import DeviceStore
+from fleetfed.device.trainer import make_trainer
+from fleetfed.gateway.cli import COMMANDS as GATEWAY_COMMANDS
+from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.errors import StorageError
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.service import Runnable, run_program
+from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.wire.messages import Command, Manifest
+
+pytestmark = pytest.mark.slow
+
+GATEWAY, DEVICE = "g-north", "d-01"
+ROUNDS = {
+    "mode": "split",
+    "minimum_cohort": 3,
+    "seed_holders": 2,
+    "privacy": {"mechanism": "split_central", "sums": 1, "noise_multiplier": 40.0, "participations": 9, "epsilon": 8.0},
+}
+FLEET: dict[str, Any] = {"devices": 3, "helper": True, "rounds": ROUNDS}
+KEPT_BY_OPERATORS = {"ledger": "new identity", "coordinator.db": "fleetfed coordinator restore"}
+"""The only files of a running fleet whose content cannot be had again, each with its remedy."""
+
+
+def flip(data: bytes, at: int) -> bytes:
+    return data[:at] + bytes([data[at] ^ 0x81]) + data[at + 1 :]
+
+
+def damages(path: Path) -> Iterator[bytes]:
+    """Yield corrupt contents of a file. A database is mostly empty, so it is changed where it is not."""
+    data = path.read_bytes()
+    yield from (b"", data[: len(data) // 2], bytes(len(data)), flip(data, len(data) // 2))
+    if data.startswith(b"SQLite"):
+        used = [at for at, byte in enumerate(data) if byte]
+        yield from (flip(data, at) for at in random.Random(1).sample(used, 25))
+
+
+def files(state: Path) -> list[Path]:
+    return sorted(path for path in state.rglob("*") if path.is_file() and not path.is_symlink() and path.stat().st_size)
+
+
+def corrupted(state: Path, kept: Path) -> Iterator[Path]:
+    """Yield each file of a state directory once for each damage, with all other files intact."""
+    shutil.copytree(state, kept, symlinks=True)
+    for path in files(state):
+        for content in damages(kept / path.relative_to(state)):
+            path.write_bytes(content)
+            yield path
+            shutil.rmtree(state)
+            shutil.copytree(kept, state, symlinks=True)
+
+
+@pytest.fixture(scope="module")
+def stopped(tmp_path_factory: pytest.TempPathFactory) -> LocalFleet:
+    """A fleet that has trained in masked, private rounds, and has stopped in the middle of one."""
+
+    async def run() -> LocalFleet:
+        async with running(tmp_path_factory.mktemp("fleet") / "fleet", **FLEET) as fleet:
+            await fleet.begin(2)
+            await fleet.finished(2)
+            await fleet.held_by_all(3)
+            fleet.hold("d-03")
+            await fleet.begin(1, quorum_fraction=1.0, deadline=3000.0, expires=3600.0)
+            await fleet.answered(2)
+        return fleet
+
+    return asyncio.run(run())
+
+
+def stopping(program: Any) -> Any:
+    program.stop()
+    return program
+
+
+def start_device(config: Path) -> None:
+    settings = device_config.load(config)
+    with closing(DeviceStore(settings.state)) as store:
+        runtime = DeviceRuntime(settings, Identity.load(settings.identity), store, make_trainer(settings), software="")
+        assert store.spending(Identity.load(settings.identity).certificate.fleet).participations == 3
+        assert len(store.hedge()) == 32
+        for model in store.models:
+            assert hashlib.sha256(store.model_path(model).read_bytes()).digest() == model.sha256
+            assert store.card(model).name == "small"
+        current = ReleaseFolder(settings.state / "release").current()
+        for released in current.kept() if current else ():
+            assert hashlib.sha256(released.model.read_bytes()).hexdigest() == released.about["sha256"]
+            assert ModelCard.decode(released.card.read_bytes()).name == "small"
+        runtime.request_stop()
+        runtime.run()
+
+
+def start_coordinator(config: Path) -> None:
+    settings = CoordinatorConfig.load(config)
+
+    def make() -> Runtime:
+        runtime = Runtime(settings)
+        coordinator = runtime.coordinator
+        try:
+            assert sum(each.rounds for each in coordinator.rounds.privacy.account().segments) == 3
+        except StorageError:
+            coordinator.store.close()
+            raise
+        manifest = own_message(coordinator.store.document(MANIFEST) or b"", Manifest)[0]
+        assert all(coordinator.blobs.get(ref.digest) for ref in refs_of(manifest))
+        assert assemble(manifest, coordinator.blobs).file == coordinator.blobs.get(
+            coordinator.versions.recent[0].file or b""
+        )
+        runtime.stop()
+        return runtime
+
+    run_coordinator(settings, make)
+
+
+def start_service(commands: Any) -> Callable[[Path], None]:
+    def start(config: Path) -> None:
+        settings = commands.load(config)
+        run_program(settings.state, lambda: stopping(commands.make(settings)), replaceable=commands.replaceable)
+
+    return start
+
+
+def start_broker(config: Path) -> None:
+    settings = load_config(config)
+    make: Callable[[], Runnable] = lambda: stopping(BrokerProgram(settings))  # noqa: E731
+    run_program(settings.persistence_dir, make, replaceable=REPLACEABLE)
+
+
+STARTS = {
+    DEVICE: start_device,
+    GATEWAY: start_service(GATEWAY_COMMANDS),
+    HELPER: start_service(HELPER_COMMANDS),
+    COORDINATOR: start_coordinator,
+    BROKER: start_broker,
+}
+
+
+@pytest.mark.parametrize("name", STARTS)
+def test_a_role_starts_or_names_the_file_and_the_remedy(stopped: LocalFleet, tmp_path: Path, name: str) -> None:
+    role = stopped.folder.role(name)
+    config, refused = next(role.glob("*.toml")) if name != BROKER else role / "broker.toml", dict[str, set[str]]()
+    for path in corrupted(role / "state", tmp_path / "kept"):
+        try:
+            STARTS[name](config)
+        except StorageError as error:
+            refused.setdefault(path.name, set()).add(str(error))
+    assert set(refused) == {path.name for path in files(role / "state")} & KEPT_BY_OPERATORS.keys(), refused
+    for file, errors in refused.items():
+        assert not [error for error in errors if file not in error or KEPT_BY_OPERATORS[file] not in error]
+
+
+async def test_a_fleet_trains_on_after_every_role_had_corrupt_files(tmp_path: Path) -> None:
+    async with prepared(tmp_path / "fleet", **FLEET) as fleet:
+        await fleet.start()
+        names = [COORDINATOR, GATEWAY, HELPER, *fleet.devices, BROKER]
+        settings, backup = CoordinatorConfig.load(fleet.folder.config(COORDINATOR)), tmp_path / "fleet.tar"
+        await fleet.ask(Command.ROUND_STATUS)
+        write_backup(settings, backup, now=unix_ms())
+        await fleet.begin(2)
+        await fleet.finished(2)
+        newest = await fleet.held_by_all(3)
+        for name in names:
+            await fleet.kill(name)
+        kinds = dict(zip(fleet.devices, (0, 1, 3), strict=True))
+        for name in names:
+            contents = {
+                path: list(damages(path))[kinds.get(name, 2)] for path in files(fleet.folder.role(name) / "state")
+            }
+            for path, content in contents.items():
+                # The gateway has the only copy of the newest model then.
+                if path.name not in ("ledger", "plan.bin") and "relay" not in path.parts:
+                    path.write_bytes(content)
+        restore_backup(settings, backup, now=unix_ms())
+        for name in reversed(names):
+            await fleet.start_again(name)
+        await fleet.until(lambda status: (status.version, status.round) == (4, 2))
+        await fleet.begin(1)
+        assert (await fleet.finished(3))["contributors"] == 3
+        assert (await fleet.ask(Command.MODEL_SHOW, version=4))["sha256"] == newest
+        assert (await fleet.ask(Command.ROUND_STATUS))["privacy"]["rounds"] == 3
+        await eventually(lambda: all(has_intact_release(fleet.folder.role(name)) for name in fleet.devices))
+
+
+def has_intact_release(device: Path) -> bool:
+    release = device / "state" / "release"
+    with suppress(OSError, ValueError):
+        expected = json.loads((release / "model.json").read_bytes())["sha256"]
+        return bool(hashlib.sha256((release / "model.tflite").read_bytes()).hexdigest() == expected)
+    return False
+
+
+def test_the_enrollment_service_starts_or_names_the_file_and_the_remedy(tmp_path: Path) -> None:
+    service = EnrolmentHarness(tmp_path)
+    state, register = service.settings.state, service.settings.state / "enroll.sqlite"
+    service.enroller.close()
+    backup = register.read_bytes()
+    service.enroller = Enroller(service.settings)
+    first, version = service.enrol("d-1").certificate.serial, service.enroller.next_metadata(now=NOW)
+    service.enroller.close()
+    refused: dict[str, set[str]] = {}
+    for path in corrupted(state, tmp_path / "kept"):
+        try:
+            with closing(Enroller(service.settings)) as service.enroller:
+                service.token()
+                service.enroller.devices()
+        except StorageError as error:
+            refused.setdefault(path.name, set()).add(str(error))
+    assert set(refused) == {"enroll.sqlite", "ca.crt", "ca.key"}
+    assert not [
+        error for file, errors in refused.items() for error in errors if file not in error or "backup" not in error
+    ]
+    register.write_bytes(backup)
+    with closing(Enroller(service.settings)) as service.enroller:
+        assert service.enrol("d-2").certificate.serial > first
+        assert service.enroller.next_metadata(now=NOW + 1000) > version
