@@ -39,7 +39,7 @@ class ByteCount:
 
 def kernel_count(sock: socket.socket) -> ByteCount | None:
     """Return the bytes that ``sock`` carried, without retransmissions; None where the kernel does not say."""
-    if not sys.platform.startswith("linux"):
+    if sys.platform != "linux" or not hasattr(socket, "TCP_INFO"):
         return None
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 256)

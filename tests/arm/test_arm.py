@@ -5,7 +5,6 @@ Real roles and a real TFLite runtime, from wheels for that processor, under QEMU
 
 from __future__ import annotations
 
-import dataclasses
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +15,6 @@ from fleetfed_testing.emulation import EmulatedSystem
 from fleetfed_testing.enrolment import EnrolmentHarness
 from fleetfed_testing.local_fleet import LocalFleet, prepared
 
-from fleetfed.cloud_coordinator.demo import sources
 from fleetfed.cloud_coordinator.models import zoo
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.model.card import ModelCard
@@ -32,16 +30,6 @@ pytestmark = [
 SPLIT: dict[str, Any] = {"mode": "split", "minimum_cohort": 2, "minimum_owners": 1}
 
 
-def learn_digits(fleet: LocalFleet) -> None:
-    """Give a fleet a model that is really trained, and its devices examples."""
-    fleet.model, fleet.card = unpack("digits", fleet.folder.path), zoo.load_card("digits")
-    split = sources.load("digits", sources.Deal(devices=len(fleet.devices), per_device=64))
-    for name, examples in zip(fleet.devices, split.devices, strict=True):
-        examples.save(fleet.folder.path / f"{name}.npz")
-    data = {name: {"path": str(fleet.folder.path / f"{name}.npz"), "holdout": 0.2} for name in fleet.devices}
-    fleet.settings = dataclasses.replace(fleet.settings, model=fleet.model, data=data, device={})
-
-
 async def start(fleet: LocalFleet, foreign: EmulatedSystem | None, *names: str) -> None:
     """Start a fleet, and those who are named in there."""
     await fleet.start(without=names if foreign else ())
@@ -54,7 +42,7 @@ async def start(fleet: LocalFleet, foreign: EmulatedSystem | None, *names: str) 
 async def test_a_device_there_trains_and_is_counted(tmp_path: Path, arch: str) -> None:
     foreign = EmulatedSystem(arch)
     async with prepared(tmp_path / "fleet", devices=2, rounds=SPLIT) as fleet:
-        learn_digits(fleet)
+        fleet.learn_digits()
         await start(fleet, foreign, "d-02")
         await fleet.begin()
         fact = await fleet.finished()

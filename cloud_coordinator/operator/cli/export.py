@@ -11,6 +11,7 @@ import click
 from fleetfed.cloud_coordinator.coordinator.control.errors import CommandFailedError
 from fleetfed.cloud_coordinator.operator.cli import output
 from fleetfed.cloud_coordinator.operator.cli.control import control_options
+from fleetfed.shared.errors import ConfigError
 
 _PATIENCE: Final = 120.0
 """Seconds to wait for a whole model from the broker."""
@@ -139,6 +140,8 @@ def _write(
         write_atomic(out, trained)
         write_atomic(out.with_suffix(".card"), encoded)
         return {"card": out.with_suffix(".card"), "bytes": len(trained)}
+    if not card.signatures:
+        raise ConfigError(f"model {card.name} has weights but no TFLite graph; export its file with --trainable")
     from fleetfed.cloud_coordinator.models.export.compare import Comparison
     from fleetfed.cloud_coordinator.models.export.inference import inference_card, make_inference_file
 

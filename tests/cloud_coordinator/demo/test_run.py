@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from fleetfed_testing.documents import ROOT
 from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.cloud_coordinator.operator.client import OperatorConfig
@@ -60,8 +62,10 @@ def survivors(directory: Path) -> list[str]:
     return found
 
 
-def test_a_small_fleet_learns_and_ends_on_one_file(tmp_path: Path) -> None:
-    directory = tmp_path / "run"
+def test_a_small_fleet_learns_and_ends_on_one_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Without what macOS lacks, and in a directory that is too deep for the address of a socket.
+    monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests" / "support" / "macos"))
+    directory = tmp_path / ("deep" * 25)
     report = run(directory, "--devices", "3", "--gateways", "1", "--rounds", "2")
     assert report["rounds"] == 2
     assert report["final_accuracy"] > 0.5
@@ -100,6 +104,9 @@ def test_a_taller_tree_over_mosquitto(tmp_path: Path) -> None:
 def test_the_default_demo_reaches_its_figures(tmp_path: Path) -> None:
     report = run(tmp_path / "run")
     assert max(report["accuracy_by_round"]) >= 0.93
+    # Other processors round differently.
+    (promised,) = re.findall(r"^Accuracy (\S+) after 20 rounds", (ROOT / "README.md").read_text(), re.MULTILINE)
+    assert report["final_accuracy"] == pytest.approx(float(promised), abs=0.006)
     assert report["rounds"] <= 20
     assert set(report["device_model_sha256"].values()) == {report["model_sha256"]}
 

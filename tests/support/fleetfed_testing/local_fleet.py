@@ -15,10 +15,11 @@ from typing import Any, Protocol
 import numpy as np
 import pytest
 
-from fleetfed.cloud_coordinator.demo import layout, topology
+from fleetfed.cloud_coordinator.demo import layout, sources, topology
 from fleetfed.cloud_coordinator.demo.fleet import FleetProcesses
 from fleetfed.cloud_coordinator.demo.layout import BROKER, COORDINATOR, HELPER, Folder, Settings
 from fleetfed.cloud_coordinator.keys.keyring import Keyring
+from fleetfed.cloud_coordinator.models import zoo
 from fleetfed.cloud_coordinator.operator.client import ControlClient
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.model.card import ModelCard
@@ -122,6 +123,17 @@ class LocalFleet:
     def targets(self) -> Path:
         """Where Prometheus finds everybody that it is to scrape."""
         return layout.write_targets(self.folder, self.tree, self.fleet.listens)
+
+    def learn_digits(self) -> None:
+        """Use a model that is really trained, and give the devices examples; call it before `start`."""
+        self.model, self.card = self.folder.path / "digits.tflite", zoo.load_card("digits")
+        self.model.write_bytes(zoo.load("digits").data)
+        self.model.with_suffix(".card").write_bytes(self.card.encode())
+        split = sources.load("digits", sources.Deal(devices=len(self.devices), per_device=64))
+        for name, examples in zip(self.devices, split.devices, strict=True):
+            examples.save(self.folder.path / f"{name}.npz")
+        data = {name: {"path": str(self.folder.path / f"{name}.npz"), "holdout": 0.2} for name in self.devices}
+        self.settings = dataclasses.replace(self.settings, model=self.model, data=data, device={})
 
     def lay_out(self) -> Keyring:
         """Write keys and settings."""

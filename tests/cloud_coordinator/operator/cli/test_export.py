@@ -81,6 +81,13 @@ def test_an_export_after_another_comes_with_the_small_patch_that_makes_it(folder
     assert "no earlier export of this model" in capsys.readouterr().err
 
 
+def test_weights_without_a_graph_are_refused_with_the_way_out(folder, capsys):
+    np.savez("weights.npz", kernel=np.ones((4, 3), np.float32))
+    assert run(["model", "import", "weights.npz", "--name", "prices"]) == 0
+    assert run(["model", "export", "models/prices.safetensors", "--out", "prices.tflite"]) == 2
+    assert "--trainable" in capsys.readouterr().err
+
+
 def test_nothing_is_overwritten(folder, capsys):
     (folder / "small.card").write_text("mine")
     assert export("small.tflite") == 1

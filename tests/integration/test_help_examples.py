@@ -1,0 +1,143 @@
+"""Runs every example in every program's ``--help``, next to a real fleet."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+import numpy as np
+import pytest
+from fleetfed_testing.local_fleet import LocalFleet, prepared
+from fleetfed_testing.waiting import PATIENCE
+
+from fleetfed.cloud_coordinator.coordinator.control.errors import RefusedError
+from fleetfed.cloud_coordinator.demo.layout import BROKER, COORDINATOR
+from fleetfed.cloud_coordinator.demo.sources import digits
+from fleetfed.cloud_coordinator.enrolment.cli import cli as enroll_cli
+from fleetfed.cloud_coordinator.operator.cli.app import cli
+from fleetfed.shared.wire.messages import Command
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
+
+ENVIRONMENT = os.environ | {
+    "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+    "BROWSER": "true",
+    "PYTHONUNBUFFERED": "1",
+}
+LONG = re.compile(r"^fleetfed (demo|dashboard(?! --save)|round watch|quickstart|simulate|bench)\b|^fleetfed-enroll run")
+"""Commands that pass once they have begun to report."""
+CIRCUMSTANCES = re.compile(
+    "|".join(
+        (
+            # What only the user has.
+            "needs [Tt]ensor[Ff]low",
+            r"(\.npz|\.zip|\.safetensors|\.key|\.request|\.answer|next\.json|\*/device\.toml|inventory\.toml|helper\.toml"
+            r"|/gateway/identity)\W+(No such file|is not there|does not exist)",
+            "a token is OWNER|3b6a…|5e884898da",
+            # The state of this fleet.
+            "in use by another process|there is no fleet yet",
+            "no round is open|no rounds are running|round \\d+ was aborted: .* labels",
+            r"there is no version \d+|no release is staged|no earlier release",
+            "no trust metadata is staged|no revocation list",
+            "d-07|no such member or serial",
+            "examples have the shape|was not enrolled|exists already|holds an identity already",
+            r"has (authority\.key|an identity) already|in force already",
+        )
+    )
+)
+"""Errors that come from this test's directory and fleet. Any other error is the example's."""
+
+
+def shell(line: str, folder: Path | None = None) -> str:
+    return subprocess.check_output(line, shell=True, cwd=folder, env=ENVIRONMENT, text=True, stdin=subprocess.DEVNULL)
+
+
+def helps(command: click.Command) -> Iterator[str]:
+    yield command.epilog or ""
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for child in filter(None, (command.get_command(context, name) for name in command.list_commands(context))):
+            yield from helps(child)
+
+
+def examples() -> list[str]:
+    texts = [*helps(cli), *helps(enroll_cli)]
+    for program in ("fleetfed-device", "fleetfed-gateway", "fleetfed-helper"):
+        texts.append(shell(f"{program} --help"))
+        names = re.findall(r"^    ([a-z-]+)  ", texts[-1], re.MULTILINE)
+        texts += [shell(f"{program} {name} --help") for name in names]
+    lines = re.findall(r"^\s*(?:example: )?(fleetfed\S* [a-z].*?)(?: +[#|].*)?$", "\n".join(texts), re.MULTILINE)
+    # No example may write outside the test's directory.
+    return list(dict.fromkeys(line.replace(" /", " ./") for line in lines))
+
+
+def furnish(folder: Path, fleet: LocalFleet) -> None:
+    """Make the files that the examples name."""
+    shutil.copytree(fleet.folder.keys, folder / "keys", ignore=shutil.ignore_patterns("*.socket"))
+    shutil.copytree(folder / "keys" / "identities" / "d-01", folder / "identity")
+    for name in (COORDINATOR, BROKER, "g-north", "d-01"):
+        (config,) = fleet.folder.role(name).glob("*.toml")
+        text = config.read_text().replace('"state"', f'"{config.parent}/state"')
+        (folder / config.name).write_text(text.replace('"../', f'"{fleet.folder.path}/'))
+    for directory in ("models", "recordings", "etc/fleetfed"):
+        (folder / directory).mkdir(parents=True)
+    data = digits().take(np.arange(200))
+    for name in ("examples.npz", "recordings/a.npz", "recordings/b.npz"):
+        data.save(folder / name)
+    np.savez(folder / "weights.npz", kernel=np.ones((4, 10), np.float32))
+    (folder / "table.csv").write_text("time,warmth,humidity\n" + "1,2,3\n" * 50)
+    (folder / "fleet.csv").write_text("id,site\nd-91,north\n")
+    for line in (
+        f"cp {fleet.folder.path}/operator.toml . && cp operator.toml o.toml && cp broker.toml north.toml",
+        "cp coordinator.toml etc/fleetfed && touch cnn.keras mymodel.py",
+        "fleetfed model build digits --out . && cp digits.tflite models/cnn.tflite && cp digits.card models/cnn.card",
+        "fleetfed keys policy show > policy.toml",
+        "fleetfed keys issue enroller --role enroller --host localhost",
+        "fleetfed-enroll init --identity keys/identities/enroller --keys keys",
+    ):
+        shell(line, folder)
+
+
+def outcome(line: str, folder: Path) -> str:
+    """Run an example; return its error, empty if it worked."""
+    streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(f"exec {line}", shell=True, cwd=folder, env=ENVIRONMENT, text=True, **streams) as process:
+        assert process.stdout is not None
+        began = bool(LONG.match(line) and process.stdout.readline())
+        if began:
+            process.send_signal(signal.SIGINT)
+        try:
+            said, error = process.communicate(timeout=PATIENCE)
+        finally:
+            process.kill()
+    return "" if began or not process.returncode else f"{process.returncode}: {error or said}"
+
+
+async def test_no_example_is_refused_for_what_it_says(tmp_path: Path) -> None:
+    failed = {}
+    async with prepared(tmp_path / "fleet", devices=1) as fleet:
+        fleet.learn_digits()
+        await fleet.start()
+        furnish(tmp_path / "files", fleet)
+        for line in examples():
+            folder = shutil.copytree(tmp_path / "files", tmp_path / "here")
+            if line.startswith("fleetfed coordinator init"):
+                (folder / "coordinator.toml").unlink()
+            error = await asyncio.to_thread(outcome, line, folder)
+            if "Traceback" in error or (error and not CIRCUMSTANCES.search(error)):
+                failed[line] = error
+            shutil.rmtree(folder)
+            # The next example finds a fleet that is idle.
+            for command in (Command.ROUND_PAUSE, Command.ROUND_ABORT):
+                with contextlib.suppress(RefusedError):
+                    await fleet.ask(command)
+    assert not failed, "\n".join(f"{line}\n    {error}" for line, error in failed.items())
