@@ -45,12 +45,12 @@ class Setup(NamedTuple):
 
     Attributes:
         settings: the device's settings.
-        directory: where the user's modules are searched, in addition to the installed ones.
+        search_path: directories in which the user's modules are searched, in addition to the installed ones.
         configure_logging: makes this process log like the device.
     """
 
     settings: DeviceConfig
-    directory: Path
+    search_path: list[Path]
     configure_logging: Callable[[], None]
 
 
@@ -165,7 +165,8 @@ class _Server:
         threading.Thread(target=self._listen, name="device", daemon=True).start()
         setup: Setup = self._inbox.get()
         setup.configure_logging()
-        plugins.search_in(setup.directory)
+        for directory in setup.search_path:
+            plugins.search_in(directory)
         trainer = cache(partial(make_trainer, setup.settings))
         while True:
             reply = self._do(self._inbox.get(), trainer)
@@ -214,6 +215,9 @@ class _Server:
                     self._inbox.put(message)
         except (EOFError, OSError):
             os.killpg(os.getpid(), signal.SIGKILL)
+        except Exception:  # noqa: BLE001 - without this thread, the process would wait forever
+            _log.exception("a message of the device cannot be read. If FleetFed was upgraded, restart the device")
+            os._exit(1)
 
     def _send_heartbeat(self) -> None:
         peak = round(memory.peak_mb() * 1e6)

@@ -82,7 +82,7 @@ class TrainerProcess:
 
     def __init__(self, settings: DeviceConfig, directory: Path) -> None:
         self._settings = settings
-        self._directory = directory
+        self._search_path = [*map(Path, sys.path), directory]
         self._child: _Child | None = None
         self._lock = threading.Lock()
         self._closed = threading.Event()
@@ -161,7 +161,7 @@ class TrainerProcess:
         try:
             process.channel.settimeout(self.hang_seconds)
             if not process.is_set_up:
-                child.send(process.channel, Setup(self._settings, self._directory, logs.current_configuration()))
+                child.send(process.channel, Setup(self._settings, self._search_path, logs.current_configuration()))
                 process.is_set_up = True
             child.send(process.channel, work)
             reply = self._await_reply(process, signals)
