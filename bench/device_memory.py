@@ -3,7 +3,7 @@
 The device runs as it is installed, over mutual TLS. The figures are the proportional set size (PSS) of the device and
 its training process together, sampled as often as possible. The training process is one that the device started after
 idle time: the very first one is a fork, and shares more memory. The device is idle once that process has ended, so this
-takes two minutes of waiting. Run no other Python program meanwhile: shared libraries would count for less.
+takes two minutes of waiting.
 
 The second part is the peak of a device that trains on 252 MiB of data, for each format.
 
@@ -16,6 +16,7 @@ import argparse
 import contextlib
 import hashlib
 import json
+import re
 import subprocess
 import sys
 import tempfile
@@ -38,6 +39,7 @@ from fleetfed.shared.wire.messages import Optimizer, Training
 
 LIMITS = {"training_peak_mb": 115, "idle_mb": 55, "data_peak_mib": 370}
 DATA_MIB = 252
+_MAPPING = re.compile(r"^[0-9a-f]+-[0-9a-f]+ ([^\n]*).*?^Rss: +(\d+).*?^Anonymous: +(\d+)", re.MULTILINE | re.DOTALL)
 SENSOR = """
 import numpy as np
 
@@ -61,7 +63,7 @@ def children(pid: int) -> list[int]:
     return found
 
 
-def memory_mb(pid: int, key: str = "Pss", file: str = "smaps_rollup") -> float:
+def memory_mb(pid: int, key: str, file: str = "smaps_rollup") -> float:
     """Sum of one figure over a process and its children, in MB."""
     total = 0
     for each in (pid, *children(pid)):
@@ -69,6 +71,21 @@ def memory_mb(pid: int, key: str = "Pss", file: str = "smaps_rollup") -> float:
             lines = Path(f"/proc/{each}/{file}").read_text().splitlines()
             total += sum(int(line.split()[1]) for line in lines if line.startswith(f"{key}:"))
     return total * 1024 / 1e6
+
+
+def pss_alone_mb(pid: int) -> float:
+    """PSS of a process and its children as if no other program used their libraries, in MB.
+
+    The kernel's own PSS is lower here, since this script and the broker map the same files.
+    """
+    anonymous, files = 0, dict[tuple[str, ...], int]()
+    for each in (pid, *children(pid)):
+        with contextlib.suppress(OSError):
+            for mapping, resident, own in _MAPPING.findall(Path(f"/proc/{each}/smaps").read_text()):
+                anonymous += int(own)
+                key = tuple(mapping.split())
+                files[key] = max(files.get(key, 0), int(resident) - int(own))
+    return (anonymous + sum(files.values())) * 1024 / 1e6
 
 
 def write_large_data(directory: Path, kind: str) -> str:
@@ -162,7 +179,7 @@ def measure(
         def idle_mb() -> float:
             while children(pid):
                 time.sleep(1)
-            return memory_mb(pid)
+            return pss_alone_mb(pid)
 
         waiting = idle_mb()
         gateway.publish_model(manifest, blobs)
@@ -175,7 +192,7 @@ def measure(
                 gateway.publish_cosign(plan, plan_hash)
 
             def answered(number: int = number) -> bool:
-                samples.append(memory_mb(pid))
+                samples.append(pss_alone_mb(pid))
                 resident.append(memory_mb(pid, "Rss"))
                 return len(gateway.updates) >= number
 

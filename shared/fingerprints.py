@@ -14,6 +14,7 @@ from fleetfed.shared.arrays import Array
 Fingerprints = NDArray[np.uint32]
 """One number for each example, shape (n,)."""
 
+_BLOCK: Final = 1 << 16
 _COPIES: Final = 8
 """Copies of an example that get the same draw."""
 
@@ -42,10 +43,11 @@ def draw(fingerprints: Fingerprints, seed: int) -> Fingerprints:
     drawn = _mix(fingerprints ^ _mix(np.array([seed], dtype=np.uint32)))
     ordered = np.sort(drawn)
     if (ordered[_COPIES:] == ordered[:-_COPIES]).any():
-        copy = np.arange(len(drawn), dtype=np.int32)
-        copy -= np.searchsorted(ordered, ordered)
-        later = np.argsort(drawn, kind="stable")[copy >= _COPIES]
-        drawn[later] = _mix(drawn[later] + copy[copy >= _COPIES].astype(np.uint32))
+        order = np.argsort(drawn, kind="stable")
+        for start in range(0, len(drawn), _BLOCK):
+            block = ordered[start : start + _BLOCK]
+            copy = (np.arange(start, start + len(block)) - np.searchsorted(ordered, block)).astype(np.uint32)
+            drawn[order[start : start + _BLOCK]] = np.where(copy < _COPIES, block, _mix(block + copy))
     return drawn
 
 
