@@ -386,11 +386,9 @@ class InstructionExecutor:
             self._cosign = signed.encode()
         self._writer.store(rows.round_rows(event, secrets=secrets, cosign=self._cosign))
         _log.info("round %d is open: %s mode, model version %d", plan.round, plan.mode, plan.model_version)
-        if (fraction := split_fraction(event.raw)[1]) < 1:
-            text = (
-                "round %d: selected %.1f %% of the devices, because one sum holds %d; raise rounds.cohort_cap for more"
-            )
-            _log.info(text, plan.round, 100 * fraction, plan.quorum.cohort_cap)
+        if split_fraction(event.raw)[1] < 1:
+            text = "round %d: fewer devices are selected, because one sum holds %d; raise rounds.cohort_cap for more"
+            _log.info(text, plan.round, plan.quorum.cohort_cap)
 
     def _store_update(self, update: ev.UpdateArrived) -> None:
         assert self._sum is not None

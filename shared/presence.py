@@ -62,6 +62,7 @@ class OwnPresence:
         return self._encode(life, since=self._clock())
 
     def _encode(self, life: Life, *, since: int, problem: str = "") -> bytes:
+        connected = life in (Life.READY, Life.RESTING, Life.NOT_READY)
         return codec.encode(
             Presence(
                 life=life,
@@ -77,8 +78,8 @@ class OwnPresence:
                 failure=self.failure,
                 failure_round=self.failure_round,
                 work_time=self.work_time,
-                transfer=self.transfer if life is Life.READY else "",
-                transfer_percent=self.transfer_percent if life is Life.READY else 0,
+                transfer=self.transfer if connected else "",
+                transfer_percent=self.transfer_percent if connected else 0,
                 on_demand=self.on_demand,
             )
         )

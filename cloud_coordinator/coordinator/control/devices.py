@@ -81,7 +81,7 @@ def notes(device: DeviceSummary, *, quarantined: Container[str], now: int) -> li
         found.append(f"lost round {device.failure_round}: {device.failure}")
     if device.held_back:
         found.append(f"newest model held back: {device.held_back}")
-    if device.transfer and device.life is Life.READY:
+    if device.transfer and device.life is not Life.LOST:
         found.append(f"{device.transfer}: {device.transfer_percent} %")
     if device.id in quarantined:
         found.append("quarantined")

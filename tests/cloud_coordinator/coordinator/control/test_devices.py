@@ -27,7 +27,7 @@ FLEET = {
             device("d-shared", contested=5),
             device("e-late-clock", clock_offset=-93_000),
             device("f-aside"),
-            device("g-no-data", life=Life.NOT_READY, problem="data_missing"),
+            device("g-no-data", life=Life.NOT_READY, problem="data_missing", transfer="download", transfer_percent=35),
             device("h-held-back", held_back="model_worse"),
         ),
     ),
@@ -50,7 +50,7 @@ def test_devices_in_trouble_come_first_and_say_what_it_is() -> None:
         "d-shared": ["two programs use this identity"],
         "e-late-clock": ["clock 93 s behind"],
         "f-aside": ["quarantined"],
-        "g-no-data": ["not ready: data_missing"],
+        "g-no-data": ["not ready: data_missing", "download: 35 %"],
         "h-held-back": ["newest model held back: model_worse"],
     }
     assert found["counts"]["reason"] == {"labels": 1, "data_missing": 1, "model_worse": 1}
