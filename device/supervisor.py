@@ -32,7 +32,7 @@ from fleetfed.device import child
 from fleetfed.device.child import Heartbeat, Raised, Returned, Setup, Signal, UserCodeError
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.trainer import Signals, Trainer, Work
-from fleetfed.shared import clock, logs
+from fleetfed.shared import clock, logs, memory
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.wire.messages import DeclineReason
 
@@ -142,6 +142,7 @@ class TrainerProcess:
         with self._lock:
             if self._idle is threading.current_thread():
                 self._end()
+                memory.trim()
 
     def _end(self) -> tuple[int, str]:
         """End the process if there is one; return as `_Child.end`."""

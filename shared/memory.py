@@ -78,7 +78,7 @@ def configure_allocator() -> None:
         mallopt(_M_TRIM_THRESHOLD, _OWN_PAGES_FROM)
 
 
-def trim(parameters: int) -> None:
+def trim(parameters: int = _WORTH_TRIMMING) -> None:
     """Return freed memory to the system, together with pages of program code.
 
     Most imported code runs only at the start. Its pages are clean copies of files, so they can be dropped: the kernel
