@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import click
 import numpy as np
@@ -109,7 +110,7 @@ def furnish(folder: Path, fleet: LocalFleet) -> None:
 
 def outcome(line: str, folder: Path) -> str:
     """Run an example; return its error, empty if it worked."""
-    streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
     with subprocess.Popen(f"exec {line}", shell=True, cwd=folder, env=ENVIRONMENT, text=True, **streams) as process:
         assert process.stdout is not None
         began = bool(LONG.match(line) and process.stdout.readline())

@@ -23,8 +23,9 @@ PROJECT = "fleetfed-test"
 DEVICES = tuple(f"{site}-device-{number}" for site in ("north", "south") for number in (1, 2, 3))
 NORTH = DEVICES[:3]
 _CONTRIBUTORS = """
-import json, sys, fleetfed
-fleet = fleetfed.Fleet("/etc/fleetfed/operator.toml")
+import json, sys
+from fleetfed.cloud_coordinator.api.fleet import Fleet
+fleet = Fleet("/etc/fleetfed/operator.toml")
 print(json.dumps({each: fleet.request("round.contributors", round=int(each))["devices"] for each in sys.argv[1:]}))
 """
 
