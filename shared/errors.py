@@ -235,4 +235,5 @@ class CorruptStateError(StorageError):
 
     def __init__(self, detail: str, path: Path | None = None) -> None:
         self.path = path
+        detail = " ".join(detail.split())
         super().__init__(f"{path} is corrupt: {detail}" if path else detail)
