@@ -62,7 +62,7 @@ def single_error(state: Path) -> Iterator[None]:
 def disk_remedy(error: BaseException, folder: Path) -> str:
     """Return what to do about the disk under ``folder`` if it caused ``error``; else empty."""
     cause: BaseException | None = error
-    while cause is not None:
+    while cause is not None and not isinstance(cause, CorruptStateError):
         if isinstance(cause, OSError) and cause.errno in _BY_ERRNO:
             return _BY_ERRNO[cause.errno]
         if isinstance(cause, sqlite3.Error):
@@ -76,6 +76,11 @@ def disk_remedy(error: BaseException, folder: Path) -> str:
 def database_error(error: BaseException, path: Path) -> StorageError:
     """Return the error for an SQLite file that could not be used: a `CorruptStateError` if its content is at fault."""
     code = getattr(error, "sqlite_errorcode", None)
+    if code == sqlite3.SQLITE_READONLY:
+        # SQLite also says this of a header whose "write version" it does not know ("Database File Format", 1.3.3).
+        with path.open("rb") as file:
+            if file.read(19)[18:] > b"\x02":
+                return CorruptStateError("its header is invalid", path)
     outside = isinstance(error, OSError) or (code is not None and code & 0xFF not in _CORRUPT)
     return StorageError(f"{path}: {error}") if outside else CorruptStateError(str(error), path)
 

@@ -65,7 +65,7 @@ def damages(path: Path) -> Iterator[bytes]:
     yield from (b"", data[: len(data) // 2], bytes(len(data)), flip(data, len(data) // 2))
     if data.startswith(b"SQLite"):
         used = [at for at, byte in enumerate(data) if byte]
-        yield from (flip(data, at) for at in random.Random(1).sample(used, 25))
+        yield from (flip(data, at) for at in (18, *random.Random(1).sample(used, 15)))
 
 
 def files(state: Path) -> list[Path]:

@@ -2,12 +2,13 @@ from __future__ import annotations
 
 import errno
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from fleetfed.shared.errors import ConfigError, StorageError
-from fleetfed.shared.fatal import single_error
+from fleetfed.shared.errors import ConfigError, CorruptStateError, StorageError
+from fleetfed.shared.fatal import database_error, single_error
 
 
 def full_database(path: Path) -> StorageError:
@@ -46,3 +47,17 @@ def test_what_was_raised_on_purpose_comes_before_what_followed_from_it(tmp_path:
         raise ExceptionGroup("program", [ValueError("odd"), ConfigError("wrong port")])
     with pytest.raises(ConnectionResetError), single_error(tmp_path):
         raise ConnectionResetError(errno.ECONNRESET, "by peer")
+
+
+def test_a_changed_header_is_not_taken_for_missing_permissions(tmp_path: Path) -> None:
+    path = tmp_path / "state.db"
+    with closing(sqlite3.connect(path)) as database:
+        database.execute("CREATE TABLE a (b)")
+    path.write_bytes(path.read_bytes()[:18] + b"\x83" + path.read_bytes()[19:])
+    with (
+        closing(sqlite3.connect(path)) as database,
+        pytest.raises(sqlite3.OperationalError, match="readonly") as caught,
+    ):
+        database.execute("CREATE TABLE c (d)")
+    with pytest.raises(CorruptStateError, match=r"state\.db is corrupt"), single_error(tmp_path):
+        raise database_error(caught.value, path) from caught.value
