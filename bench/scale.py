@@ -49,7 +49,7 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.chunks import split
 from fleetfed.shared.wire.envelope import decode_message
 from fleetfed.shared.wire.messages import Command, Life, Presence, Receipt
-from fleetfed.shared.wire.selection import is_invited
+from fleetfed.shared.wire.selection import is_selected
 from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
 
 PARAMETERS = 6090
@@ -134,7 +134,7 @@ class Site:
             await asyncio.sleep(0.02)
         rng, self._receipts = np.random.default_rng(), 0
         for signer in self.signers:
-            if not is_invited(signed.hash, signer.certificate.id, signed.plan.eligibility):
+            if not is_selected(signed.hash, signer.certificate.id, signed.plan.eligibility.fraction):
                 continue
             delta = rng.normal(0, 1e-3, PARAMETERS).astype(np.float32)
             trained = Trained(delta=delta, examples=100, seen=100, steps=1, training_loss=1.0)

@@ -56,7 +56,7 @@ from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.envelope import MessageId, digest
 from fleetfed.shared.wire.messages import Plan, Training
-from fleetfed.shared.wire.selection import is_invited
+from fleetfed.shared.wire.selection import is_selected
 from fleetfed.shared.wire.topics import MemberKind
 
 ROOT: Final = Path(__file__).resolve().parents[1]
@@ -205,7 +205,7 @@ class Site:
             attendance=self._attendance,
             now=now,
         )
-        invited = (each for each in self._devices if is_invited(signed.hash, each.name, plan.eligibility))
+        invited = (each for each in self._devices if is_selected(signed.hash, each.name, plan.eligibility.fraction))
         works = [each.work(signed, card, model) for each in invited]
         coming = sorted((each for each in works if each.body), key=lambda each: each.ends[-1])
         while machine.state is RoundState.OPEN:

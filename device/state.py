@@ -78,9 +78,9 @@ from fleetfed.shared.schema import Length
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import Digest, MessageId
 from fleetfed.shared.wire.fields import Bytes16, Bytes32, Count, Millis, Positive
-from fleetfed.shared.wire.messages import DeclineReason, Outcome, Plan, Receipt, RoundEnd
+from fleetfed.shared.wire.messages import NO_MESSAGE, DeclineReason, Outcome, Plan, Receipt, RoundEnd
 from fleetfed.shared.wire.results import KEPT_ROUNDS, Results, short_id
-from fleetfed.shared.wire.selection import is_invited
+from fleetfed.shared.wire.selection import is_selected
 
 # --- Durable state ----------------------------------------------------------------------------------------------------
 
@@ -242,6 +242,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         self._verdict = PlanVerdict()
         self._trust_deadline = 0
         self._plan_arrived = 0
+        self._quarantined_in = b""
         self._training_done = 0
         self._delivery_time = 0
         self._cosignatures = Cosignatures()
@@ -277,6 +278,8 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
                 return self._decline(plan, reason, detail) if self._is_training_for(plan) else []
             case AnswerStored(answer):
                 return self._on_stored(answer, now)
+            case ReceiptArrived(receipt) if receipt.message_id == NO_MESSAGE:
+                return self._on_quarantined(receipt.head) if receipt.reason is RejectReason.QUARANTINED else []
             case ReceiptArrived(receipt):
                 return self._on_receipt(receipt, now)
             case RoundEnded(end):
@@ -345,7 +348,8 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         """Take part in the current plan, decline it, or wait for trust metadata."""
         plan = signed.plan
         self._verdict = verdict
-        selected = is_invited(signed.hash, self._device, plan.eligibility)
+        selected = is_selected(signed.hash, self._device, plan.eligibility.fraction)
+        selected = selected and signed.hash != self._quarantined_in
         if verdict.undecided and selected and now < min(self._trust_deadline, plan.deadline):
             self.state = DeviceState.WAITING
             return []
@@ -361,6 +365,13 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             return [*out, self._count_conflict(plan.round), RecordRound(plan.round, "conflict")]
         self.state = DeviceState.WAITING
         return out + self._start_if_ready(now)
+
+    def _on_quarantined(self, plan: bytes) -> list[Instruction]:
+        """Take no part in the plan with this hash; the gateway's word may arrive before the plan or after it."""
+        self._quarantined_in = plan
+        if self._is_working and self._plan is not None and self._plan.hash == plan:
+            return self._abandon_plan("cancelled", "this device is quarantined until an operator releases it")
+        return []
 
     def _count_policy_rejection(self, plan: Plan) -> list[Instruction]:
         verdict = self._verdict
@@ -476,10 +487,10 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         self.state = DeviceState.IDLE
         return [SignDecline(signed, reason, detail)]
 
-    def _abandon_plan(self, outcome: str = "") -> list[Instruction]:
+    def _abandon_plan(self, outcome: str = "", detail: str = "") -> list[Instruction]:
         """Give up the plan without an answer; without an ``outcome`` the reason is that its time is over."""
         assert self._plan is not None
-        was_training, detail = self.state is DeviceState.TRAINING, ""
+        was_training = self.state is DeviceState.TRAINING
         if not outcome:
             outcome, detail = ("cancelled", TOO_SLOW) if was_training else ("missed", "")
         self.state = DeviceState.IDLE

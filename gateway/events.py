@@ -33,6 +33,7 @@ class UpstreamPlanArrived:
     hash: Digest
     raw: bytes
     signer: bytes = b""
+    quarantined: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -347,6 +348,7 @@ class StoreRound:
 
     Attributes:
         devices, gateways: members that the round waits for as it opens.
+        quarantined: devices on the plan's quarantine list.
     """
 
     round: int
@@ -355,6 +357,7 @@ class StoreRound:
     sizes: tuple[int, ...]
     devices: tuple[str, ...] = ()
     gateways: tuple[str, ...] = ()
+    quarantined: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -557,10 +560,18 @@ class RelayCommit:
 class RelayPlan:
     """Publish a plan or the end of a round at the site, retained, byte for byte.
 
-    The cosignature that `StoreRound` made for the plan, if any, is published with it.
+    The plan's quarantine list and the cosignature that `StoreRound` made for it, if any, are published with it.
     """
 
     raw: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class TellQuarantined:
+    """Tell one device that the plan with this hash leaves it out."""
+
+    device: str
+    plan: Digest
 
 
 @dataclass(frozen=True, slots=True)
@@ -624,6 +635,7 @@ Instruction = (
     | ResumeUpload
     | RelayCommit
     | RelayPlan
+    | TellQuarantined
     | PublishResults
     | PublishDevices
     | PublishCensus

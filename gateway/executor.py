@@ -36,7 +36,8 @@ from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.envelope import Digest, MessageId, MessageKind, decode_message, digest, parse_head
 from fleetfed.shared.wire.limits import MAX_LISTED, MAX_USAGE
 from fleetfed.shared.wire.masking import Cosign
-from fleetfed.shared.wire.messages import Proposal, Receipt, Reveal
+from fleetfed.shared.wire.messages import NO_MESSAGE, Proposal, Receipt, Reveal
+from fleetfed.shared.wire.quarantine import encode_quarantine
 from fleetfed.shared.wire.results import Results
 from fleetfed.shared.wire.selection import split_fraction
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
@@ -280,6 +281,8 @@ class InstructionExecutor:
                 self._store_round(instruction)
             case ev.RelayPlan(raw):
                 self._relay_plan(raw)
+            case ev.TellQuarantined(device, plan):
+                self.send_receipt(MemberKind.DEVICE, device, MessageId(NO_MESSAGE), plan, RejectReason.QUARANTINED)
             # Members answer.
             case ev.StoreUpdate(update):
                 self._store_update(update)
@@ -355,9 +358,12 @@ class InstructionExecutor:
                 assert_never(instruction)
 
     def _relay_plan(self, raw: bytes) -> None:
-        cosign = self._cosign
+        cosign, rnd = self._cosign, self._machine.round
+        quarantine = encode_quarantine(rnd.record.quarantined) if rnd else b""
 
         def publish() -> None:
+            if quarantine:
+                self._below.retain(self._site.broadcast(Broadcast.QUARANTINE), quarantine)
             self._below.retain(self._site.broadcast(Broadcast.PLAN), raw)
             if cosign:
                 self._below.retain(self._site.broadcast(Broadcast.COSIGN), cosign)

@@ -31,6 +31,7 @@ from fleetfed.shared.fatal import database_error
 from fleetfed.shared.files import add_checksum, strip_checksum
 from fleetfed.shared.wire.envelope import Digest, MessageId, decode_message, parse_head
 from fleetfed.shared.wire.messages import Commit, Plan, Proposal
+from fleetfed.shared.wire.quarantine import encode_quarantine, quarantined_by
 from fleetfed.shared.wire.selection import narrow, split_fraction
 
 _SCHEMA: Final = """
@@ -77,6 +78,7 @@ def round_rows(event: ev.StoreRound, *, secrets: bytes = b"", cosign: bytes = b"
         (_FACT, (_COUNTED + parse_head(split_fraction(event.raw)[0]).header.sender.hex(), str(event.round).encode())),
         *([("INSERT INTO secrets VALUES (?)", (secrets,))] if secrets else []),
         *([(_FACT, ("cosign", cosign))] if cosign else []),
+        *([(_FACT, ("quarantine", encode_quarantine(event.quarantined)))] if event.quarantined else []),
     ]
 
 
@@ -328,7 +330,11 @@ class Journal:
         plan = narrow(decode_message(Plan, signed)[0], fraction)
         devices, gateways = json.loads(facts.get("awaited", b"[[], []]"))
         record = SavedRound(
-            plan=plan, hash=Digest(facts["plan_hash"]), devices=frozenset(devices), gateways=frozenset(gateways)
+            plan=plan,
+            hash=Digest(facts["plan_hash"]),
+            quarantined=quarantined_by(plan, facts.get("quarantine", b"")),
+            devices=frozenset(devices),
+            gateways=frozenset(gateways),
         )
         query = "SELECT device, message_id, hash, serial, length(head) + length(body), owner FROM updates"
         for device, message_id, hash_, serial, size, owner in self._reader.execute(query):

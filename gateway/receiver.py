@@ -46,6 +46,7 @@ from fleetfed.shared.wire.messages import (
     RoundEnd,
 )
 from fleetfed.shared.wire.presence import format_mismatch, read_presence
+from fleetfed.shared.wire.quarantine import is_quarantine_of, quarantined_by
 from fleetfed.shared.wire.results import Results, parse_result_request
 from fleetfed.shared.wire.selection import narrow, split_fraction
 from fleetfed.shared.wire.topics import (
@@ -133,6 +134,7 @@ class GatewayReceiver:
         self._uplinks = Uplinks()
         self._on_trust_metadata = on_trust_metadata
         self._waiting_broadcasts = PendingBroadcasts()
+        self._quarantine = b""
         self._verifier = verifier
         self._machine = machine
         self._executor = executor
@@ -469,6 +471,10 @@ class GatewayReceiver:
                 results, _, certificate = self._open(payload, Results, MessageKind.RESULTS)
                 self._check_node_above(certificate, "results")
                 self._on_event(ev.UpstreamResultsArrived(results=results))
+            case BroadcastTopic(what=Broadcast.QUARANTINE) if payload:
+                # It is verified with the plan that names it.
+                self._quarantine = payload
+                self._waiting_broadcasts.prerequisite_arrived()
             case BroadcastTopic(what=Broadcast.PLAN) if payload:
                 self._plan(payload)
                 if (number := parse_head(payload).header.round) == self._machine.last_round:
@@ -509,8 +515,19 @@ class GatewayReceiver:
         plan, head, _ = self._open(signed, Plan, MessageKind.PLAN)
         # A plan that the owners' policy forbids is neither published at the site nor answered.
         self._verifier.check_plan(plan, now=self._clock())
-        plan = narrow(plan, fraction)
-        self._on_event(ev.UpstreamPlanArrived(plan=plan, hash=head.hash, raw=payload, signer=head.header.sender))
+        if not is_quarantine_of(plan, self._quarantine):
+            _log.info("round %d waits for its quarantine list from the tier above", plan.round)
+            self._waiting_broadcasts.keep(self._upstream.broadcast(Broadcast.PLAN), payload)
+            return
+        self._on_event(
+            ev.UpstreamPlanArrived(
+                plan=narrow(plan, fraction),
+                hash=head.hash,
+                raw=payload,
+                signer=head.header.sender,
+                quarantined=quarantined_by(plan, self._quarantine),
+            )
+        )
 
     def _node(self, presence: Presence, *, live: bool) -> None:
         self.node = presence

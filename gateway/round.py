@@ -111,6 +111,7 @@ class SavedRound:
     """The durable state of a round, from which `RoundMachine` continues after a crash.
 
     Attributes:
+        quarantined: devices on the plan's quarantine list.
         devices, gateways: members that the round waited for as it opened. After a power cut, the site's broker may have
             lost their presence, and they may start later than the gateway.
         void: accepted updates that were withdrawn before the proposal, and why.
@@ -120,6 +121,7 @@ class SavedRound:
 
     plan: Plan
     hash: Digest
+    quarantined: frozenset[str] = frozenset()
     devices: frozenset[str] = frozenset()
     gateways: frozenset[str] = frozenset()
     accepted: dict[str, AcceptedUpdate] = field(default_factory=dict)
@@ -339,7 +341,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self.rules.check_update(header, extension)
         if extension.model_sha256 != plan.model_sha256:
             raise RemoteProtocolError(RejectReason.WRONG_MODEL)
-        check_invited(self.record.hash, device, plan.eligibility)
+        check_invited(self.record.hash, device, plan.eligibility, self.record.quarantined)
         old = self.record.accepted.get(device)
         if old is not None and (old.message_id, old.head) == (header.message_id, head.hash):
             return False
@@ -433,7 +435,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         return self._close_if_due(now)
 
     def _selected(self, device: str) -> bool:
-        return is_invited(self.record.hash, device, self.record.plan.eligibility)
+        return is_invited(self.record.hash, device, self.record.plan.eligibility, self.record.quarantined)
 
     # --- From open to proposed ---------------------------------------------------------------------------------------
 

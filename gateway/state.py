@@ -5,6 +5,7 @@ Rules (docs/protocol.md, Gateway):
 - A plan is valid if its round number exceeds all before. It is published at the site once the model that it names is
   served there; until then it waits (``waiting``).
 - Where a plan selects more devices than one sum holds, it is published with a narrower selection.
+- A quarantined device is told so alone: before the plan is published, and when it becomes ready during the round.
 - A later plan, or the end of the round, ends the round at once, and its journal is deleted. The results of the last
   rounds are kept (`results`), since their devices may have been away.
 - The highest round is stored for each coordinator's key. When the owners remove a key, its rounds and its counter are
@@ -14,6 +15,7 @@ Rules (docs/protocol.md, Gateway):
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import ClassVar, Final, assert_never
@@ -29,7 +31,7 @@ from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.on_demand import Workload
 from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.envelope import Digest, Head
-from fleetfed.shared.wire.messages import Census, Training
+from fleetfed.shared.wire.messages import Census, Life, Training
 from fleetfed.shared.wire.results import Results
 from fleetfed.shared.wire.selection import fraction_with_room, narrow, with_fraction
 from fleetfed.shared.wire.topics import MemberKind
@@ -322,7 +324,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             if served.version == plan.model_version and served.sha256 != plan.model_sha256:
                 raise RemoteProtocolError(RejectReason.WRONG_MODEL, "the plan names another file of this version")
             ring = derive_scheme(plan, served.sizes).ring
-            rnd = self._begin(SavedRound(plan=plan, hash=pending.hash), ring, now)
+            rnd = self._begin(SavedRound(plan=plan, hash=pending.hash, quarantined=pending.quarantined), ring, now)
         except RemoteProtocolError as error:
             self.state = GatewayState.IDLE
             return [ev.CountRejection(f"plan {plan.round}", error.reason, error.detail)]
@@ -335,16 +337,30 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             sizes=served.sizes,
             devices=tuple(sorted(rnd.expected)),
             gateways=tuple(sorted(rnd.expected_gateways)),
+            quarantined=pending.quarantined,
         )
         early, self._early_commit = self._early_commit, None
         if early is not None and early.plan == pending.hash:
             # The set of updates is final, so devices that got the plan now would train in vain.
             return [store, *self._to_round(early, now)]
-        return [store, ev.RelayPlan(pending.raw), *self._to_round(TimerFired(), now)]
+        told = self._tell_quarantined(sorted(pending.quarantined))
+        return [store, *told, ev.RelayPlan(pending.raw), *self._to_round(TimerFired(), now)]
+
+    def _tell_quarantined(self, devices: Iterable[str]) -> list[ev.Instruction]:
+        """Tell those of these devices that are ready and that the round leaves out, so that they do not train."""
+        if self.round is None:
+            return []
+        record = self.round.record
+        return [
+            ev.TellQuarantined(name, record.hash)
+            for name in devices
+            if name in record.quarantined and self.members.life(MemberKind.DEVICE, name) is Life.READY
+        ]
 
     def _with_room(self, event: ev.UpstreamPlanArrived) -> ev.UpstreamPlanArrived:
         """Return the plan, narrowed if it selects more devices below this gateway than one sum holds."""
         devices, others = self.members.candidates(event.plan.eligibility.labels)
+        devices = [name for name in devices if name not in event.quarantined]
         fraction = fraction_with_room(event.plan, event.hash, devices=devices, others=others)
         if fraction >= event.plan.eligibility.fraction:
             return event
@@ -460,14 +476,17 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                     self._schedule_census(now)
                 return []
             case ev.PresenceArrived(member=member, kind=kind, presence=presence):
-                if not self.members.take_presence(kind, member, presence, now=now):
-                    return []
+                news = self.members.take_presence(kind, member, presence, now=now)
+                # A device repeats its presence when it may have missed a message.
+                told = self._tell_quarantined([member] if kind is MemberKind.DEVICE else [])
+                if not news:
+                    return told
                 self._schedule_census(now)
                 self.listing.schedule(now)
                 life = self.members.life(kind, member)
                 transferring = presence is not None and bool(presence.transfer)
                 changed = ev.MemberChanged(kind=kind, member=member, life=life, transferring=transferring)
-                return self._to_round(changed, now)
+                return [*told, *self._to_round(changed, now)]
 
     def _send_devices(self, now: int) -> list[ev.Instruction]:
         due = self.listing.next_deadline()

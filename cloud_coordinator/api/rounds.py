@@ -29,7 +29,7 @@ from fleetfed.shared.errors import ConfigError, RejectReason
 from fleetfed.shared.secure.split import body_size
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import DeclineReason, Mode, Outcome
-from fleetfed.shared.wire.selection import is_invited
+from fleetfed.shared.wire.selection import is_selected
 
 Combine = Callable[[dict[str, tuple[int, Vector]]], Any]
 """Returns the fleet's delta, shape (parameters,), from the weight and the delta of each device by its id."""
@@ -104,8 +104,9 @@ class SimulatedRounds:
     def _choose(self, signed: SignedPlan, only: Collection[str] | None) -> tuple[list[SimulatedDevice], Counter[str]]:
         """Return the devices that train, and how many selected ones do not, by reason."""
         plan, chosen, missing = signed.plan, list[SimulatedDevice](), Counter[str]()
+        fraction = plan.eligibility.fraction
         for device in self.devices:
-            if not (is_invited(signed.hash, device.id, plan.eligibility) if only is None else device.id in only):
+            if not (is_selected(signed.hash, device.id, fraction) if only is None else device.id in only):
                 continue
             pace = self.pace(device.id, plan.round) if self.pace else 0.0
             if pace is None:

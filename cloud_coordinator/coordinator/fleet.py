@@ -201,7 +201,7 @@ class KnownFleet:
         below = {name: census for name, census in self.censuses.items() if self.life(name) is Life.READY}
         return missing_below(own, below, round=round)
 
-    def selects(self, plan: Plan, plan_hash: Digest) -> float:
+    def selects(self, plan: Plan, plan_hash: Digest, quarantined: Container[str] = ()) -> float:
         """Return how many devices that are likely to answer a plan selects.
 
         These are the ready ones that did not miss the last rounds; where they are too few for any draw, all that are
@@ -216,7 +216,7 @@ class KnownFleet:
         unnamed = max(0, _total(census.ready + census.sleeping for census in censuses) - len(known))
         if len(likely) + unnamed < plan.quorum.minimum:
             likely = known
-        sites = Counter(member.site for member in likely if is_invited(plan_hash, member.id, plan.eligibility))
+        sites = Counter(each.site for each in likely if is_invited(plan_hash, each.id, plan.eligibility, quarantined))
         return (
             sum(count for count in sites.values() if count >= plan.fewest_per_site)
             + unnamed * plan.eligibility.fraction

@@ -108,6 +108,8 @@ class PlainUpdates:
         self.plan = plan
         self.hash = plan_hash
         self.ring = ring
+        self.quarantined: frozenset[str] = frozenset()
+        """The devices on the plan's quarantine list."""
         self.secret = secret
         self._coordinator = coordinator
 

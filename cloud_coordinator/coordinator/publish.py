@@ -28,6 +28,7 @@ from fleetfed.shared.wire.topics import Broadcast, SiteTopics
 MANIFEST: Final = "manifest"
 PREVIOUS: Final = "previous_manifest"
 PLAN: Final = "plan"
+PLAN_QUARANTINE: Final = "plan_quarantine"
 RESULTS: Final = "results"
 REVOCATIONS: Final = "revocations"
 
@@ -97,7 +98,9 @@ class Publisher:
         self._clear(old | {ref.digest for ref in self._current.refs})
 
     def plan(self) -> None:
-        """Publish the stored plan, or the end of the round that replaced it."""
+        """Publish the stored plan, or the end of the round that replaced it, after the plan's quarantine list."""
+        if listed := self._store.document(PLAN_QUARANTINE):
+            self._retain(Broadcast.QUARANTINE, listed)
         self._document(PLAN, Broadcast.PLAN)
 
     def end(self) -> None:

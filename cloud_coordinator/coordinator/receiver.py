@@ -423,7 +423,7 @@ def verify_head(raw: bytes, *, current: PlainUpdates, verifier: Verifier, now: i
     if shape != wanted:
         raise RemoteProtocolError(RejectReason.WRONG_SHAPE, f"{shape}, the plan says {wanted}")
     current.check_shape(head, extension)
-    check_invited(current.hash, certificate.id, plan.eligibility)
+    check_invited(current.hash, certificate.id, plan.eligibility, current.quarantined)
     return UpdateHead(
         device=certificate.id,
         site=certificate.site,

@@ -28,7 +28,7 @@ from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
 from fleetfed.cloud_coordinator.coordinator.control import aborts, report
 from fleetfed.cloud_coordinator.coordinator.modes import PlainUpdates, add_mode, spend_privacy, sums_of, updates_of
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget, PrivacyBudgetError
-from fleetfed.cloud_coordinator.coordinator.publish import PLAN, RESULTS
+from fleetfed.cloud_coordinator.coordinator.publish import PLAN, PLAN_QUARANTINE, RESULTS
 from fleetfed.cloud_coordinator.coordinator.quarantine import QUARANTINE, Quarantine
 from fleetfed.cloud_coordinator.coordinator.state import Exchange, Round
 from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
@@ -71,6 +71,7 @@ from fleetfed.shared.wire.messages import (
     RoundEnd,
     Weighting,
 )
+from fleetfed.shared.wire.quarantine import encode_quarantine, quarantine_digest, quarantined_by
 from fleetfed.shared.wire.results import Results, RoundResult, latest, pack_ids, short_id
 from fleetfed.shared.wire.survey import Survey
 
@@ -184,6 +185,8 @@ class Rounds:
         )
         self._store.open_round(record)
         self._store.put_document(PLAN, record.plan)
+        if (listed := encode_quarantine(self.quarantine.aside)) != self._listed():
+            self._store.put_document(PLAN_QUARANTINE, listed)
         round_ = self._enter(plan, message.head.hash, record, secret, settings)
         if self._keeps_secret(record):
             self._store.add_seal(plan.round, secret.encode())
@@ -191,6 +194,10 @@ class Rounds:
             self._store.forget_messages(below=plan.round - coordinator.config.storage.keep_rounds)
         _log.info("round %d: open, waiting for %s", plan.round, ", ".join(sorted(instruction.awaited)))
         return events.RoundOpened(round_)
+
+    def _listed(self) -> bytes:
+        """Return the quarantine list of the last plan; the quarantine itself may have changed since."""
+        return self._store.document(PLAN_QUARANTINE) or b""
 
     def _new_secret(self, settings: RoundSettings) -> SealSecret:
         return SealSecret.from_bytes(self._randomness(KEY_SIZE), settings.suite)
@@ -221,7 +228,7 @@ class Rounds:
                 now=now,
                 nonce=self._randomness(16),
                 policy=verifier.policy.version,
-                quarantined=tuple(sorted(self.quarantine.aside)),
+                quarantine=quarantine_digest(encode_quarantine(self.quarantine.aside)),
                 history=history,
                 seconds=_evaluation_time(settings) if evaluation else self._training_time(settings, history),
                 survey=coordinator.surveys.choose(settings, evaluation=evaluation),
@@ -255,10 +262,10 @@ class Rounds:
         A plan's hash determines which devices it selects, and every signature changes the hash. So all tiers agree on
         the selection without a list of devices, and every device is equally likely to be selected.
         """
-        selects = self._coordinator.fleet.selects
+        selects, aside = self._coordinator.fleet.selects, self.quarantine.aside
         for _ in range(_DRAWS):
             message = self._sign(MessageKind.PLAN, plan, now, plan.round)
-            if plan.eligibility.fraction >= 1 or selects(plan, message.head.hash) >= plan.quorum.minimum:
+            if plan.eligibility.fraction >= 1 or selects(plan, message.head.hash, aside) >= plan.quorum.minimum:
                 return message
         return None
 
@@ -268,7 +275,12 @@ class Rounds:
         """Begin to keep a round in memory; return its state for the machine."""
         coordinator = self._coordinator
         ring = ring_of(plan, coordinator.versions.card(coordinator.versions.recent[0]))
+        try:
+            quarantined = quarantined_by(plan, self._listed())
+        except RemoteProtocolError as error:
+            raise CorruptStateError(f"the open round {plan.round} cannot continue: {error}") from error
         self.current = updates_of(plan, plan_hash, ring, secret, coordinator)
+        self.current.quarantined = quarantined
         self._settings = settings
         self._sum = RoundSum(ring, capacity=plan.quorum.cohort_cap)
         return Round(
@@ -719,7 +731,7 @@ def make_plan(
     devices: int = 0,
     seconds: float = 0.0,
     policy: int = 0,
-    quarantined: tuple[str, ...] = (),
+    quarantine: bytes = b"",
     survey: Survey | None = None,
     evaluation: bool = False,
 ) -> Plan:
@@ -737,7 +749,7 @@ def make_plan(
         devices: that are ready or asleep in the fleet; 0 for unknown.
         seconds: that devices have for training; 0 takes the time of the settings.
         policy: version of the pinned policy in force.
-        quarantined: ids of the quarantined devices.
+        quarantine: digest of the quarantine list; empty for none.
         survey, evaluation: as in `Plan`.
 
     Raises:
@@ -778,7 +790,7 @@ def make_plan(
             fraction=settings.fraction,
             labels=settings.labels,
             minimum_examples=settings.minimum_examples,
-            quarantined=quarantined,
+            quarantine=quarantine,
         ),
         quorum=Quorum(
             fraction=settings.quorum_fraction,

@@ -271,7 +271,8 @@ class Coordinator:
 
     def send(self, packet: Outgoing) -> None:
         """Send a packet once everything written so far is durable."""
-        if self.behind and packet.topic in map(self.topics.broadcast, (Broadcast.MODEL, Broadcast.PLAN)):
+        of_rounds = (Broadcast.MODEL, Broadcast.QUARANTINE, Broadcast.PLAN)
+        if self.behind and packet.topic in map(self.topics.broadcast, of_rounds):
             # These would replace the fleet's newer ones; `publish_everything` follows the catch-up.
             return
         self._outgoing.append(packet)

@@ -33,6 +33,7 @@ from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import Digest, Head, MessageId, MessageKind, parse_head
 from fleetfed.shared.wire.masking import MAX_NAMED, MaskRequest, Split, check_key
 from fleetfed.shared.wire.messages import Commit, Mode, Plan, Proposal
+from fleetfed.shared.wire.quarantine import quarantined_by
 from fleetfed.shared.wire.selection import is_invited
 from fleetfed.shared.wire.update import SPLIT, UpdateExtension
 
@@ -135,9 +136,10 @@ def verify(
     if commit.proposal != proposal_head.hash or commit.gateway != gateway.id:
         raise _refused(RejectReason.NOT_PROPOSED, "the commit answers another proposal")
     members, left_out = _members(proposal, commit)
+    quarantined = quarantined_by(plan, request.quarantine)
 
     def check(head: Head) -> Certificate:
-        return _check_head(head, plan, plan_hash, layout, verifier=verifier, now=now)
+        return _check_head(head, plan, plan_hash, layout, quarantined=quarantined, verifier=verifier, now=now)
 
     checked = {name: _verified(heads, check) for name, heads in members.items()}
     sites = _by_site(checked)
@@ -254,7 +256,14 @@ def _sites_left_out(heads: Iterable[Head], check: Callable[[Head], Certificate])
 
 
 def _check_head(
-    head: Head, plan: Plan, plan_hash: Digest, layout: LaneLayout, *, verifier: Verifier, now: int
+    head: Head,
+    plan: Plan,
+    plan_hash: Digest,
+    layout: LaneLayout,
+    *,
+    quarantined: frozenset[str],
+    verifier: Verifier,
+    now: int,
 ) -> Certificate:
     assert plan.split is not None
     header = head.header
@@ -270,7 +279,7 @@ def _check_head(
     size = body_size(layout.n_words)
     if (*shape, *rest) != (*due, layout.meta_words, _BOXES, size, size, False):
         raise _refused(RejectReason.WRONG_SHAPE, f"{certificate.id}: {shape}, {rest}")
-    if not is_invited(plan_hash, certificate.id, plan.eligibility):
+    if not is_invited(plan_hash, certificate.id, plan.eligibility, quarantined):
         raise _refused(RejectReason.NOT_SELECTED, certificate.id)
     return certificate
 

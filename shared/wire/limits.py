@@ -67,7 +67,7 @@ MAX_REVOKED: Final = 100_000
 MAX_ROWS: Final = 1024
 """Rows of a basis that updates are projected on."""
 MAX_QUARANTINED: Final = 1000
-"""Devices that a plan may name as quarantined."""
+"""Devices on a quarantine list."""
 
 MAX_MISSING: Final = 20
 """Members named in a census or a status that have not answered the open round, and sites that are too small for it."""

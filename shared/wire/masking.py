@@ -154,12 +154,14 @@ class MaskRequest:
     Attributes:
         plan, proposal, commit: the signed messages, byte for byte.
         nonces: the sites' openings, from the reveal; empty without buckets.
+        quarantine: the quarantine list that the plan names, byte for byte; empty for none.
     """
 
     plan: Annotated[bytes, Length(1, limits.MAX_PLAN)]
     proposal: Annotated[bytes, Length(1, limits.MAX_PROPOSAL)]
     commit: Annotated[bytes, Length(1, limits.MAX_PROPOSAL)]
     nonces: Annotated[dict[Id, Bytes16], Length(0, limits.MAX_COHORT)]
+    quarantine: Annotated[bytes, Length(0, limits.MAX_PLAN)] = b""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

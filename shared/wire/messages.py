@@ -249,13 +249,20 @@ class Eligibility:
             device, gateway and coordinator agree.
         labels: what the device's own labels must contain.
         minimum_examples: fewest training examples.
-        quarantined: devices that take no part, even if they are eligible, until an operator releases them.
+        quarantine: BLAKE2b-256 of the round's `QuarantineList`; empty if no device is quarantined.
     """
 
     fraction: Fraction = 1.0
     labels: Annotated[dict[str, str], Length(0, 32)] = field(default_factory=dict)
     minimum_examples: Annotated[int, Range(0, 1e12)] = 1
-    quarantined: Annotated[tuple[Id, ...], Length(0, limits.MAX_QUARANTINED)] = ()
+    quarantine: Annotated[bytes, Length(0, 32)] = b""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class QuarantineList:
+    """Devices that take no part until an operator releases them. Unsigned, retained; a plan names it by its digest."""
+
+    devices: Annotated[tuple[Id, ...], Length(1, limits.MAX_QUARANTINED)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -444,11 +451,18 @@ class Decline:
     detail: Text = ""
 
 
+NO_MESSAGE: Final = bytes(16)
+"""Message id in a receipt that answers no message."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Receipt:
     """The fate of one message, from the tier that received it. ``reason`` is None for accepted.
 
     An accepted message is durable at the tier that says so; its sender may forget it.
+
+    With a ``message_id`` of zeros and the reason ``quarantined``, a gateway tells a device that the plan with the hash
+    ``head`` leaves it out.
 
     Attributes:
         held: with the reason ``incomplete``, the bytes from the message's start that need not be sent again.

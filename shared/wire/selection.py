@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
@@ -46,12 +46,12 @@ def fraction_with_room(plan: Plan, plan_hash: Digest, *, devices: Iterable[str],
     Args:
         plan: The plan, narrowed as the tier above did.
         plan_hash: The head hash of the plan.
-        devices: The ids of the devices that could send an update to this gateway.
+        devices: The ids of the devices that could send an update to this gateway and are not quarantined.
         others: The number of such devices below other gateways, whose ids are not known.
     """
     room, fraction = plan.quorum.cohort_cap, plan.eligibility.fraction
     needed = max(plan.quorum.minimum, plan.fewest_per_site)
-    draws = sorted(_draw(plan_hash, each) for each in devices if each not in plan.eligibility.quarantined)
+    draws = sorted(_draw(plan_hash, each) for each in devices)
     count = len(draws) + others
     if count <= room:
         return fraction
@@ -92,15 +92,16 @@ def split_fraction(payload: bytes) -> tuple[bytes, float]:
     return payload[_NARROWED.size :], fraction
 
 
-def is_invited(plan: Digest, device: str, eligibility: Eligibility) -> bool:
+def is_invited(plan: Digest, device: str, eligibility: Eligibility, quarantined: Container[str]) -> bool:
     """Return whether a round invites ``device``: it is selected, and not quarantined.
 
     Args:
         plan: head hash of the plan.
         device: the device's id.
         eligibility: the plan's.
+        quarantined: the devices on the plan's quarantine list.
     """
-    return device not in eligibility.quarantined and is_selected(plan, device, eligibility.fraction)
+    return device not in quarantined and is_selected(plan, device, eligibility.fraction)
 
 
 def is_for(release: Release, device: str, *, site: str, labels: Mapping[str, str]) -> bool:
@@ -112,13 +113,13 @@ def is_for(release: Release, device: str, *, site: str, labels: Mapping[str, str
     )
 
 
-def check_invited(plan: Digest, device: str, eligibility: Eligibility) -> None:
+def check_invited(plan: Digest, device: str, eligibility: Eligibility, quarantined: Container[str]) -> None:
     """Reject a device that a round does not invite; arguments as for `is_invited`.
 
     Raises:
         RemoteProtocolError: `QUARANTINED` or `NOT_SELECTED`.
     """
-    if device in eligibility.quarantined:
+    if device in quarantined:
         raise RemoteProtocolError(RejectReason.QUARANTINED, device)
     if not is_selected(plan, device, eligibility.fraction):
         raise RemoteProtocolError(RejectReason.NOT_SELECTED, device)

@@ -107,6 +107,8 @@ class Broadcast(StrEnum):
     """The coordinator's signed manifest of the current model."""
     PLAN = "plan"
     """The coordinator's signed plan of the round, or its end."""
+    QUARANTINE = "quarantine"
+    """The quarantine list that the plan names; devices do not subscribe to it."""
     COSIGN = "cosign"
     """The gateway's own signed word for the plan, with its key of the round (split mode)."""
     RESULTS = "results"
@@ -124,11 +126,12 @@ UPSTREAM_BROADCASTS: Final = (
     Broadcast.TRUST,
     Broadcast.MODEL,
     Broadcast.RESULTS,
+    Broadcast.QUARANTINE,
     Broadcast.PLAN,
     Broadcast.NODE,
 )
 """Broadcasts that a gateway subscribes to on the site above, in this order: brokers deliver retained messages in the
-order of the subscriptions, and a plan can be judged only with trust metadata and model."""
+order of the subscriptions, and a plan can be judged only with trust metadata, model and quarantine list."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ from fleetfed.device.state import (
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.wire.envelope import Digest
-from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Outcome, RoundEnd, Training
+from fleetfed.shared.wire.messages import NO_MESSAGE, DeclineReason, Eligibility, Outcome, RoundEnd, Training
 
 # --- A round ----------------------------------------------------------------------------------------------------------
 
@@ -104,6 +104,16 @@ def test_an_older_plan_is_refused(ready: Driver) -> None:
     (refusal,) = ready.plan(4)
     assert refusal.reason is RejectReason.WRONG_ROUND
     assert ready.state is DeviceState.TRAINING
+
+
+def test_a_device_that_is_told_of_its_quarantine_does_not_train_in_that_round(ready: Driver) -> None:
+    def told(round_: int) -> events.ReceiptArrived:
+        return receipt(reason=RejectReason.QUARANTINED, message_id=NO_MESSAGE, head=signed(round_).hash)
+
+    assert ready(told(1)) + ready.plan(1) == []
+    assert kinds(ready.plan(2)) == ["Train"]
+    assert ready(told(1)) == []
+    assert kinds(ready(told(2))) == ["CancelTraining", "RecordRound"]
 
 
 def test_not_selected_does_nothing(ready: Driver) -> None:

@@ -10,12 +10,15 @@ import pytest
 from fleetfed_testing.gateway_harness import GatewayHarness
 from fleetfed_testing.signed_fleet import SignedFleet
 
+from fleetfed.device.receiver import BROADCASTS
 from fleetfed.gateway import plain, robust
 from fleetfed.shared.aggregate.accumulator import decode_words
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire.defence import Defence, Rule
 from fleetfed.shared.wire.envelope import parse_head
 from fleetfed.shared.wire.messages import Eligibility
+from fleetfed.shared.wire.quarantine import encode_quarantine, quarantine_digest
+from fleetfed.shared.wire.topics import Broadcast
 
 SIZES = (60, 40)
 
@@ -115,14 +118,48 @@ async def test_a_restart_comes_to_the_same_judgement(gateway: GatewayHarness) ->
     assert np.array_equal(await revealed(gateway, hash), np.delete(matrix, 3, axis=0).sum(axis=0, dtype=np.int64))
 
 
-async def test_a_quarantined_device_is_neither_waited_for_nor_heard(gateway: GatewayHarness) -> None:
+def open_without(gateway: GatewayHarness, *devices: str, round: int = 1) -> tuple[Any, Any]:
+    listed = encode_quarantine(devices)
+    gateway.receiver.receive(gateway.upstream.broadcast(Broadcast.QUARANTINE), listed)
+    return gateway.open_round(round, eligibility=Eligibility(quarantine=quarantine_digest(listed)))
+
+
+async def test_a_quarantined_device_is_told_and_neither_waited_for_nor_heard(gateway: GatewayHarness) -> None:
     gateway.present("d-0", "d-1")
-    plan, hash = gateway.open_round(eligibility=Eligibility(quarantined=("d-1",)))
-    gateway.update("d-1", gateway.fleet.update("d-1", plan, hash, body=gateway.fleet.body(honest(1)[0])))
+    plan, hash = open_without(gateway, "d-1", "d-2")
+    gateway.present("d-2")
     await gateway.quiet()
-    assert [each.reason for each in gateway.receipts("d-1")] == [RejectReason.QUARANTINED]
-    assert gateway.machine.round is not None
-    assert gateway.machine.round.expected == {"d-0"}
+    told = {name: [(each.head, each.reason) for each in gateway.receipts(name)] for name in ("d-0", "d-1", "d-2")}
+    assert told == {"d-0": [], "d-1": [(hash, "quarantined")], "d-2": [(hash, "quarantined")]}
+    assert gateway.round().expected == {"d-0"}
+    await gateway.crash()
+    await gateway.start()
+    update = gateway.fleet.update("d-1", plan, hash, body=gateway.fleet.body(honest(1)[0]))
+    gateway.update("d-1", update)
+    await gateway.quiet()
+    assert [each.reason for each in gateway.receipts("d-1") if each.message_id == update.id] == ["quarantined"]
+    assert gateway.below.on(gateway.site.broadcast(Broadcast.QUARANTINE))[-1] == encode_quarantine(("d-1", "d-2"))
+
+
+async def test_a_plan_waits_for_the_quarantine_list_that_it_names(gateway: GatewayHarness) -> None:
+    topic, listed = gateway.upstream.broadcast(Broadcast.QUARANTINE), encode_quarantine(("d-1",))
+    gateway.present("d-0", "d-1")
+    gateway.open_round(eligibility=Eligibility(quarantine=quarantine_digest(listed)))
+    gateway.receiver.receive(topic, encode_quarantine(("d-0",)))
+    assert gateway.machine.last_round == 0
+    gateway.receiver.receive(topic, listed)
+    assert gateway.round().expected == {"d-0"}
+
+
+async def test_what_a_device_receives_does_not_grow_with_the_quarantine(gateway: GatewayHarness) -> None:
+    gateway.present("d-0")
+    for number, count in ((1, 1), (2, 1000)):
+        open_without(gateway, *(f"other-{each}" for each in range(count)), round=number)
+        await gateway.quiet()
+    few, many = (parse_head(raw).header for raw in gateway.below.on(gateway.site.broadcast(Broadcast.PLAN)))
+    assert few.raw_size == many.raw_size
+    assert Broadcast.QUARANTINE not in BROADCASTS
+    assert not gateway.receipts("d-0")
 
 
 async def test_the_statistics_of_an_odd_sensor_make_no_outlier(gateway: GatewayHarness) -> None:

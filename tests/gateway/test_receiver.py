@@ -537,7 +537,8 @@ async def test_bytes_that_mean_nothing(gateway: GatewayHarness) -> None:
     await gateway.quiet()
     assert gateway.facts() == before
     # The coordinator's status, its trust metadata and what the node above cosigns for its own devices may go unread.
-    unread = len((Broadcast.STATUS, Broadcast.TRUST, Broadcast.COSIGN))
+    # A quarantine list is read only when a plan names it.
+    unread = len((Broadcast.STATUS, Broadcast.TRUST, Broadcast.COSIGN, Broadcast.QUARANTINE))
     assert sum(gateway.rejections.snapshot().values()) >= 4 * (len(topics) - unread)
 
 

@@ -41,6 +41,7 @@ from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.wire.envelope import Digest, Head, MessageKind
 from fleetfed.shared.wire.masking import MaskRequest, MaskSums, SealKey, Split
 from fleetfed.shared.wire.messages import Commit, Mode, Plan, Proposal, Reveal
+from fleetfed.shared.wire.quarantine import encode_quarantine
 from fleetfed.shared.wire.topics import MemberKind
 from fleetfed.shared.wire.update import UpdateExtension
 
@@ -232,6 +233,7 @@ class MaskedUpdates(PlainUpdates):
             proposal=record.proposal,
             commit=record.commit,
             nonces=nonces_of(reveal) if self._split.bucket else {},
+            quarantine=encode_quarantine(self.quarantined),
         )
         now = coordinator.clock()
         signed = coordinator.sign(MessageKind.MASK_REQUEST, request, now=now, round=number)

@@ -83,7 +83,7 @@ async def one_round(world: World, gateway: ScriptedGateway, outliers: dict[str, 
     heads = [
         update.message.head.encode()
         for name, update in zip(gateway.devices, updates, strict=True)
-        if name not in outliers and name not in plan.eligibility.quarantined
+        if name not in outliers and name not in world.quarantined()
     ]
     await world.deliver(gateway.name, Verb.PROPOSE, gateway.propose(plan, plan_hash, heads, outliers=outliers))
     commit, commit_hash, _ = world.commits(gateway.name)[-1]
@@ -98,12 +98,12 @@ def aside(world: World) -> list[dict[str, Any]]:
 async def test_an_outlier_again_and_again_is_left_out_of_plans(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START, rounds=4)
     await one_round(world, north, {"b": 9.0})
-    assert world.plan()[0].eligibility.quarantined == ()
+    assert not world.quarantined()
     assert world.plan()[0].defence == SETTINGS.defence
     await one_round(world, north, {"b": 7.5})
     assert [row["device"] for row in aside(world)] == ["b"]
     assert "scores 9.0, 7.5" in aside(world)[0]["reason"]
-    assert world.plan()[0].eligibility.quarantined == ("b",)
+    assert world.quarantined() == {"b"}
     await world.restart()
     assert [row["device"] for row in aside(world)] == ["b"]
     answer = await world.ask(Command.FLEET_LIST)
@@ -113,6 +113,10 @@ async def test_an_outlier_again_and_again_is_left_out_of_plans(world: World, nor
 async def test_an_update_of_a_quarantined_device_is_not_committed(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.FLEET_ASIDE, id="b", reason="smoke")
     await world.ask(Command.ROUND_START, rounds=1)
+    # The open round keeps the list that its plan names.
+    await world.ask(Command.FLEET_RELEASE, id="b")
+    await world.restart()
+    assert world.quarantined() == {"b"}
     await world.run_round(north)
     commit = world.commits(north.name)[-1][0]
     assert len(commit.members) == 2 * 16
@@ -145,7 +149,7 @@ async def test_an_operator_sets_aside_and_lets_back_in(world: World, north: Scri
     assert not (await world.ask(Command.FLEET_RELEASE, id="c")).result["quarantined"]
     assert (await world.ask(Command.FLEET_RELEASE, id="c")).error == "not_quarantined"
     await world.ask(Command.ROUND_START, rounds=1)
-    assert world.plan()[0].eligibility.quarantined == ()
+    assert not world.quarantined()
 
 
 def test_what_does_not_go_together_is_refused() -> None:

@@ -12,7 +12,7 @@ from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
 from fleetfed.cloud_coordinator.coordinator.state import State
 from fleetfed.shared.on_demand import Workload
 from fleetfed.shared.wire.messages import Command
-from fleetfed.shared.wire.selection import is_invited
+from fleetfed.shared.wire.selection import is_selected
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ async def open_rounds(world: World, devices: list[str], count: int) -> AsyncIter
     """Open rounds one after the other; yields which of the devices each selects."""
     for _ in range(count):
         plan, plan_hash, _ = world.plan()
-        yield {name for name in devices if is_invited(plan_hash, name, plan.eligibility)}
+        yield {name for name in devices if is_selected(plan_hash, name, plan.eligibility.fraction)}
         await world.ask(Command.ROUND_ABORT)
         await world.ask(Command.ROUND_RESUME)
         await world.pass_time(60_000)

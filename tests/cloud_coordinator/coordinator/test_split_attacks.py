@@ -105,7 +105,7 @@ async def test_c2_devices_with_junk_seals_stop_their_site_in_one_round_only(open
     await round_.world.pass_time(round_.plan.expires - round_.world.clock.now)
     await round_.world.pass_time(60_000)
     plan = round_.world.plan()[0]
-    assert (plan.round, plan.eligibility.quarantined) == (2, ("n0", "n1", "n2") if strikes else ())
+    assert (plan.round, round_.world.quarantined()) == (2, {"n0", "n1", "n2"} if strikes else set())
 
 
 async def test_c2_two_left_out_are_not_too_many(opened: Any) -> None:

@@ -26,8 +26,9 @@ from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.masking import MAX_NAMED, MaskRequest
-from fleetfed.shared.wire.messages import Commit, Mode, Proposal, Revocations
+from fleetfed.shared.wire.messages import Commit, Eligibility, Mode, Proposal, Revocations
 from fleetfed.shared.wire.projection import Factor, Projection
+from fleetfed.shared.wire.quarantine import encode_quarantine, quarantine_digest
 from fleetfed.shared.wire.update import BOX_SIZE, UpdateExtension
 
 DEVICES = ("d-1", "d-2", "d-3", "d-4")
@@ -280,6 +281,14 @@ def test_a_head_of_a_device_that_is_revoked(harness: HelperHarness) -> None:
     harness.verifier.revoke(Revocations(version=2, serials=(serial,)))
     harness.refuses(RejectReason.REVOKED, rnd, rnd.request())
     harness.verify(rnd, rnd.request(("d-1", "d-3", "d-4")))
+
+
+def test_a_head_of_a_device_that_is_quarantined(harness: HelperHarness) -> None:
+    listed = encode_quarantine(("d-2",))
+    rnd = harness.round(*DEVICES, eligibility=Eligibility(quarantine=quarantine_digest(listed)))
+    harness.refuses(RejectReason.BODY_MISMATCH, rnd, rnd.request())
+    harness.refuses(RejectReason.NOT_SELECTED, rnd, replace(rnd.request(), quarantine=listed))
+    harness.verify(rnd, replace(rnd.request(("d-1", "d-3", "d-4")), quarantine=listed))
 
 
 def test_a_head_that_no_device_signed(harness: HelperHarness) -> None:

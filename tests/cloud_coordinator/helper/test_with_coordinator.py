@@ -167,7 +167,7 @@ async def test_a_junk_seal_for_the_helper_costs_its_gateway_one_sum_and_its_devi
     assert history_row(world.coordinator.history[-1])["failed_reveals"] == {"bad_box": 1}
     await world.pass_time(60_000)
     plan, plan_hash, ring = world.plan()
-    assert (plan.round, plan.eligibility.quarantined) == (2, ("d3",))
+    assert (plan.round, world.quarantined()) == (2, {"d3"})
     one.devices.remove("d3")
     await world.run_round(one)
     await helper.answer_all(world)

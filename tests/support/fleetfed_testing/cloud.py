@@ -51,6 +51,7 @@ from fleetfed.shared.wire.messages import (
     Reveal,
     RoundEnd,
 )
+from fleetfed.shared.wire.quarantine import quarantined_by
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 from fleetfed.shared.wire.update import UpdateExtension, Usage
 from fleetfed_testing.lone_gateway import FLEET, Authority
@@ -459,6 +460,10 @@ class World:
         """The plan that is published now."""
         plan, head = self.opened(Plan, self.sent.retained[self.topics.broadcast(Broadcast.PLAN)])
         return plan, head.hash, ring_of(plan, small_model()[1])
+
+    def quarantined(self) -> frozenset[str]:
+        """The devices that the published plan leaves out."""
+        return quarantined_by(self.plan()[0], self.sent.retained.get(self.topics.broadcast(Broadcast.QUARANTINE), b""))
 
     def end(self) -> RoundEnd:
         """The last round end that was published."""
