@@ -70,6 +70,10 @@ test-all: $(VENV)/.dev ## Run every suite, and write a table of the results to r
 test-slow: $(VENV)/.dev | .brokers ## Run the slow tests: whole fleets, other brokers, long simulations
 	$(BIN)/python -m pytest $(PARALLEL) -m "slow and not tensorflow and not docker and not emulated"
 
+.PHONY: soak
+soak: $(VENV)/.dev ## Search the simulated fleet exhaustively for faults; takes hours
+	FLEETFED_SOAK=1 $(BIN)/python -m pytest $(PARALLEL) -m slow tests/simulation/test_random.py tests/simulation/test_every_step.py
+
 # Each in one process: the tests share one fleet.
 .PHONY: test-docker test-containers test-ansible
 test-docker: test-containers test-ansible

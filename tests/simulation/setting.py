@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+import os
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -61,3 +62,6 @@ SPLIT = Setting(7, _SPLIT)
 BUCKETS = Setting(8, {**_SPLIT, "bucket": 2})
 """The third site has two buckets when all are there."""
 HELPED = Setting(7, {**_SPLIT, "seed_holders": 2})
+
+SOAK = bool(os.environ.get("FLEETFED_SOAK"))
+"""Whether the slow searches are exhaustive, which takes hours (`make soak`). Otherwise they take a sample."""

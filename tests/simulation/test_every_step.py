@@ -21,7 +21,7 @@ from tests.simulation.ops import (
     StartRound,
     all_train,
 )
-from tests.simulation.setting import BUCKETS, HELPED, PLAIN, SPLIT, Setting
+from tests.simulation.setting import BUCKETS, HELPED, PLAIN, SOAK, SPLIT, Setting
 from tests.simulation.world import world
 
 STEPS = {PLAIN: 170, SPLIT: 180, BUCKETS: 190, HELPED: 200}
@@ -70,6 +70,6 @@ def test_death_at_some_steps(setting: Setting, stride: int) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("setting", STEPS, ids=["plain", "split", "buckets", "helped"])
-def test_death_at_every_step(setting: Setting) -> None:
-    for operations in deaths(setting, 1 if setting is PLAIN else 3):
+def test_death_at_many_steps(setting: Setting) -> None:
+    for operations in deaths(setting, (1 if setting is PLAIN else 3) * (1 if SOAK else 29)):
         check(setting, operations)

@@ -7,7 +7,7 @@ from hypothesis import HealthCheck, Phase, given, note, settings
 from hypothesis import strategies as st
 
 from tests.simulation.ops import Op, StartRound, operations
-from tests.simulation.setting import BUCKETS, HELPED, PLAIN, SPLIT
+from tests.simulation.setting import BUCKETS, HELPED, PLAIN, SOAK, SPLIT
 from tests.simulation.world import simulate
 
 _SETTINGS = {"plain": PLAIN, "split": SPLIT, "buckets": BUCKETS, "helped": HELPED}
@@ -39,4 +39,4 @@ def test_random_operations(name: str, runs: int) -> None:
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("name", _SETTINGS)
 def test_many_random_operations(name: str) -> None:
-    run(name, 1500, derandomize=False, print_blob=True)
+    run(name, 1500 if SOAK else 25, derandomize=not SOAK, print_blob=True)
