@@ -44,7 +44,14 @@ from fleetfed.shared.wire.messages import Life, Mode, Presence
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 
 # In the order in which a device does it, so that a plan meets its cosignature.
-BROADCASTS = (Broadcast.REVOKED, Broadcast.TRUST, Broadcast.NODE, Broadcast.MODEL, Broadcast.COSIGN, Broadcast.PLAN)
+BROADCASTS = (
+    Broadcast.REVOKED_SHORT,
+    Broadcast.TRUST,
+    Broadcast.NODE,
+    Broadcast.MODEL,
+    Broadcast.COSIGN,
+    Broadcast.PLAN,
+)
 _NO_DELTA = np.empty(0, dtype=np.float32)
 _AT_ONCE = 16
 """Sessions that a process opens at a time."""

@@ -24,14 +24,15 @@ from fleetfed.shared.trust.waiting import RETRYABLE, PendingBroadcasts
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import MessageKind, parse_head
 from fleetfed.shared.wire.masking import Cosign, suite_of
-from fleetfed.shared.wire.messages import Life, Manifest, Plan, Presence, Receipt, Revocations, RoundEnd
+from fleetfed.shared.wire.messages import NO_MESSAGE, Life, Manifest, Plan, Presence, Receipt, RoundEnd
 from fleetfed.shared.wire.presence import read_presence
 from fleetfed.shared.wire.results import Results
+from fleetfed.shared.wire.revocations import parse_revoked_head
 from fleetfed.shared.wire.selection import narrow, split_fraction
 from fleetfed.shared.wire.topics import BlobTopic, Broadcast, BroadcastTopic, MemberTopic, Topic, Verb, parse
 
 BROADCASTS: Final = (
-    Broadcast.REVOKED,
+    Broadcast.REVOKED_SHORT,
     Broadcast.TRUST,
     Broadcast.NODE,
     Broadcast.MODEL,
@@ -51,6 +52,7 @@ class DeviceReceiver:
         verifier: trusts the fleet's authority.
         certificate: this device's own.
         on_revocations: makes a new revocation list durable, as it was signed.
+        on_revoked: makes the gateway's receipt durable that says that this device is revoked, as it was signed.
         on_trust_bundle: checks and stores a bundle of trust metadata.
 
     Attributes:
@@ -64,13 +66,16 @@ class DeviceReceiver:
         certificate: Certificate,
         *,
         on_revocations: Callable[[bytes], None],
+        on_revoked: Callable[[bytes], None] = lambda _: None,
         on_trust_bundle: Callable[[bytes], None] = lambda _: None,
     ) -> None:
         self._verifier = verifier
         self.certificate = certificate
         self.node: Presence | None = None
         self._on_revocations = on_revocations
+        self._on_revoked = on_revoked
         self._on_trust_bundle = on_trust_bundle
+        self._told_revoked: tuple[int, int] | None = None
         self._waiting = PendingBroadcasts()
         self._trust_received = False
 
@@ -110,6 +115,28 @@ class DeviceReceiver:
             return event
         return self._verify(where, payload, now, retained=retained)
 
+    @property
+    def is_revoked(self) -> bool:
+        """Whether this device's certificate is revoked. The gateway's word holds until there is a newer list."""
+        own, listed, told = self.certificate.serial, self._verifier.revocations, self._told_revoked
+        return own in listed.serials or (told is not None and told[0] == own and told[1] >= listed.version)
+
+    @property
+    def must_ask_if_revoked(self) -> bool:
+        """Whether the gateway's word is older than the list in force; it repeats its word after a presence."""
+        told = self._told_revoked
+        return told is not None and told[0] == self.certificate.serial and not self.is_revoked
+
+    def restore_revoked(self, payload: bytes) -> None:
+        """Take a receipt again that ``on_revoked`` made durable; it is checked as of its issue.
+
+        Raises:
+            RemoteProtocolError: it is damaged.
+        """
+        issued = parse_head(payload).header.issued_at
+        receipt, _, _ = self._verifier.open(payload, Receipt, kind=MessageKind.RECEIPT, now=issued)
+        self._told_revoked = parse_revoked_head(receipt.head)
+
     def take_ready(self) -> list[tuple[str, bytes]]:
         """Return topic and payload of broadcasts to check again, since trust metadata or revocations arrived."""
         return self._waiting.ready()
@@ -136,6 +163,9 @@ class DeviceReceiver:
             ):
                 receipt, head, by = verifier.open(payload, Receipt, kind=MessageKind.RECEIPT, now=now)
                 self._check_node(by, "a receipt")
+                if receipt.message_id == NO_MESSAGE and receipt.reason is RejectReason.REVOKED:
+                    self._receive_revoked(receipt, payload)
+                    return None
                 return ReceiptArrived(receipt, head.header.issued_at)
             case BroadcastTopic(what=Broadcast.RESULTS) | MemberTopic(member=self.certificate.id, verb=Verb.RECEIPT):
                 results, _, by = verifier.open(payload, Results, kind=MessageKind.RESULTS, now=now)
@@ -144,8 +174,8 @@ class DeviceReceiver:
             case BroadcastTopic(what=Broadcast.NODE):
                 self.node = read_presence(payload)
                 return NodeReady(retained) if self.node.life is Life.READY else None
-            case BroadcastTopic(what=Broadcast.REVOKED):
-                lists, _, by = verifier.open(payload, Revocations, kind=MessageKind.REVOCATIONS, now=now)
+            case BroadcastTopic(what=Broadcast.REVOKED_SHORT):
+                lists, by = verifier.open_revocations(payload, now=now, short=True)
                 if verifier.revoke(lists, by=by):
                     self._on_revocations(payload)
                     self._waiting.prerequisite_arrived()
@@ -155,6 +185,12 @@ class DeviceReceiver:
                 self._waiting.prerequisite_arrived()
                 self._on_trust_bundle(payload)
         return None
+
+    def _receive_revoked(self, receipt: Receipt, payload: bytes) -> None:
+        told = parse_revoked_head(receipt.head)
+        if told[0] == self.certificate.serial and (self._told_revoked is None or told > self._told_revoked):
+            self._told_revoked = told
+            self._on_revoked(payload)
 
     def _receive_plan(self, payload: bytes, now: int) -> PlanArrived | RoundEnded:
         payload, fraction = split_fraction(payload)
@@ -189,7 +225,7 @@ class DeviceReceiver:
         """Check a verified plan against the pinned policy, and the keys that it names."""
         floor = self._verifier.policy.privacy
         try:
-            if self.certificate.serial in self._verifier.revocations.serials:
+            if self.is_revoked:
                 detail = f"the certificate of {self.certificate.id} is revoked; issue a new identity for this device"
                 raise RemoteProtocolError(RejectReason.REVOKED, detail)
             self._verifier.check_plan(signed.plan, now=now)

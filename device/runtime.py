@@ -135,6 +135,7 @@ class DeviceRuntime:
             verifier,
             identity.certificate,
             on_revocations=self._on_revocations,
+            on_revoked=self._on_revoked,
             on_trust_bundle=self._on_trust_bundle,
         )
         if self._trust.trust is not None:
@@ -637,7 +638,13 @@ class DeviceRuntime:
 
     def _on_revocations(self, message: bytes) -> None:
         self._store.save_revocations(message)
-        # The list may name this device.
+        self._status.mark_changed()
+        if self._receiver.must_ask_if_revoked:
+            self._announce()
+
+    def _on_revoked(self, receipt: bytes) -> None:
+        # The broker may never admit this device again, so its status must give the reason after a restart, too.
+        self._store.save_own_revocation(receipt)
         self._status.mark_changed()
 
     def _on_trust_bundle(self, data: bytes) -> None:
@@ -666,11 +673,14 @@ class DeviceRuntime:
         self._session.subscribe(*map(self._topics.broadcast, BROADCASTS))
 
     def _load_revocations(self) -> None:
-        kept = self._store.revocations()
-        if kept is None:
-            return
         try:
-            self._verifier.restore(kept, now=self._clock())
+            if (receipt := self._store.own_revocation()) is not None:
+                self._receiver.restore_revoked(receipt)
+        except RemoteProtocolError as error:
+            _log.warning("the receipt of a revocation on disk is ignored; the gateway sends a new one: %s", error)
+        try:
+            if (kept := self._store.revocations()) is not None:
+                self._verifier.restore(kept, now=self._clock(), short=True)
         except RemoteProtocolError as error:
             _log.warning("the revocation list on disk is damaged and ignored; the gateway sends a new one: %s", error)
 
@@ -719,7 +729,7 @@ class DeviceRuntime:
         """Return why the device cannot take part now; empty if it can."""
         if self._failure:
             return f"stopped by an error: {self._failure}"
-        if self._certificate.serial in self._verifier.revocations.serials:
+        if self._receiver.is_revoked:
             return "this device's own certificate was revoked: issue a new identity"
         if not self._sender.online:
             return not_connected("the broker", self._session.trouble.cause)

@@ -71,7 +71,7 @@ _LEDGER_LOST: Final = (
 )
 _RESTART: Final = "restart the device, which then discards the file"
 _NO_BOUND: Final = StepBound()
-_REPLACEABLE: Final = ("record", "models", "cards", "parts", "answers", "revoked", "optimizer.bin")
+_REPLACEABLE: Final = ("record", "models", "cards", "parts", "answers", "revoked", "revoked-own", "optimizer.bin")
 """What is discarded of a state directory of another format. The ledger stays, and so does the applications' model."""
 
 
@@ -397,8 +397,19 @@ class DeviceStore:
 
     def revocations(self) -> bytes | None:
         """Return the revocation list that was stored last; None if there is none."""
+        return self._read_if_present("revoked")
+
+    def save_own_revocation(self, receipt: bytes) -> None:
+        """Store the gateway's verified receipt that says that this device is revoked, as it was signed."""
+        self._replace(self.directory / "revoked-own", receipt)
+
+    def own_revocation(self) -> bytes | None:
+        """Return what `save_own_revocation` stored last; None if there is none."""
+        return self._read_if_present("revoked-own")
+
+    def _read_if_present(self, name: str) -> bytes | None:
         try:
-            return (self.directory / "revoked").read_bytes()
+            return (self.directory / name).read_bytes()
         except FileNotFoundError:
             return None
 

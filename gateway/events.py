@@ -276,6 +276,7 @@ class RevocationsChanged:
     """A newer revocation list came into force."""
 
     serials: frozenset[int]
+    version: int = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -575,6 +576,15 @@ class TellQuarantined:
 
 
 @dataclass(frozen=True, slots=True)
+class TellRevoked:
+    """Tell one device that the revocation list with this version names its certificate."""
+
+    device: str
+    serial: int
+    version: int
+
+
+@dataclass(frozen=True, slots=True)
 class PublishResults:
     """Sign the results of the last rounds, and publish them at the site, retained."""
 
@@ -636,6 +646,7 @@ Instruction = (
     | RelayCommit
     | RelayPlan
     | TellQuarantined
+    | TellRevoked
     | PublishResults
     | PublishDevices
     | PublishCensus

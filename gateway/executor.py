@@ -39,6 +39,7 @@ from fleetfed.shared.wire.masking import Cosign
 from fleetfed.shared.wire.messages import NO_MESSAGE, Proposal, Receipt, Reveal
 from fleetfed.shared.wire.quarantine import encode_quarantine
 from fleetfed.shared.wire.results import Results
+from fleetfed.shared.wire.revocations import revoked_head
 from fleetfed.shared.wire.selection import split_fraction
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 
@@ -350,6 +351,9 @@ class InstructionExecutor:
             case ev.PublishCensus(census):
                 signed = self._sign(MessageKind.CENSUS, census).encode()
                 self._above.retain(self._topic_above(Verb.CENSUS), signed)
+            case ev.TellRevoked(device, serial, version):
+                head = revoked_head(serial, version)
+                self.send_receipt(MemberKind.DEVICE, device, MessageId(NO_MESSAGE), head, RejectReason.REVOKED)
             case ev.PublishDevices(devices):
                 self._publish_devices(devices)
             case ev.CountRejection(what, reason, detail, alarm):

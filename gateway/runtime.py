@@ -54,6 +54,7 @@ from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import Life, Need
 from fleetfed.shared.wire.presence import format_mismatch
+from fleetfed.shared.wire.revocations import short_list
 from fleetfed.shared.wire.topics import CLOUD_SITE, UPSTREAM_BROADCASTS, Broadcast, MemberKind, SiteTopics, Verb
 
 _log = logging.getLogger(__name__)
@@ -192,12 +193,10 @@ class Gateway(Service):
         self._timer_changed = asyncio.Event()
         self._deadline: int | None = None
         self._site_connected = asyncio.Event()
-        for what, raw in (
-            (Broadcast.REVOKED, self.receiver.load_revocations(state / "revoked.bin")),
-            (Broadcast.TRUST, self.trust.bundle),
-        ):
-            if raw:
-                self._below.retain(self.site.broadcast(what), raw)
+        if revoked := self.receiver.load_revocations(state / "revoked.bin"):
+            self._relay_revocations(revoked)
+        if self.trust.bundle:
+            self._below.retain(self.site.broadcast(Broadcast.TRUST), self.trust.bundle)
         with self._closing_on_error():
             self._restore(stored)
 
@@ -214,7 +213,7 @@ class Gateway(Service):
         served = self.relay.served_now()
         if served is not None:
             self.machine.handle(served, self.clock())
-        self.machine.handle(ev.RevocationsChanged(serials=frozenset(self._verifier.revocations.serials)), self.clock())
+        self.machine.handle(self._revocations_in_force(), self.clock())
         if stored.record is None:
             return
         try:
@@ -423,8 +422,16 @@ class Gateway(Service):
 
     def _on_revocations(self, raw: bytes) -> None:
         write_atomic(self.config.state / "revoked.bin", raw)
+        self._relay_revocations(raw)
+        self._handle(self._revocations_in_force())
+
+    def _relay_revocations(self, raw: bytes) -> None:
         self._below.retain(self.site.broadcast(Broadcast.REVOKED), raw)
-        self._handle(ev.RevocationsChanged(serials=frozenset(self._verifier.revocations.serials)))
+        self._below.retain(self.site.broadcast(Broadcast.REVOKED_SHORT), short_list(raw))
+
+    def _revocations_in_force(self) -> ev.RevocationsChanged:
+        listed = self._verifier.revocations
+        return ev.RevocationsChanged(serials=frozenset(listed.serials), version=listed.version)
 
     def _on_trust_metadata(self, raw: bytes) -> bool:
         try:

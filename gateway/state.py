@@ -6,6 +6,7 @@ Rules (docs/protocol.md, Gateway):
   served there; until then it waits (``waiting``).
 - Where a plan selects more devices than one sum holds, it is published with a narrower selection.
 - A quarantined device is told so alone: before the plan is published, and when it becomes ready during the round.
+- A revoked device is told so alone: when the list arrives, and after each later presence.
 - A later plan, or the end of the round, ends the round at once, and its journal is deleted. The results of the last
   rounds are kept (`results`), since their devices may have been away.
 - The highest round is stored for each coordinator's key. When the owners remove a key, its rounds and its counter are
@@ -31,7 +32,7 @@ from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.on_demand import Workload
 from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.envelope import Digest, Head
-from fleetfed.shared.wire.messages import Census, Life, Training
+from fleetfed.shared.wire.messages import Census, Life, Presence, Training
 from fleetfed.shared.wire.results import Results
 from fleetfed.shared.wire.selection import fraction_with_room, narrow, with_fraction
 from fleetfed.shared.wire.topics import MemberKind
@@ -118,7 +119,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         self._early_commit: ev.CommitArrived | None = None
         self._published = b""
         self._published_results = Results()
-        self._serials: frozenset[int] = frozenset()
+        self._revocations = ev.RevocationsChanged(serials=frozenset())
         self._connected = False
         self._task: tuple[Training, int] | None = None
         self._census: Census | None = None
@@ -386,7 +387,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             now=now,
             connected=self._connected,
         )
-        self.round.handle(ev.RevocationsChanged(serials=self._serials), now)
+        self.round.handle(self._revocations, now)
         self.state = GatewayState.ROUND
         return self.round
 
@@ -478,7 +479,9 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             case ev.PresenceArrived(member=member, kind=kind, presence=presence):
                 news = self.members.take_presence(kind, member, presence, now=now)
                 # A device repeats its presence when it may have missed a message.
-                told = self._tell_quarantined([member] if kind is MemberKind.DEVICE else [])
+                told: list[ev.Instruction] = []
+                if kind is MemberKind.DEVICE and presence is not None:
+                    told = [*self._tell_quarantined([member]), *self._tell_revoked(member, presence)]
                 if not news:
                     return told
                 self._schedule_census(now)
@@ -524,9 +527,17 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         self._census, self._census_sent = census, now
         return [ev.PublishCensus(census)]
 
+    def _tell_revoked(self, device: str, presence: Presence) -> list[ev.Instruction]:
+        """Tell a device that is not gone if its certificate is revoked: the short list does not name it."""
+        if presence.serial not in self._revocations.serials or presence.life in (Life.LOST, Life.DISCONNECTED):
+            return []
+        return [ev.TellRevoked(device, presence.serial, self._revocations.version)]
+
     def _apply_revocations(self, event: ev.RevocationsChanged, now: int) -> list[ev.Instruction]:
-        self._serials = event.serials
+        self._revocations = event
         out = self._to_round(event, now)
+        for name, device in self.members.devices():
+            out += self._tell_revoked(name, device.presence)
         for kind, member in self.members.revoke(event.serials):
             self._schedule_census(now)
             self.listing.schedule(now)

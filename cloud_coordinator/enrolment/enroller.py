@@ -36,6 +36,7 @@ from fleetfed.shared.wire.enrolment import SPENT_ALL, TOKEN_SIZE, EnrolAnswer, E
 from fleetfed.shared.wire.envelope import MessageKind, decode_message, key_id
 from fleetfed.shared.wire.limits import MAX_REVOKED
 from fleetfed.shared.wire.messages import Revocations
+from fleetfed.shared.wire.revocations import extension_of
 from fleetfed.shared.wire.topics import CLOUD_SITE, check_id
 
 CRL_DAYS: Final = 30
@@ -383,9 +384,9 @@ class Enroller:
         if len(serials) > MAX_REVOKED:
             raise ConfigError(f"{len(serials)} revoked serials: a list has room for {MAX_REVOKED}")
         signer = self.identity.signer(sequence=lambda: self._count("sequence"), randomness=os.urandom)
-        message = signer.sign(
-            MessageKind.REVOCATIONS, Revocations(version=newest + 1, serials=serials), now=now
-        ).encode()
+        needed = tuple(sorted({serial for each in known for serial in each.for_devices}.intersection(serials)))
+        body = Revocations(version=newest + 1, serials=serials, for_devices=needed)
+        message = signer.sign(MessageKind.REVOCATIONS, body, now=now, extension=extension_of(body)).encode()
         self._store.put_fact("revocations", message)
         return message
 

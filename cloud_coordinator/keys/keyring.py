@@ -36,7 +36,7 @@ from fleetfed.shared.errors import ConfigError, LocalProtocolError, RemoteProtoc
 from fleetfed.shared.files import write_atomic
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.trust import certificates, enrolment
-from fleetfed.shared.trust.certificates import Certificate, Role
+from fleetfed.shared.trust.certificates import SERIALS, Certificate, Role
 from fleetfed.shared.trust.identity import TLS_DIRECTORY, Identity
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.sequence import SequenceFile
@@ -44,6 +44,7 @@ from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.trust.verifier import Authority
 from fleetfed.shared.wire.envelope import MessageKind, decode_message
 from fleetfed.shared.wire.messages import Revocations
+from fleetfed.shared.wire.revocations import extension_of
 from fleetfed.shared.wire.topics import CLOUD_SITE, check_id
 
 _AUTHORITY_DAYS: Final = 20 * 365
@@ -389,14 +390,18 @@ class Keyring:
         expired = {m.serial for m in members if m.not_after <= now}
         listed = {serial for each in known for serial in each.serials} - expired
         serials = tuple(sorted(own | listed))
+        # Enrolment services certify devices alone. A serial number that this register has lost may be a gateway's.
+        devices = {m.serial for m in members if m.role is MemberRole.DEVICE}
+        needed = tuple(serial for serial in serials if serial < SERIALS and serial not in devices)
         newest = max(known, key=lambda each: each.version, default=Revocations(version=1))
         if not void and not listed:
             return
-        if self.revocations() is not None and newest == self._listed() and newest.serials == serials:
+        if newest == self._listed() and (newest.serials, newest.for_devices) == (serials, needed):
             return
         # Members ignore a list whose version they know, so the version must be above every published one.
         version = newest.version + 1 if known else 1
-        message = self._signer().sign(MessageKind.REVOCATIONS, Revocations(version=version, serials=serials), now=now)
+        body = Revocations(version=version, serials=serials, for_devices=needed)
+        message = self._signer().sign(MessageKind.REVOCATIONS, body, now=now, extension=extension_of(body))
         write_atomic(self.directory / "revocations.bin", message.encode())
 
     def _signer(self) -> Signer:

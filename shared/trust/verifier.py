@@ -21,7 +21,9 @@ from fleetfed.shared.trust import certificates
 from fleetfed.shared.trust.certificates import Certificate, Role
 from fleetfed.shared.trust.keys import signature_is_good
 from fleetfed.shared.trust.policy import Policy, check_plan
+from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import (
+    MAX_EXTENSION,
     Head,
     KeyId,
     MessageKind,
@@ -179,13 +181,31 @@ class Verifier:
             every = self._revoked.union(revocations.serials)
             if len(every) > 2 * MAX_REVOKED:
                 raise RemoteProtocolError(RejectReason.TOO_LARGE, f"{len(every)} revoked serials in all")
-            revocations = replace(revocations, serials=tuple(sorted(every)))
+            needed = every.intersection((*self._revocations.for_devices, *revocations.for_devices))
+            revocations = replace(revocations, serials=tuple(sorted(every)), for_devices=tuple(sorted(needed)))
         self._revocations = revocations
         self._revoked = frozenset(revocations.serials)
         self._have_list = True
         return True
 
-    def restore(self, data: bytes, *, now: int) -> None:
+    def open_revocations(self, data: bytes, *, now: int, short: bool = False) -> tuple[Revocations, Certificate]:
+        """Verify a revocation list; return it and its signer.
+
+        Args:
+            data: the message, as signed.
+            now: unix milliseconds.
+            short: whether its head alone is enough (`fleetfed.shared.wire.revocations`), which it is only for devices.
+
+        Raises:
+            RemoteProtocolError: the first check that fails.
+        """
+        head = parse_head(data)
+        by = self.head(head, kind=MessageKind.REVOCATIONS, now=now)
+        if short and len(data) == head.size:
+            return codec.decode(Revocations, head.extension, limit=MAX_EXTENSION), by
+        return decode_signed(Revocations, head.header, memoryview(data)[head.size :]), by
+
+    def restore(self, data: bytes, *, now: int, short: bool = False) -> None:
         """Put a list in force again that was verified when it was kept.
 
         It is checked as of its issue: whether the clock is right yet, or the authority's certificate has expired since,
@@ -194,12 +214,13 @@ class Verifier:
         Args:
             data: the message, as signed.
             now: unix milliseconds; for a list that does not say when it was issued.
+            short: as for `open_revocations`.
 
         Raises:
             RemoteProtocolError: it is damaged, or another fleet's.
         """
         issued = parse_head(data).header.issued_at
-        revocations, _, by = self.open(data, Revocations, kind=MessageKind.REVOCATIONS, now=issued or now)
+        revocations, by = self.open_revocations(data, now=issued or now, short=short)
         self.revoke(revocations, by=by)
 
     def certificate(self, encoded: bytes, *, now: int) -> Certificate:

@@ -462,7 +462,8 @@ class Receipt:
     An accepted message is durable at the tier that says so; its sender may forget it.
 
     With a ``message_id`` of zeros and the reason ``quarantined``, a gateway tells a device that the plan with the hash
-    ``head`` leaves it out.
+    ``head`` leaves it out. With the reason ``revoked``, it tells the device of its revocation
+    (`revocations.revoked_head`).
 
     Attributes:
         held: with the reason ``incomplete``, the bytes from the message's start that need not be sent again.
@@ -687,10 +688,15 @@ class Held:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Revocations:
-    """Serial numbers that are void. Signed by the authority, retained; ``version`` never decreases."""
+    """Serial numbers that are void. Signed by the authority, retained; ``version`` never decreases.
+
+    Attributes:
+        for_devices: those of ``serials`` that are not known to be devices'; the short list has these alone.
+    """
 
     version: Positive
     serials: Annotated[tuple[Count, ...], Length(0, limits.MAX_REVOKED)] = ()
+    for_devices: Annotated[tuple[Count, ...], Length(0, limits.MAX_REVOKED)] = ()
 
 
 # --- Control ---------------------------------------------------------------------------------------------------------

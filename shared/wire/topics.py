@@ -116,7 +116,9 @@ class Broadcast(StrEnum):
     TRUST = "trust"
     """The fleet's trust metadata: root, timestamp, snapshot, targets, policy (each signed for itself)."""
     REVOKED = "revoked"
-    """The authority's signed revocation list."""
+    """The authority's signed revocation list; devices do not subscribe to it."""
+    REVOKED_SHORT = "revoked-short"
+    """The head of the revocation list, which has the entries that devices need (sites of gateways only)."""
     STATUS = "status"
     """The coordinator's signed status, for monitoring (site ``_`` only)."""
 

@@ -17,7 +17,18 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import MessageKind
-from fleetfed.shared.wire.messages import Life, Outcome, Plan, Presence, Quantization, Receipt, Revocations, RoundEnd
+from fleetfed.shared.wire.messages import (
+    NO_MESSAGE,
+    Life,
+    Outcome,
+    Plan,
+    Presence,
+    Quantization,
+    Receipt,
+    Revocations,
+    RoundEnd,
+)
+from fleetfed.shared.wire.revocations import extension_of, revoked_head, short_list
 
 NOW = unix_ms()
 AUTHORITY = Authority()
@@ -111,7 +122,7 @@ _WHOLE = plan_message()
 
 
 @settings(max_examples=300, deadline=None)
-@given(data=st.data(), topic=st.sampled_from(["b/plan", "b/model", "b/revoked", "b/node", "d/d-1/dn/receipt"]))
+@given(data=st.data(), topic=st.sampled_from(["b/plan", "b/model", "b/revoked-short", "b/node", "d/d-1/dn/receipt"]))
 def test_bytes_are_an_event_or_a_refusal(data: Any, topic: str) -> None:
     """Cut, flipped or made up: parsed, refused with a reason, or nothing; never anything else, never believed."""
     payload = bytearray(_WHOLE)
@@ -133,10 +144,54 @@ def test_a_revoked_device_does_not_train_for_nothing() -> None:
     authority = signer_of(AUTHORITY.member(Role.AUTHORITY, "authority", "_"))
     body = Revocations(version=1, serials=(DEVICE.certificate.serial,))
     device = receiver()
-    device.receive(f"{ROOT}/b/revoked", authority.sign(MessageKind.REVOCATIONS, body, now=NOW).encode(), NOW)
+    device.receive(f"{ROOT}/b/revoked-short", authority.sign(MessageKind.REVOCATIONS, body, now=NOW).encode(), NOW)
     verdict = device.receive(f"{ROOT}/b/plan", plan_message(), NOW).verdict
     assert verdict.reason is RejectReason.REVOKED
     assert "issue a new identity" in verdict.detail
+
+
+def signed_list(version: int, *, devices: int = 0, others: tuple[int, ...] = (), claimed: int = 0) -> bytes:
+    body = Revocations(version=version, serials=(*others, *range(10**6, 10**6 + devices)), for_devices=others)
+    extension = extension_of(dataclasses.replace(body, version=claimed or version))
+    authority = signer_of(AUTHORITY.member(Role.AUTHORITY, "authority", "_"))
+    return authority.sign(MessageKind.REVOCATIONS, body, now=NOW, extension=extension).encode()
+
+
+def test_the_short_list_does_not_grow_with_revoked_devices_and_cannot_be_rolled_back() -> None:
+    others = (COORDINATOR.certificate.serial,)
+    few, many = (short_list(signed_list(3, devices=count, others=others)) for count in (1, 10_000))
+    assert len(few) == len(many)
+    device = receiver()
+    device.receive(f"{ROOT}/b/revoked-short", many, NOW)
+    for topic, payload, reason in (
+        ("b/revoked-short", short_list(signed_list(2)), RejectReason.REPLAYED),
+        ("b/revoked-short", many.replace(b"version\x03", b"version\x04"), RejectReason.BAD_SIGNATURE),
+        ("b/plan", plan_message(), RejectReason.REVOKED),
+    ):
+        with pytest.raises(RemoteProtocolError) as caught:
+            device.receive(f"{ROOT}/{topic}", payload, NOW)
+        assert caught.value.reason is reason
+
+
+def test_a_list_is_relayed_whole_if_its_head_lacks_room_or_disagrees_with_its_body() -> None:
+    for message in (signed_list(2, others=tuple(range(1000, 3000))), signed_list(2, claimed=9)):
+        assert short_list(message) == message
+
+
+def test_the_gateways_word_of_a_revocation_holds_for_one_certificate_until_a_newer_list() -> None:
+    device = receiver()
+
+    def tell(serial: int, version: int) -> None:
+        body = Receipt(message_id=NO_MESSAGE, head=revoked_head(serial, version), reason=RejectReason.REVOKED)
+        device.receive(f"{ROOT}/d/d-1/dn/receipt", GATEWAY.sign(MessageKind.RECEIPT, body, now=NOW).encode(), NOW)
+
+    tell(DEVICE.certificate.serial + 1, 2)
+    assert not device.is_revoked
+    tell(DEVICE.certificate.serial, 2)
+    device.receive(f"{ROOT}/b/revoked-short", short_list(signed_list(2)), NOW)
+    assert device.receive(f"{ROOT}/b/plan", plan_message(), NOW).verdict.reason is RejectReason.REVOKED
+    device.receive(f"{ROOT}/b/revoked-short", short_list(signed_list(3)), NOW)
+    assert (device.is_revoked, device.must_ask_if_revoked) == (False, True)
 
 
 def test_a_kept_revocation_list_is_in_force_before_the_clock_is_right() -> None:
@@ -144,7 +199,7 @@ def test_a_kept_revocation_list_is_in_force_before_the_clock_is_right() -> None:
     body = Revocations(version=1, serials=(COORDINATOR.certificate.serial,))
     kept: list[bytes] = []
     before = DeviceReceiver(DEVICE.verifier(), DEVICE.certificate, on_revocations=kept.append)
-    before.receive(f"{ROOT}/b/revoked", authority.sign(MessageKind.REVOCATIONS, body, now=NOW).encode(), NOW)
+    before.receive(f"{ROOT}/b/revoked-short", authority.sign(MessageKind.REVOCATIONS, body, now=NOW).encode(), NOW)
     verifier = DEVICE.verifier()
     verifier.restore(kept[0], now=0)
     after = DeviceReceiver(verifier, DEVICE.certificate, on_revocations=kept.append)

@@ -38,17 +38,20 @@ from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.envelope import Head, MessageKind
 from fleetfed.shared.wire.masking import SealKey
 from fleetfed.shared.wire.messages import (
+    NO_MESSAGE,
     DeclineReason,
     Eligibility,
     Life,
     Outcome,
     Quantization,
+    Receipt,
     Revocations,
     Training,
     Weighting,
 )
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
-from fleetfed.shared.wire.topics import Broadcast
+from fleetfed.shared.wire.revocations import extension_of, revoked_head
+from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
 from fleetfed.shared.wire.update import UpdateExtension
 
 
@@ -514,7 +517,7 @@ def test_a_revoked_coordinator_is_not_believed_also_after_a_restart(site: Site) 
     site.next_plan()
     site.wait_status(lambda s: s["rejected"].get("revoked") == 1)
     stop()
-    site.gateway.session.publish(site.gateway.topics.broadcast(Broadcast.REVOKED), b"", retain=True)
+    site.gateway.session.publish(site.gateway.topics.broadcast(Broadcast.REVOKED_SHORT), b"", retain=True)
     site.thread()
     # The manifest and the plan, both retained.
     site.wait_status(lambda s: s["rejected"].get("revoked", 0) >= 3)
@@ -523,7 +526,7 @@ def test_a_revoked_coordinator_is_not_believed_also_after_a_restart(site: Site) 
 
 @pytest.mark.parametrize("renewed", [False, True])
 def test_a_revoked_device_says_so_and_trains_no_more(site: Site, renewed: bool) -> None:
-    site.thread()
+    stop = site.thread()
     site.publish_model()
     site.wait_status(lambda s: s["model_version"] == 1 and not s["obstacle"])
     serial = site.device.certificate.serial
@@ -531,10 +534,17 @@ def test_a_revoked_device_says_so_and_trains_no_more(site: Site, renewed: bool) 
         serial += 1000
         site.runtime._queue.put(CertificateRenewed(_renewed(site, serial)))
         site.gateway.wait(lambda: site.gateway.presence["d-1"].serial == serial)
-    _revoke(site, serial)
+    body = Receipt(message_id=NO_MESSAGE, head=revoked_head(serial, 2), reason=RejectReason.REVOKED)
+    word = site.gateway.signer.sign(MessageKind.RECEIPT, body, now=unix_ms()).encode()
+    site.gateway.session.publish(site.gateway.topics.down(MemberKind.DEVICE, "d-1", Verb.RECEIPT), word)
     site.wait_status(lambda s: "own certificate was revoked" in s["obstacle"])
     site.next_plan()
     site.wait_status(lambda s: s["rejected"].get("revoked") == 1)
+    if not renewed:
+        stop()
+        site.thread()
+        site.next_plan()
+        site.wait_status(lambda s: s["rejected"].get("revoked", 0) >= 2)
     assert site.gateway.updates == []
 
 
@@ -547,8 +557,9 @@ def _renewed(site: Site, serial: int) -> Identity:
 
 def _revoke(site: Site, serial: int) -> None:
     signer = signer_of(_as_authority(site.authority))
-    message = signer.sign(MessageKind.REVOCATIONS, Revocations(version=2, serials=(serial,)), now=unix_ms())
-    site.gateway.publish(site.gateway.topics.broadcast(Broadcast.REVOKED), message.encode())
+    body = Revocations(version=2, serials=(serial,), for_devices=(serial,))
+    message = signer.sign(MessageKind.REVOCATIONS, body, now=unix_ms(), extension=extension_of(body))
+    site.gateway.publish(site.gateway.topics.broadcast(Broadcast.REVOKED_SHORT), message.head.encode())
 
 
 def _as_authority(authority: Authority) -> Any:

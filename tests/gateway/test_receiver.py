@@ -21,6 +21,7 @@ from fleetfed.shared.wire.chunks import split
 from fleetfed.shared.wire.compression import compress, decompress
 from fleetfed.shared.wire.envelope import Digest, MessageKind
 from fleetfed.shared.wire.messages import Life, Plan
+from fleetfed.shared.wire.revocations import revoked_head, short_list
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
 
 DEVICE = "d-evil"
@@ -159,6 +160,22 @@ async def test_a_revoked_device(scene: Scene) -> None:
     scene.gateway.receiver.receive(topic, fleet.revocations(2, (serial,)))
     scene.gateway.update(DEVICE, message)
     await scene.refused(RejectReason.REVOKED, receipt=False)
+
+
+async def test_a_revoked_device_is_told_alone_and_again_after_its_next_presence(gateway: GatewayHarness) -> None:
+    gateway.present("d-good", serial=6)
+    gateway.present(DEVICE, serial=7)
+    gateway.receiver.receive(gateway.upstream.broadcast(Broadcast.REVOKED), gateway.fleet.revocations(2, (7,)))
+    gateway.present(DEVICE, serial=7)
+    await gateway.quiet()
+    assert [(each.reason, each.head) for each in gateway.receipts(DEVICE)] == [("revoked", revoked_head(7, 2))] * 2
+    assert not gateway.receipts("d-good")
+
+
+async def test_the_short_revocation_list_is_not_enough_for_a_gateway(gateway: GatewayHarness) -> None:
+    short = short_list(gateway.fleet.revocations(2, (7,)))
+    gateway.receiver.receive(gateway.upstream.broadcast(Broadcast.REVOKED), short)
+    assert gateway.rejections.snapshot() == {"truncated": 1}
 
 
 async def test_a_round_does_not_wait_for_a_revoked_device(gateway: GatewayHarness) -> None:
@@ -537,8 +554,8 @@ async def test_bytes_that_mean_nothing(gateway: GatewayHarness) -> None:
     await gateway.quiet()
     assert gateway.facts() == before
     # The coordinator's status, its trust metadata and what the node above cosigns for its own devices may go unread.
-    # A quarantine list is read only when a plan names it.
-    unread = len((Broadcast.STATUS, Broadcast.TRUST, Broadcast.COSIGN, Broadcast.QUARANTINE))
+    # A quarantine list is read only when a plan names it, and the short revocation list only by devices.
+    unread = len((Broadcast.STATUS, Broadcast.TRUST, Broadcast.COSIGN, Broadcast.QUARANTINE, Broadcast.REVOKED_SHORT))
     assert sum(gateway.rejections.snapshot().values()) >= 4 * (len(topics) - unread)
 
 

@@ -30,6 +30,7 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.chunks import Assembler, split
 from fleetfed.shared.wire.envelope import Head, MessageKind, open_body, parse_head
 from fleetfed.shared.wire.messages import Census, Life, Manifest, Need, Presence, Proposal, Receipt, Release, Reveal
+from fleetfed.shared.wire.revocations import short_list
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 
 
@@ -286,6 +287,7 @@ async def test_what_comes_from_above_while_the_sites_broker_is_away_is_there_whe
         local.start()
         site = SiteTopics("demo", "north")
         wanted = {site.broadcast(Broadcast.REVOKED): revoked, site.broadcast(Broadcast.PLAN): plan.encode()}
+        wanted[site.broadcast(Broadcast.REVOKED_SHORT)] = short_list(revoked)
         peer = await north.peer("d-0", [*wanted, site.broadcast(Broadcast.MODEL)])
         await eventually(lambda: all(peer.heard[topic][-1:] == [raw] for topic, raw in wanted.items()))
         await eventually(lambda: peer.heard[site.broadcast(Broadcast.MODEL)])

@@ -208,10 +208,10 @@ def with_round(*devices: str, gateways: tuple[str, ...] = ()) -> tuple[GatewayMa
 def test_a_round_closes_with_the_list_that_revokes_all_who_are_still_awaited() -> None:
     machine, rnd, plan = with_round("a", "b", "c", gateways=("g-1",))
     machine.handle(update("a", plan=plan), T0)
-    assert machine.handle(revoke("b"), T0) == []
+    assert kinds(machine.handle(revoke("b"), T0)) == ["TellRevoked"]
     assert rnd.expected == {"a", "c"}
     instructions = machine.handle(revoke("b", "c", "g-1"), T0)
-    assert kinds(instructions) == ["MakeProposal"]
+    assert kinds(instructions) == ["TellRevoked", "MakeProposal"]
     assert (rnd.expected, rnd.expected_gateways) == ({"a"}, set())
     machine.validate()
     sent = only(ev.PublishCensus, machine.handle(TimerFired(), T0 + CENSUS_SOON))
@@ -221,7 +221,7 @@ def test_a_round_closes_with_the_list_that_revokes_all_who_are_still_awaited() -
 def test_a_revoked_device_that_has_answered_stays_expected_and_its_update_is_not_proposed() -> None:
     machine, rnd, plan = with_round("a", "b")
     machine.handle(update("a", plan=plan), T0)
-    assert machine.handle(revoke("a"), T0) == [], "the other is still awaited"
+    assert kinds(machine.handle(revoke("a"), T0)) == ["TellRevoked"], "the other is still awaited"
     assert rnd.expected == {"a", "b"}
     assert kinds(machine.handle(update("b", plan=plan), T0))[-2:] == ["DropUpdates", "MakeProposal"]
     assert list(rnd.record.own_part()) == [name_of("b/0")]
@@ -245,7 +245,7 @@ def test_a_presence_that_names_a_certificate_revoked_before_is_not_awaited() -> 
 
 def test_a_site_of_revoked_devices_alone_proposes_nothing_at_once() -> None:
     machine, rnd, _ = with_round("a", "b")
-    assert kinds(machine.handle(revoke("a", "b"), T0)) == ["MakeProposal"]
+    assert kinds(machine.handle(revoke("a", "b"), T0)) == ["TellRevoked", "TellRevoked", "MakeProposal"]
     assert (rnd.contributors, rnd.expected) == (0, set())
 
 

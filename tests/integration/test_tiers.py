@@ -7,6 +7,11 @@ from typing import Any
 
 import pytest
 from fleetfed_testing.local_fleet import running
+from fleetfed_testing.waiting import eventually
+
+from fleetfed.cloud_coordinator.keys.keyring import Keyring
+from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.wire.messages import Command
 
 ROUNDS = 3
 SETTINGS: dict[str, Any] = {
@@ -37,3 +42,19 @@ async def test_any_tree_makes_the_same_file(tmp_path: Path) -> None:
     flat = await final_model(tmp_path / "flat", gateways=1, tiers=1)
     assert await final_model(tmp_path / "wide", gateways=3, tiers=1) == flat
     assert await final_model(tmp_path / "two", gateways=3, tiers=2) == flat
+
+
+@pytest.mark.slow
+async def test_quarantine_and_revocation_reach_their_devices_through_two_tiers(tmp_path: Path) -> None:
+    async with running(tmp_path, devices=3, gateways=2, tiers=2) as fleet:
+        quarantined, revoked, _ = fleet.devices
+        await fleet.begin(1)
+        await fleet.finished(1)
+        await fleet.ask(Command.FLEET_ASIDE, id=quarantined)
+        keyring = Keyring.load(fleet.folder.keys)
+        keyring.revoke([revoked], now=unix_ms())
+        await fleet.ask(Command.KEYS_REVOKE, revocations=keyring.revocations())
+        await eventually(lambda: "was revoked" in fleet.folder.status(revoked).get("obstacle", ""))
+        await fleet.begin(1, start_when=1, quorum_minimum=1)
+        assert (await fleet.finished(2))["contributors"] == 1
+        assert [each["round"] for each in fleet.folder.status(quarantined)["rounds"]] == [1]

@@ -124,7 +124,7 @@ def _check_results(world: World, rounds: dict[int, Any]) -> None:
 
 
 def _check_retained(world: World) -> None:
-    """What the coordinator says to all is at every site, and every device has heard of every revocation."""
+    """What the coordinator says to all is at every site, and every device has the newest short revocation list."""
     for name, gateway in world.gateways.items():
         above, below = gateway.gateway.upstream, gateway.gateway.site
         for what in (Broadcast.REVOKED, Broadcast.MODEL, Broadcast.PLAN):
@@ -134,12 +134,13 @@ def _check_retained(world: World) -> None:
             ]
             payloads = [message and message.payload for message in said]
             assert payloads[0] == payloads[1], f"{name} has not passed on {what}"
-    revoked = {world.devices[name].identity.certificate.serial for name in world.revoked}
     for name, device in world.devices.items():
         if name not in world.revoked:
             assert device.runtime is not None
-            known = set(device.runtime._verifier.revocations.serials)
-            assert known == revoked, f"{name} knows that {known} are revoked, and not {revoked}"
+            verifier = device.runtime._verifier
+            known = verifier.revocations.version if verifier.has_list else 0
+            assert known == len(world.revoked), f"{name} has revocation list {known}, and not {len(world.revoked)}"
+            assert not verifier.revocations.serials, f"{name} got the revocations of other devices"
 
 
 def _check_leftovers(world: World) -> None:

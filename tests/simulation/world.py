@@ -490,7 +490,7 @@ def _is_signed(topic: str) -> bool:
         case MemberTopic(verb=verb):
             return verb in _SIGNED
         case BroadcastTopic(what=what):
-            return what in ("model", "plan", "revoked")
+            return what in ("model", "plan", "revoked", "revoked-short")
         case BlobTopic():
             return True
     return False

@@ -30,6 +30,7 @@ from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.wire.enrolment import MAX_REQUEST, SPENT_ALL, Purpose
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Revocations
+from fleetfed.shared.wire.revocations import short_list
 
 
 def secret(text: str) -> bytes:
@@ -379,12 +380,14 @@ def test_all_certificates_of_a_revoked_device_are_on_the_list(enrolment: Enrolme
 
 
 def test_a_list_keeps_what_others_revoked_and_goes_above_their_version(enrolment: EnrolmentHarness) -> None:
-    theirs = Revocations(version=7, serials=(3, 9))
+    theirs = Revocations(version=7, serials=(3, 9), for_devices=(3,))
     identity = enrolment.enrol("d1")
     _, message = enrolment.enroller.revoke([identity.certificate.id], now=NOW, others=(theirs,))
     assert own_message(message or b"", Revocations)[0] == Revocations(
-        version=8, serials=(3, 9, identity.certificate.serial)
+        version=8, serials=(3, 9, identity.certificate.serial), for_devices=(3,)
     )
+    short, _ = enrolment.verifier().open_revocations(short_list(message or b""), now=NOW, short=True)
+    assert short == Revocations(version=8, serials=(3,))
     _, again = enrolment.enroller.revoke([], now=NOW + 1, others=(theirs,))
     assert again == message
 

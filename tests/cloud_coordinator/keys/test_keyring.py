@@ -28,6 +28,7 @@ from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Revocations
+from fleetfed.shared.wire.revocations import short_list
 
 
 @pytest.fixture
@@ -271,6 +272,17 @@ def test_a_helper_is_a_member_of_the_clouds_site(keyring: Keyring) -> None:
     assert acl.allows(Access.WRITE, "ff1/demo/_/h/h-two/up/key", username="h-two", client_id="h-two")
     keyring.revoke(["h-two"], now=unix_ms())
     assert "h-two" not in inventory_of(keyring).members
+
+
+def test_the_short_list_has_every_entry_that_is_not_known_to_be_a_devices(tmp_path: Path) -> None:
+    keyring = Keyring.create(tmp_path / "keys", "demo", now=unix_ms())
+    roles = {"d-1": MemberRole.DEVICE, "g-1": MemberRole.GATEWAY}
+    keyring.issue([NewMember(id=name, role=role, site="north") for name, role in roles.items()], now=unix_ms())
+    lost, enrolled = 999, 5 << 32 | 7
+    keyring.revoke(list(roles), now=unix_ms(), in_force=Revocations(version=8, serials=(lost, enrolled)))
+    message = short_list(keyring.revocations() or b"")
+    short, _ = Verifier("demo", keyring.authority_key).open_revocations(message, now=unix_ms(), short=True)
+    assert (short.version, short.serials) == (listed(keyring).version, (keyring.members[1].serial, lost))
 
 
 def listed(keyring: Keyring) -> Revocations:

@@ -178,7 +178,8 @@ class GatewayHarness:
         raise AssertionError("nothing is to be asked for")
 
     def _revoked(self, raw: bytes) -> None:
-        self.executor.handle(ev.RevocationsChanged(serials=frozenset(self.verifier.revocations.serials)))
+        listed = self.verifier.revocations
+        self.executor.handle(ev.RevocationsChanged(serials=frozenset(listed.serials), version=listed.version))
 
     # --- What members and the tier above say ---------------------------------------------------------------------
 

@@ -45,6 +45,7 @@ from fleetfed.shared.wire.messages import (
     RoundEnd,
 )
 from fleetfed.shared.wire.results import Results, RoundResult
+from fleetfed.shared.wire.revocations import extension_of
 from fleetfed.shared.wire.update import BOX_SIZE, EXTENSION_SIZE, SPLIT, UpdateExtension
 
 YEAR = 366 * 86_400_000
@@ -289,7 +290,8 @@ class SignedFleet:
                 randomness=secrets.token_bytes,
             )
         body = Revocations(version=version, serials=serials)
-        return self._signers["authority"].sign(MessageKind.REVOCATIONS, body, now=self.now).encode()
+        signer = self._signers["authority"]
+        return signer.sign(MessageKind.REVOCATIONS, body, now=self.now, extension=extension_of(body)).encode()
 
     # --- Devices -------------------------------------------------------------------------------------------------
 
