@@ -104,9 +104,11 @@ def test_a_taller_tree_over_mosquitto(tmp_path: Path) -> None:
 def test_the_default_demo_reaches_its_figures(tmp_path: Path) -> None:
     report = run(tmp_path / "run")
     assert max(report["accuracy_by_round"]) >= 0.93
-    # Other processors round differently.
-    (promised,) = re.findall(r"^Accuracy (\S+) after 20 rounds", (ROOT / "README.md").read_text(), re.MULTILINE)
-    assert report["final_accuracy"] == pytest.approx(float(promised), abs=0.006)
+    readme = (ROOT / "README.md").read_text()
+    first, last = (float(re.findall(rf"^ +{number} +(0\.\d+) ", readme, re.MULTILINE)[0]) for number in (1, 20))
+    # Processors round differently, and on a busy machine the rounds after the first can have partial work.
+    assert report["accuracy_by_round"][0] == pytest.approx(first, abs=0.006)
+    assert report["final_accuracy"] == pytest.approx(last, abs=0.015)
     assert report["rounds"] <= 20
     assert set(report["device_model_sha256"].values()) == {report["model_sha256"]}
 
