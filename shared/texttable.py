@@ -195,6 +195,8 @@ class TextTable:
         told = ""
         for line in self._lines:
             text = line.strip()
+            if text.startswith("PK\x03\x04"):
+                raise ConfigError(f"{self.where}: a workbook or an archive, not a table of text; save it as CSV")
             # What Excel writes, and wants, where the separator is not that of the computer's language.
             if text[:4].lower() == "sep=" and len(text) == 5:
                 told = text[4]
