@@ -26,7 +26,8 @@ CHECKS: Final = ("lint", "types")
 LANES: Final = (
     (*CHECKS, "test", "test-slow", "test-executors"),
     ("test-builder", "test-tflite-runtime", "test-arm"),
-    ("test-containers", "test-ansible"),
+    ("test-containers",),
+    ("test-ansible",),
 )
 """The lanes run side by side, because containers mostly wait."""
 

@@ -1,4 +1,4 @@
-"""Runs every example in every program's ``--help``, next to a real fleet."""
+"""Covers every example in every program's ``--help``, by running it next to a real fleet."""
 
 from __future__ import annotations
 

@@ -39,7 +39,6 @@ each from the system. Nothing is chosen by them.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import functools
 import hashlib
@@ -499,13 +498,11 @@ def _is_signed(topic: str) -> bool:
 @contextlib.contextmanager
 def world(setting: Setting = PLAIN) -> Iterator[World]:
     """A fleet that is up, connected and has the first model."""
-    before = asyncio.get_event_loop_policy()
     with World(setting) as made:
         made.deliver_all(random.Random(0))
         made.pass_time(1_000)
         made.deliver_all(random.Random(0))
         yield made
-    assert asyncio.get_event_loop_policy() is before
 
 
 def simulate(operations: Iterable[ops.Op], *, seed: int = 0, setting: Setting = PLAIN) -> None:

@@ -37,6 +37,9 @@ _SETTINGS = {
 
 def _describe(hint: object, lines: set[str]) -> str:
     """Return the name of a type, and add a line for each field or member of the classes in it."""
+    if getattr(typing.get_origin(hint), "__name__", "") in ("ndarray", "NDArray"):
+        # How an array's type is spelled depends on the versions of NumPy and Python.
+        return "array"
     if arguments := typing.get_args(hint):
         origin = typing.get_origin(hint)
         name = origin.__name__ if origin in (tuple, dict) else ""

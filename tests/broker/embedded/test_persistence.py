@@ -8,6 +8,7 @@ import signal
 import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -130,7 +131,7 @@ def test_a_damaged_or_newer_database_is_refused(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match=r"broker\.sqlite"):
         SqliteStore(path)
     path.unlink()
-    with sqlite3.connect(path) as db:
+    with closing(sqlite3.connect(path)) as db, db:
         db.execute("PRAGMA user_version=99")
     db.close()
     with pytest.raises(StorageError, match="schema 99"):

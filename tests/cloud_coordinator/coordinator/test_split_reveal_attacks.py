@@ -191,14 +191,14 @@ async def test_a_site_that_has_not_committed_to_its_nonce_is_left_out(opened: An
 def test_c5_no_message_asks_for_a_seed_or_carries_a_single_masked_vector_upwards() -> None:
     """What may be said to the coordinator, by whom, and what it says: a new way to ask would have to be added here."""
     up = {verb for verb, rule in VERBS.items() if MemberKind.GATEWAY in rule.kinds and rule.direction == "up"}
-    assert up == {Verb.STATE, Verb.NEED, Verb.CENSUS, Verb.DEVICES, Verb.LINK, Verb.PROPOSE, Verb.REVEAL}
+    assert up == {Verb.STATE, Verb.NEED, Verb.CENSUS, Verb.DEVICES, Verb.LINK, Verb.PROPOSE, Verb.REVEAL, Verb.HELD}
     down = {verb for verb, rule in VERBS.items() if MemberKind.GATEWAY in rule.kinds and rule.direction == "dn"}
-    assert down == {Verb.RECEIPT, Verb.COMMIT}
+    assert down == {Verb.RECEIPT, Verb.COMMIT, Verb.FETCH}
     assert set(BODY_LIMITS) == set(MessageKind)
     assert set(messages.Commit.__dataclass_fields__) == {
         "plan", "gateway", "proposal", "members", "excluded", "nonce",
     }  # fmt: skip
-    assert set(messages.Receipt.__dataclass_fields__) == {"message_id", "head", "reason", "detail"}
+    assert set(messages.Receipt.__dataclass_fields__) == {"message_id", "head", "reason", "detail", "held"}
 
 
 async def test_c5_a_proposal_with_bodies_is_left_out(opened: Any) -> None:

@@ -11,7 +11,7 @@ import textwrap
 from pathlib import Path
 
 import pytest
-from fleetfed_testing.waiting import PATIENCE
+from fleetfed_testing.waiting import PATIENCE, wait_until
 
 from fleetfed.cloud_coordinator.coordinator.control.errors import CommandFailedError
 from fleetfed.cloud_coordinator.demo import processes
@@ -113,7 +113,7 @@ def test_children_die_with_their_parent(tmp_path: Path) -> None:
 
         async def main():
             supervisor = Supervisor(Path(sys.argv[1]))
-            await supervisor.start("child", (sys.executable, "-c", "import time; time.sleep(60)"))
+            await supervisor.start("child", (sys.executable, "-c", "import time; time.sleep(3600)"))
             print(supervisor.pid("child"), flush=True)
             await asyncio.sleep(60)
 
@@ -124,11 +124,13 @@ def test_children_die_with_their_parent(tmp_path: Path) -> None:
     ) as process:
         assert process.stdout is not None
         child = int(process.stdout.readline())
-        watched = os.pidfd_open(child)
         process.kill()
         process.wait()
-    # A pidfd becomes readable when its process has ended.
-    import select
 
-    assert select.select([watched], [], [], 10)[0], "the child outlived its parent"
-    os.close(watched)
+    def has_ended() -> bool:
+        try:
+            return "State:\tZ" in Path(f"/proc/{child}/status").read_text()
+        except (FileNotFoundError, ProcessLookupError):
+            return True
+
+    wait_until(has_ended)

@@ -20,6 +20,9 @@ for module, names in _LINUX_ONLY.items():
     for name in names.split():
         if hasattr(module, name):
             delattr(module, name)
+if hasattr(os, "process_cpu_count"):
+    # As Python defines it where there is no `sched_getaffinity`.
+    os.process_cpu_count = os.cpu_count
 
 
 def _refuse(event: str, arguments: tuple[object, ...]) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sqlite3
 import tracemalloc
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -258,7 +259,7 @@ def test_a_log_that_another_program_reads_is_not_emptied_and_that_is_said(
     store: CoordinatorStore, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     store.add_seal(1, b"s" * 32)
-    with sqlite3.connect(tmp_path / "c.db") as reader:
+    with closing(sqlite3.connect(tmp_path / "c.db")) as reader:
         reader.execute("BEGIN")
         reader.execute("SELECT * FROM seals").fetchall()
         store.drop_seals()
