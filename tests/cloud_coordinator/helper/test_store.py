@@ -40,6 +40,7 @@ def test_a_secret_is_of_the_suite_of_its_public_key(tmp_path: Path) -> None:
         key, secret = new_key(store, suite)
         found = store.secret(key.public)
         assert (found.suite, found.public) == (suite, secret.public)
+    store.close()
 
 
 def test_everything_is_there_again(tmp_path: Path) -> None:
