@@ -54,7 +54,7 @@ async def measure(directory: Path, rounds: int, *, lose_broker: bool) -> bool:
         tries, same = status.round - last["round"], base["sha256"] == newest
         model = "the fleet's newest" if same else "an older one"
         print(f"{'lost too' if lose_broker else 'kept':<10}{tries:>22}  {model:<20}{seconds:>19.1f}")
-        return tries == 1 and same
+        return bool(tries == 1 and same)
 
 
 def main() -> int:

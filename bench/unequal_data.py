@@ -46,7 +46,7 @@ def main() -> int:
     for times in options.times:
         for seed in options.seeds:
             whole = measure(times, seed, options.rounds, 0)
-            needed = statistics.median(row["train_ended"] - row["train_started"] for row in whole[1]) / 1000
+            needed = statistics.median(row["work_time"] for row in whole[1] if row["counted"]) / 1000
             partial = measure(times, seed, options.rounds, needed / 4)
             line = f"{times:>3}x {seed:>5}"
             for (accuracy, rows), width in ((whole, 14), (partial, 25)):

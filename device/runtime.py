@@ -401,6 +401,9 @@ class DeviceRuntime:
                     self._update_applications()
             case ChunkArrived():
                 self._on_model(self._sync.on_chunk(message, self._clock()))
+            # The plan is retained, so it arrives again together with the manifest.
+            case events.PlanArrived() if self._store.discard_corrupt_models():
+                self._restart_machine()
             case events.NodeReady(retained=False):
                 self._telemetry.report_at_once()
                 self._handle(message)

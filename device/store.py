@@ -118,7 +118,7 @@ class DeviceStore:
             if record is None:
                 self._ledger.forget_plans()
             self._outbox = Outbox(self._answers, disk=self._disk, on_corrupt=self._ledger.forget_plans)
-            self._check_models()
+            self.discard_corrupt_models()
             self._remove_leftovers()
         except BaseException:
             self.close()
@@ -195,6 +195,26 @@ class DeviceStore:
         card = ModelCard.decode(raw)
         self._replace(self._card_path(ref.digest), add_checksum(raw))
         return card
+
+    def discard_corrupt_models(self) -> bool:
+        """Drop cards and models whose files are corrupt; return whether a model was dropped. The floor stays."""
+        for path in self._cards.glob("*.card"):
+            if strip_checksum(path.read_bytes()) is None:
+                _log.warning("%s is corrupt; it will be downloaded again", path)
+                self._disk.remove(path)
+        good = []
+        for model in self._record.models:
+            try:
+                intact = hashlib.sha256(self.model_path(model).read_bytes()).digest() == model.sha256
+            except FileNotFoundError:
+                intact = False
+            if intact and self._card_path(model.card).exists():
+                good.append(model)
+            else:
+                text = "model version %d is damaged or incomplete (%s); it will be downloaded again"
+                _log.warning(text, model.version, self.model_path(model))
+        held, self._record = self._record.models, replace(self._record, models=tuple(good))
+        return len(good) < len(held)
 
     def has_card(self, card: bytes) -> bool:
         """Return whether the model card with this digest is on disk."""
@@ -444,25 +464,6 @@ class DeviceStore:
 
     def _replace(self, path: Path, data: bytes | bytearray) -> None:
         write_atomic(path, memoryview(data), mode=0o600, disk=self._disk)
-
-    def _check_models(self) -> None:
-        """Drop cards and models whose files are corrupt; they can be downloaded again, and the floor stays."""
-        for path in self._cards.glob("*.card"):
-            if strip_checksum(path.read_bytes()) is None:
-                _log.warning("%s is corrupt; it will be downloaded again", path)
-                self._disk.remove(path)
-        good = []
-        for model in self._record.models:
-            try:
-                intact = hashlib.sha256(self.model_path(model).read_bytes()).digest() == model.sha256
-            except FileNotFoundError:
-                intact = False
-            if intact and self._card_path(model.card).exists():
-                good.append(model)
-            else:
-                text = "model version %d is damaged or incomplete (%s); it will be downloaded again"
-                _log.warning(text, model.version, self.model_path(model))
-        self._record = replace(self._record, models=tuple(good))
 
     def _remove_leftovers(self) -> None:
         for folder in (self.directory, self._models, self._cards, self._answers):

@@ -243,6 +243,19 @@ def test_asleep_during_the_announcement(site: Site) -> None:
     assert head.header.round == 1
 
 
+def test_a_model_that_becomes_corrupt_while_the_device_runs_is_downloaded_again(site: Site) -> None:
+    site.thread()
+    site.publish_model()
+    site.wait_status(lambda status: status["model_version"] == 1)
+    (path,) = site.directory.glob("state/models/*.tflite")
+    with path.open("r+b") as file:
+        file.seek(CARD.tensors[0].offset)
+        file.write(b"flip")
+    site.next_plan()
+    site.update()
+    assert path.read_bytes() == MODEL.data
+
+
 def test_a_restart_sends_the_same_bytes(site: Site) -> None:
     site.gateway.receipts = "silent"
     stop = site.thread()

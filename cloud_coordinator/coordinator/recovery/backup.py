@@ -220,9 +220,9 @@ def _unpack(file: Path, target: Path, identity: Identity) -> Backup:
         if needed - found or found != {bytes.fromhex(path.name) for path in (target / "blobs").iterdir()}:
             raise ValueError("a model file is missing or corrupt")
     except (tarfile.TarError, FileNotFoundError, EOFError, ValueError, KeyError, TypeError, SchemaError) as error:
+        cause = str(error).splitlines()[0].rstrip(":")
         raise ConfigError(
-            f"{file} is not an intact backup ({str(error).splitlines()[0]}); use another file that `fleetfed "
-            "coordinator backup` wrote"
+            f"{file} is not an intact backup ({cause}); use another file that `fleetfed coordinator backup` wrote"
         ) from error
     if (about.fleet, about.authority) != (identity.certificate.fleet, identity.authority_key.hex()):
         raise ConfigError(f"{file} is a backup of another fleet ({about.fleet}, authority {about.authority[:12]})")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import click
 
@@ -12,9 +12,6 @@ from fleetfed.cloud_coordinator.coordinator.control.errors import CommandFailedE
 from fleetfed.cloud_coordinator.operator.cli import output
 from fleetfed.cloud_coordinator.operator.cli.control import control_options
 from fleetfed.shared.errors import ConfigError
-
-_PATIENCE: Final = 120.0
-"""Seconds to wait for a whole model from the broker."""
 
 
 @click.command(
@@ -105,7 +102,7 @@ async def _fetch(path: Path, timeout: float, version: int | None, latest: bool) 
 
     config = OperatorConfig.load(path)
     if version is None:
-        got = await fetch_model(config, timeout=max(timeout, _PATIENCE), released=not latest)
+        got = await fetch_model(config, timeout=timeout, released=not latest)
     else:
         async with ControlClient(config, timeout=timeout) as client:
             got = await download_version(client, version)
