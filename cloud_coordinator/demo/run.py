@@ -367,8 +367,10 @@ async def watch(
 
 
 def _problems(fleet: FleetProcesses, status: Status, *, has_round: bool) -> list[str]:
-    """Return why devices are not ready, and why the last round of this run was aborted."""
+    """Return why devices are not ready, why rounds are paused, and why this run's last round was aborted."""
     found = [f"{device} is {reason}" for device, reason in fleet.not_ready().items()]
+    if status.state == "paused" and status.waiting_for:
+        found.append(f"Rounds are paused: {status.waiting_for}")
     if has_round and status.history[-1]["outcome"] == Outcome.ABORTED:
         found.append(f"A round was aborted: {aborts.explain(status.history[-1])}")
         found += (f"{cohorts.shortage(site)}: {cohorts.remedy(site)}" for site in status.below_cohort)
