@@ -78,7 +78,7 @@ soak: $(VENV)/.dev ## Search the simulated fleet exhaustively for faults; takes 
 .PHONY: test-docker test-containers test-ansible
 test-docker: test-containers test-ansible
 test-containers: $(VENV)/.dev ## Test the images and docker-compose.yml; needs a container engine
-	$(BIN)/python -m pytest -m docker -rs --ignore tests/ansible
+	$(BIN)/python -m pytest -m docker -rs tests/containers
 test-ansible: $(VENV)/.dev ## Run the Ansible roles on four containers; needs a container engine and root
 	$(BIN)/python -m pytest -m docker -rs tests/ansible
 

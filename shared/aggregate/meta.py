@@ -185,8 +185,12 @@ class MetaLayout:
             raise ValueError(f"weight {c.weight} of at most {self.weight_cap}, examples {c.examples}")
         if not 0 <= c.holdout_examples <= _WORD_CAP:
             raise ValueError(f"{c.holdout_examples} held-out examples")
-        if self.metric is Metric.ACCURACY and not 0 <= c.holdout_score <= 1:
-            raise ValueError(f"an accuracy of {c.holdout_score}")
+        score = c.holdout_score
+        if self.metric is Metric.ACCURACY:
+            # A mean of ones can exceed 1 by a rounding error.
+            if not 0 <= score <= 1 + 1e-6:
+                raise ValueError(f"expected an accuracy between 0 and 1, found {score}")
+            score = min(score, 1.0)
         if len(c.clipped) != t or len(c.log2_rms) != t:
             raise ValueError(f"{len(c.clipped)} clip counts and {len(c.log2_rms)} rms for {t} tensors")
         if any(not 0 <= n <= size for n, size in zip(c.clipped, self.sizes, strict=True)):
@@ -197,7 +201,7 @@ class MetaLayout:
             min(c.examples, _WORD_CAP),
             _fixed(c.training_loss * c.weight),
             c.holdout_examples,
-            _fixed(c.holdout_score * c.holdout_examples),
+            _fixed(score * c.holdout_examples),
             _fixed(c.holdout_loss * c.holdout_examples),
             round(min(math.log2(max(c.weight * c.examples, 1)), _WORK_SPAN) * _LOG_UNIT),
             *c.clipped,

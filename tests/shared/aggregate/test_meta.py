@@ -71,6 +71,11 @@ def test_words_are_as_the_table_says() -> None:
     ]
 
 
+def test_a_perfect_accuracy_may_have_a_rounding_error() -> None:
+    perfect = replace(ONE, holdout_examples=10**6, holdout_score=1 + 1e-7)
+    assert LAYOUT.decode(LAYOUT.encode(perfect), count=1).holdout_score == 1
+
+
 def test_one_contribution_comes_back() -> None:
     meta = LAYOUT.decode(LAYOUT.encode(ONE), count=1)
     assert (meta.count, meta.weight, meta.examples) == (1, 4, 600)
