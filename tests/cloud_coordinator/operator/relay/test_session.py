@@ -70,8 +70,12 @@ async def test_guests_come_and_go_on_one_connection(
 async def test_a_host_that_ends_before_its_guest_logs_no_error(
     any_broker: RunningBroker, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with contextlib.AsyncExitStack() as later, Program(tmp_path, any_broker).runs():
-        await later.enter_async_context(Program(tmp_path, any_broker).runs())
+    async with Program(tmp_path, any_broker).runs():
+        reader, writer = await asyncio.open_unix_connection(sock=place.ask(tmp_path))
+        assert await reader.read(1)
+    await reader.read()
+    writer.close()
+    await writer.wait_closed()
     assert [record.message for record in caplog.records if record.levelno >= logging.ERROR] == []
 
 
