@@ -42,7 +42,7 @@ CIRCUMSTANCES = re.compile(
             # What only the user has.
             "needs [Tt]ensor[Ff]low",
             r"(\.npz|\.zip|\.safetensors|\.key|\.request|\.answer|next\.json|\*/device\.toml|inventory\.toml|helper\.toml"
-            r"|/gateway/identity)\W+(No such file|is not there|does not exist)",
+            r"|/gateway/identity|fleet\.tar|model\.tflite)\W+(No such file|is not there|does not exist)",
             "a token is OWNER|3b6a…|5e884898da",
             # The state of this fleet.
             "in use by another process|there is no fleet yet",
