@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 from typing import Any
 from unittest import mock
 
@@ -242,7 +243,10 @@ class _AlarmError(BaseException):
 @pytest.mark.parametrize(
     ("role", "method"), [(Rounds, "step"), (InstructionExecutor, "handle"), (DeviceRuntime, "_on_message")]
 )
+@pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
 def test_a_time_limit_is_not_blamed_on_the_program_that_it_hits(role: Any, method: str) -> None:
     """On a busy machine the tests' limit struck inside of a program, whose odd end was then reported as the failure."""
     with mock.patch.object(role, method, side_effect=_AlarmError), pytest.raises(_AlarmError):
         play(StartRound())
+    # The interrupted program has not closed its journal, and Python 3.13 would warn of that in some later test.
+    gc.collect()
