@@ -123,7 +123,7 @@ class DeviceReceiver:
 
     @property
     def must_ask_if_revoked(self) -> bool:
-        """Whether the gateway's word is older than the list in force; it repeats its word after a presence."""
+        """Whether the gateway's receipt is older than the current list. The gateway repeats it after a presence."""
         told = self._told_revoked
         return told is not None and told[0] == self.certificate.serial and not self.is_revoked
 

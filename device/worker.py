@@ -154,7 +154,7 @@ class TrainingWorker:
         self._wake.set()
 
     def resume_idle_work(self) -> None:
-        """Go on with the work for idle time: the update that was made last is sent."""
+        """Resume the idle work. Call this when the last update has been sent."""
         with self._lock:
             self._update_first = False
             if self._idle_work is not None:

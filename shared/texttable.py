@@ -113,13 +113,13 @@ class TextTable:
             try:
                 cells = next(reader, None)
             except csv.Error as error:
-                raise self.error(self._line, f"{error}; mend or remove the line") from error
+                raise self.error(self._line, f"{error}; fix or remove the line") from error
             if cells is None:
                 return
             lines, taken = reader.line_num - taken, reader.line_num
             # A cell may have line breaks. One that is never closed includes all text up to the file's end.
             if lines > 1 and (len(cells) != len(self.names) or '"' not in self._last):
-                raise self.error(self._line - lines + 1, "a quotation mark is never closed; mend or remove the line")
+                raise self.error(self._line - lines + 1, "a quotation mark is never closed; fix or remove the line")
             if not cells or _is_comment(cells[0]) or (not cells[0].strip() and not "".join(cells).strip()):
                 continue
             # Files that were joined have their header more than once.
@@ -135,7 +135,7 @@ class TextTable:
                 if not self._has_row_names and len(cells) == len(self.names) + 1:
                     counts = f"{len(cells)} values, but {len(self.names)} column names"
                     remedy = "If the first value names the row, as in R, begin the header with a separator"
-                    raise self.error(self._line, f"{counts}; mend or remove the line. {remedy}")
+                    raise self.error(self._line, f"{counts}; fix or remove the line. {remedy}")
             if self._has_row_names:
                 del cells[0]
             if len(cells) != len(self.names):
@@ -143,7 +143,7 @@ class TextTable:
                     self.drop_last_row()
                     return
                 counts = f"{len(cells)} values, but {len(self.names)} column names"
-                raise self.error(self._line, f"{counts}; mend or remove the line")
+                raise self.error(self._line, f"{counts}; fix or remove the line")
             yield self._line - lines + 1, cells
 
     def lines(self) -> Iterator[str]:

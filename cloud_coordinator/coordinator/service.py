@@ -347,7 +347,7 @@ class Coordinator:
             self.wake()
 
     def revoke(self, message: bytes, revocations: Revocations, *, by: Certificate) -> None:
-        """Put a verified revocation list in force, store it in the surrounding transaction, and publish it."""
+        """Activate a verified revocation list, store it in the surrounding transaction, and publish it."""
         before = frozenset(self.verifier.revocations.serials)
         self.verifier.revoke(revocations, by=by)
         after = frozenset(self.verifier.revocations.serials)

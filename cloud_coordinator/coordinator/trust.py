@@ -109,7 +109,7 @@ class TrustPublisher:
         return self.store.status(self._clock())
 
     def catch_up(self, bundle: bytes) -> bool:
-        """Accept the fleet's metadata if its owners' part is newer than the one in force; return whether it is.
+        """Accept the fleet's metadata if its owners' part is newer than the current one; return whether it is.
 
         Raises:
             RemoteProtocolError: it is not valid; nothing has changed.
