@@ -17,7 +17,7 @@ Change = Callable[[], dict[str, Any]]
 
 
 def add(coordinator: Coordinator, device: str, *, reason: str, operator: str) -> Change:
-    """Quarantine a device from the next plan on.
+    """Quarantine a device from the next plan on, even one that has not connected yet.
 
     Raises:
         CommandError: the id is invalid, the device is quarantined already, or there is no room for more.
@@ -42,7 +42,8 @@ def add(coordinator: Coordinator, device: str, *, reason: str, operator: str) ->
         coordinator.on_fleet_change()
         _, listed = coordinator.fleet.device(device) or ("", None)
         short = [site for site in coordinator.short_sites() if listed is not None and site.site == listed.site]
-        return {"device": device, "quarantined": True, "reason": reason, "below_cohort": short}
+        known = listed is not None or coordinator.store.device(device) is not None
+        return {"device": device, "quarantined": True, "reason": reason, "known": known, "below_cohort": short}
 
     return apply
 

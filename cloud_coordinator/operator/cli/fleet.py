@@ -208,6 +208,10 @@ def quarantine(device: str | None, reason: str, config: Path, timeout: float, as
             output.print_json(result)
         else:
             print(f"{device} takes no part from the next round on; `fleetfed fleet release {device}` lifts it")
+            if not result["known"]:
+                click.secho(
+                    f"  No gateway lists {device}, and it has sent no update. Check the id.", fg="yellow", err=True
+                )
             output.warn_below_cohort(result)
         return
     rows = ask(config, Command.FLEET_LIST, timeout=timeout).get("quarantined", [])

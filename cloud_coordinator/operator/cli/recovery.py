@@ -41,7 +41,10 @@ def _load(config: Path) -> CoordinatorConfig:
 @config_option
 @output.json_option
 def backup(file: Path, config: Path, as_json: bool) -> None:
-    """Write the database, the models and the audit log to FILE. The coordinator may be running."""
+    """Write the database, the models and the audit log to FILE. The coordinator may be running.
+
+    An existing FILE is replaced, but only by a complete backup.
+    """
     from fleetfed.cloud_coordinator.coordinator.recovery.backup import write_backup
     from fleetfed.cloud_coordinator.coordinator.runtime import naming_remedy
 

@@ -146,6 +146,7 @@ async def test_an_operator_sets_aside_and_lets_back_in(world: World, north: Scri
     assert aside(world)[0]["by"] == "op"
     assert (await world.ask(Command.FLEET_ASIDE, id="c")).error == "already_quarantined"
     assert (await world.ask(Command.FLEET_ASIDE, id="No Such Id")).error == "invalid"
+    assert not (await world.ask(Command.FLEET_ASIDE, id="mistyped")).result["known"]
     assert not (await world.ask(Command.FLEET_RELEASE, id="c")).result["quarantined"]
     assert (await world.ask(Command.FLEET_RELEASE, id="c")).error == "not_quarantined"
     await world.ask(Command.ROUND_START, rounds=1)

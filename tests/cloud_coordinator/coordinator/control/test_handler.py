@@ -700,7 +700,9 @@ async def test_a_quarantine_that_costs_its_whole_site_says_so_everywhere_and_bef
         return [(site.site, site.devices, site.quarantined) for site in published.below_cohort]
 
     assert told() == []
-    (site,) = (await world.ask(Command.FLEET_ASIDE, id="n3")).result["below_cohort"]
+    result = (await world.ask(Command.FLEET_ASIDE, id="n3")).result
+    assert result["known"]
+    (site,) = result["below_cohort"]
     assert (site["site"], site["devices"], site["needed"], site["quarantined"]) == ("north", 4, 5, ["n3"])
     await world.pass_time(1_000)
     assert told() == [("north", 4, ("n3",))]
