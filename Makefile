@@ -94,7 +94,8 @@ test-arm: arm ## Run a device and a gateway on emulated arm64 and armv7; needs D
 	$(BIN)/python -m pytest -m emulated -rs tests/arm
 
 .PHONY: test-smoke
-test-smoke: .venv-tf/.ready .arm/arm64/usr/bin/emulated-python ## Run a short test of the builder, of containers and of ARM
+test-smoke: $(VENV)/.dev .venv-tf/.ready .arm/arm64/usr/bin/emulated-python ## Run a short test of the builder, of containers, of ARM and of real fleets
+	$(BIN)/python -m pytest $(PARALLEL) -m "smoke and slow and not tensorflow and not docker and not emulated"
 	.venv-tf/bin/python -m pytest -m smoke -k "not armhf" -rs tests/cloud_coordinator/models tests/containers tests/arm
 
 .venv-tf/.ready: pyproject.toml hatch_build.py

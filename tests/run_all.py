@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import platform
+import re
 import shlex
 import subprocess
 import sys
@@ -63,13 +64,19 @@ def run(suite: str) -> Result:
         if case.find("failure") is not None or case.find("error") is not None:
             result.failed += 1
         elif (skip := case.find("skipped")) is not None:
-            result.skipped[skip.get("message", "")] += 1
+            result.skipped[_reason(skip)] += 1
         else:
             result.passed += 1
     if done.returncode:
         result.failed = max(result.failed, 1)
     print(result.lines()[0], flush=True)
     return result
+
+
+def _reason(skip: ElementTree.Element) -> str:
+    # For a module that is skipped as a whole, the message is always the same, and the reason is in the text.
+    found = re.search(r"Skipped: (.*)['\"]\)$", skip.text or "")
+    return found[1] if found else skip.get("message", "")
 
 
 def main() -> int:

@@ -280,7 +280,10 @@ def world_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize(
     ("lossy", "masked"),
-    [(False, False), (True, False), pytest.param(False, True, marks=pytest.mark.slow), (True, True)],
+    [
+        *(pytest.param(*each, marks=pytest.mark.slow) for each in ((False, False), (True, False), (False, True))),
+        (True, True),
+    ],
     ids=["plain", "plain, names lost", "masked", "masked, names lost"],
 )
 def test_death_at_every_step(tmp_path: Path, lossy: bool, masked: bool) -> None:

@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
+import pytest
 from fleetfed_testing.functions import function_server
 from fleetfed_testing.local_fleet import prepared
 
@@ -16,6 +17,8 @@ from fleetfed.cloud_coordinator.models import zoo
 from tests.cloud_coordinator.api.test_simulation import X, Y
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_devices_share_a_process_and_a_failing_function_and_make_the_simulated_file(tmp_path: Path) -> None:
     parts, ready = deal(X, Y, devices=3), zoo.load("digits", 1)
     model, broken = tmp_path / "digits.tflite", tmp_path / "broken.toml"

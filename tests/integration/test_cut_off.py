@@ -6,6 +6,7 @@ import tomllib
 from pathlib import Path
 from typing import Any
 
+import pytest
 from fleetfed_testing.local_fleet import LocalFleet, prepared
 from fleetfed_testing.proxies import Proxy
 
@@ -37,6 +38,8 @@ def give_the_site_its_own_broker(fleet: LocalFleet, uplink: int) -> int:
     return port
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_a_site_that_is_cut_off_goes_on_and_delivers_afterwards(tmp_path: Path) -> None:
     async with prepared(tmp_path, devices=2) as fleet:
         fleet.lay_out()

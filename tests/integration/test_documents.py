@@ -99,6 +99,8 @@ def command_line(line: str) -> list[str]:
     return ["/bin/sh", "-c", f"exec {line}"]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_the_operations_guide_leads_from_nothing_to_a_trained_model_and_to_other_members(tmp_path: Path) -> None:
     pytest.importorskip("ai_edge_litert", reason="the device trains in LiteRT")
     reader = Reader(tmp_path)

@@ -70,7 +70,9 @@ async def test_a_coordinator_killed_in_mid_round_ends_the_same_round(tmp_path: P
         await assert_counted_once(fleet, 4)
 
 
-@pytest.mark.parametrize("state", ["kept", pytest.param("lost", marks=pytest.mark.slow)])
+@pytest.mark.slow
+@pytest.mark.smoke
+@pytest.mark.parametrize("state", ["kept", "lost"])
 async def test_a_broker_killed_in_mid_round_loses_nothing_that_was_accepted(tmp_path: Path, state: str) -> None:
     async with running(tmp_path, devices=4, gateways=2) as fleet:
         fleet.hold("d-03", "d-04")
@@ -85,6 +87,8 @@ async def test_a_broker_killed_in_mid_round_loses_nothing_that_was_accepted(tmp_
         await assert_counted_once(fleet, 4)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_everybody_killed_at_once_ends_the_same_round(tmp_path: Path) -> None:
     async with running(tmp_path, devices=3) as fleet:
         fleet.hold("d-03")

@@ -6,6 +6,7 @@ import hashlib
 from pathlib import Path
 
 import numpy as np
+import pytest
 from fleetfed_testing.local_fleet import LocalFleet, running
 
 from fleetfed.shared.model.table import read_weights, write_weights
@@ -21,6 +22,8 @@ def improved(fleet: LocalFleet, path: Path, by: float) -> Path:
     return path
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_a_file_published_again_and_a_rollback_travel_as_patches(tmp_path: Path) -> None:
     async with running(tmp_path / "fleet", devices=2, width=400) as fleet:
         first = await fleet.held_by_all(1)

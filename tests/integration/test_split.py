@@ -47,6 +47,8 @@ def plain(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     return asyncio.run(models(tmp_path_factory.mktemp("plain"), LEARNING))
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_masked_rounds_make_the_same_files_as_plain_ones(tmp_path: Path, plain: list[str]) -> None:
     assert await models(tmp_path / "flat") == plain
     assert await models(tmp_path / "two", gateways=2, tiers=2) == plain

@@ -27,6 +27,8 @@ async def command(fleet: LocalFleet, capsys: pytest.CaptureFixture[str], *words:
     return capsys.readouterr().out.splitlines()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_devices_evaluate_and_report_drift(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     rounds = {
         "mode": "split",

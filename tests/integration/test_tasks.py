@@ -72,6 +72,8 @@ def test_a_fleet_learns_each_task(name: str, metric: Metric, target: float, tmp_
     assert not Score(metric, before.score_sum / before.examples).reaches(target)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_model_that_gives_numbers_stops_at_its_error(tmp_path: Path) -> None:
     """The whole way, with real processes: two inputs, a plan, masked sums, evaluation, tables."""
     source = model("number")

@@ -33,6 +33,8 @@ async def under(fleet: LocalFleet, version: int, names: Iterable[str]) -> None:
                 await asyncio.sleep(0.02)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_a_policy_reaches_every_tier_and_outlives_whoever_is_killed(tmp_path: Path) -> None:
     async with running(tmp_path, devices=2, gateways=1, tiers=2) as fleet:
         gateways = [gateway.id for gateway in fleet.tree.gateways]

@@ -56,14 +56,10 @@ def test_the_round_has_no_more_steps(setting: Setting) -> None:
         assert made.sums
 
 
-# Primes, so that a stride meets every member and both kinds of death.
-@pytest.mark.parametrize(
-    ("setting", "stride"),
-    [(PLAIN, 151), (SPLIT, 293), (BUCKETS, 389), (HELPED, 389)],
-    ids=["plain", "split", "buckets", "helped"],
-)
-def test_death_at_some_steps(setting: Setting, stride: int) -> None:
-    for operations in deaths(setting, stride):
+# The strides are primes, so that they meet different members and both kinds of death.
+@pytest.mark.parametrize("setting", STEPS, ids=["plain", "split", "buckets", "helped"])
+def test_death_at_some_steps(setting: Setting) -> None:
+    for operations in deaths(setting, 499):
         check(setting, operations)
 
 

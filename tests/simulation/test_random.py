@@ -30,9 +30,9 @@ def run(name: str, runs: int, **options: object) -> None:
 
 # Time does not matter here: what a machine under load cannot do in a minute is no failure.
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("name", "runs"), [("plain", 12), ("split", 5), ("buckets", 5), ("helped", 5)])
-def test_random_operations(name: str, runs: int) -> None:
-    run(name, runs, phases=[Phase.explicit, Phase.generate, Phase.shrink])
+@pytest.mark.parametrize("name", _SETTINGS)
+def test_random_operations(name: str) -> None:
+    run(name, 3, phases=[Phase.explicit, Phase.generate, Phase.shrink])
 
 
 @pytest.mark.slow

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from fleetfed.broker.config import BrokerLimits
 from fleetfed.shared.mqtt.packets import (
     V5,
@@ -84,6 +86,8 @@ def test_a_node_may_say_any_number_of_things_to_its_members() -> None:
     assert node.connection.wants_read
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_churn_leaves_nothing_behind(harness: BrokerHarness) -> None:
     for number in range(200):
         peer = harness.peer(f"c-{number}", clean=number % 2 == 0, keepalive=300)

@@ -20,6 +20,8 @@ from tests.cloud_coordinator.api.test_simulation import X, Y
 SERVER = "fleetfed_testing.trainers:HeavyBall"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_a_fleet_and_a_simulation_make_the_same_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     parts = deal(X, Y, devices=3)
     async with prepared(tmp_path, devices=3, trainer="Hurried", seed=1) as local:

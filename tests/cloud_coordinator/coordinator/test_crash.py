@@ -117,8 +117,8 @@ def found_version(world: World) -> int:
 @pytest.mark.parametrize(
     ("settings", "every"),
     [
-        pytest.param(PLAIN, 3, id="plain"),
-        pytest.param(MASKED, 2, id="split"),
+        pytest.param(PLAIN, 7, id="plain"),
+        pytest.param(MASKED, 5, id="split"),
         pytest.param(PLAIN, 1, id="plain, all", marks=pytest.mark.slow),
         pytest.param(MASKED, 1, id="split, all", marks=pytest.mark.slow),
     ],

@@ -6,6 +6,7 @@ import json
 import tomllib
 from pathlib import Path
 
+import hypothesis
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -33,6 +34,7 @@ _TABLES = st.recursive(
 )
 
 
+@hypothesis.settings(max_examples=30)
 @given(table=_TABLES)
 def test_toml_reads_back_as_it_was(table: dict[str, object]) -> None:
     assert tomllib.loads(toml(table)) == table

@@ -73,6 +73,8 @@ async def drive(directory: Path, fuse: Fuse) -> int:
     return deaths
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_whenever_it_dies_a_round_has_one_noise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     drawn: dict[tuple[int, int], set[bytes]] = {}
     real = noising.add_coordinator_noise

@@ -15,6 +15,8 @@ from fleetfed.shared import config
 from tests.cloud_coordinator.benchmarks.test_datasets import write_mnist
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_all_three_get_the_same_work_and_finished_rows_are_kept(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

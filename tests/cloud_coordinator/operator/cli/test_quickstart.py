@@ -55,6 +55,8 @@ class Killer(display.Lines):
             os.kill(os.getpid(), signal.SIGINT)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_fleet_trains_ones_model_and_goes_on_with_one_device_more(folder, monkeypatch):
     done = fleetfed(folder, "quickstart", "digits", "recordings", "--rounds", "1", "--json")
     assert done.returncode == 0, done.stderr

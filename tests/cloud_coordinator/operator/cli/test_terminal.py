@@ -97,6 +97,8 @@ def test_names_cannot_move_the_cursor() -> None:
     assert "\x1b" not in "".join(shown)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_the_last_picture_stays_when_watching_ends(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     async with running(tmp_path, devices=2) as fleet:
         await fleet.begin()

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 MARKUP = "<img src=x onerror=alert(1)>"
 # One fleet and one browser for all: to start them takes longer than the tests.
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.asyncio(loop_scope="module")]
 
 
 @dataclass(frozen=True)

@@ -70,6 +70,8 @@ async def test_a_view_follows_the_fleet(fleet: LocalFleet) -> None:
         assert (view.sites[0]["ready"], view.sites[0]["quarantined"]) == (1, 1)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("gone", "advice"),
     [(COORDINATOR, "start it with `fleetfed coordinator run`"), (BROKER, "is the broker running there?")],
@@ -94,6 +96,8 @@ class OlderCoordinator(ControlClient):
         return await super().request(command, *arguments, **options)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_an_older_coordinator_shows_what_it_has(fleet: LocalFleet) -> None:
     async with following(fleet, OlderCoordinator) as until:
         view = await until(lambda view: view.versions and view.devices_total == 2)
