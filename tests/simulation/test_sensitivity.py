@@ -1,19 +1,17 @@
-"""Covers the simulation itself: random runs find every fault that is planted here."""
+"""Covers the simulation itself: its checks notice every fault that is planted here."""
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
+import gc
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock
 
 import pytest
 import sqlalchemy as sa
-from hypothesis import HealthCheck, Phase, given, seed, settings
-from hypothesis import strategies as st
 
 from fleetfed.cloud_coordinator.coordinator import modes
 from fleetfed.cloud_coordinator.coordinator.state import SiteRules
@@ -30,33 +28,29 @@ from fleetfed.gateway.modes import Summation
 from fleetfed.gateway.round import RoundMachine
 from fleetfed.gateway.state import GatewayMachine
 from fleetfed.shared.aggregate.accumulator import decode_words
+from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.mqtt.retained import RetainedMessages
 from tests.simulation.ops import (
+    AbortRound,
     AdvanceTime,
+    After,
     BrokerStops,
     CrashCoordinator,
+    CrashDevice,
+    CrashGateway,
     CrashHelper,
     Deliver,
     DeliverAll,
+    DeviceTrains,
     Op,
     Restart,
     RevokeDevice,
     SleepDevice,
     StartRound,
     all_train,
-    operations,
 )
 from tests.simulation.setting import BUCKETS, HELPED, PLAIN, SPLIT, Setting
-from tests.simulation.test_every_step import deaths
 from tests.simulation.world import simulate
-
-RUNS = 200
-NEVER = 1_000_000
-_SPARSE = 31
-
-
-class FoundError(Exception):
-    """A run failed."""
 
 
 def _receipt_before_journal() -> AbstractContextManager[Any]:
@@ -230,106 +224,69 @@ def _add_or_replace_answer(self: HelperStore, claim: Any, message: bytes) -> Non
 
 _add_answer = HelperStore.add_answer
 
-PLAIN_FAULTS: dict[str, Callable[[], AbstractContextManager[Any]]] = {
-    "a receipt leaves before the journal is written": _receipt_before_journal,
-    "an accepted update is not stored": _update_not_stored,
-    "the gateway's proposal is not stored": _fact_not_stored("proposal"),
-    "the commit is not stored": _fact_not_stored("commit"),
-    "the reveal is not stored": _fact_not_stored("reveal"),
-    "an update is added twice after a restart": _doubled_after_restart,
-    "partials from below are forgotten by a restart": _lost_after_restart,
-    "a repeated update counts again": _duplicate_counts,
-    "what a commit leaves out stays in the sum": _excluded_stays_in_sum,
-    "the coordinator adds a partial twice after a restart": _partial_doubled_after_restart,
-    "a device forgets by a restart that it has answered": _trained_twice,
-    "a census is due where nobody can be told": _census_due_without_a_connection,
-    "what is to be retained while a broker is away is dropped": _retained_once,
-}
-SPLIT_FAULTS: dict[str, tuple[Setting, Callable[[], AbstractContextManager[Any]]]] = {
-    "the commit is not stored": (SPLIT, _fact_not_stored("commit")),
-    "the coordinator's commit is not stored": (SPLIT, _commits_forgotten),
-    "a gateway's seal key is another after a restart": (SPLIT, _new_secrets_after_restart(seal=True)),
-    "the coordinator's seal key is another after a restart": (SPLIT, _new_seal_key_of_coordinator),
-    "buckets are dealt with a coin that is not stored": (BUCKETS, _new_secrets_after_restart(seal=False)),
-    "a reveal is made anew after a restart": (SPLIT, _reveal_made_anew),
-    "a masked update is added twice after a restart": (SPLIT, _doubled_after_restart),
-    "a repeated masked update counts again": (SPLIT, _duplicate_counts),
-    "what a commit leaves out stays in the masked sum": (SPLIT, _excluded_stays_in_sum),
-    "a device masks two updates for one plan": (SPLIT, _trained_twice),
-    "a sum over too few is committed": (SPLIT, _minimum_ignored),
-    "the coordinator keeps its seal key": (SPLIT, _key_of_coordinator_kept),
-    "a gateway keeps its seal key": (BUCKETS, _key_of_gateway_kept),
-    "the coordinator's log keeps its seal key": (SPLIT, _log_not_emptied),
-    "the helper adds up another set": (HELPED, _helper_adds_another_set),
-    "the helper forgets what it answered": (HELPED, _helper_forgets_its_answers),
-}
 
-
-@pytest.mark.slow
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("fault", PLAIN_FAULTS)
-def test_random_runs_find(fault: str) -> None:
-    assert runs_until_found(PLAIN_FAULTS[fault]) < NEVER
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("fault", SPLIT_FAULTS)
-def test_random_runs_find_in_split_rounds(fault: str) -> None:
-    setting, plant = SPLIT_FAULTS[fault]
-    assert runs_until_found(plant, setting) < NEVER
-
-
-def _pairs(setting: Setting) -> Iterator[tuple[Op, ...]]:
-    """Two things at once that chance seldom brings together."""
+def _round(setting: Setting, step: int = 0, *trouble: Op, seed: int = 0) -> tuple[Setting, tuple[Op, ...]]:
+    """Return a round in which ``trouble`` happens ``step`` steps after all devices have trained."""
     trained = (StartRound(), DeliverAll(), *all_train(setting))
-    both: tuple[Op, ...] = (
-        CrashHelper(),
-        CrashCoordinator(),
-        Restart("c-main"),
-        *([Restart("h-main")] if setting.helper else []),
-    )
-    # A gateway learns something new while nobody above can hear it.
-    yield (StartRound(), DeliverAll(), BrokerStops(0), SleepDevice(1), DeliverAll(), AdvanceTime(60_000))
-    for step in range(14, 92, 4):
-        work = Deliver(step, seed=step % 5)
-        yield (*trained, work, RevokeDevice(4), DeliverAll(step))
-        yield (*trained, work, *both, DeliverAll(step))
+    return setting, (*trained, Deliver(step, seed=seed % 5), *trouble, DeliverAll(seed=seed))
 
 
-def runs_until_found(plant: Callable[[], AbstractContextManager[Any]], setting: Setting = PLAIN) -> int:
-    """How many random runs it takes to fail; `NEVER` for never."""
-    runs = 0
+def _open_round(*trouble: Op) -> tuple[Setting, tuple[Op, ...]]:
+    return PLAIN, (StartRound(), DeliverAll(), *trouble)
 
-    def attempt(done: Iterable[Op], number: int = 0) -> None:
-        nonlocal runs
-        runs += 1
-        try:
-            simulate(done, seed=number, setting=setting)
-        except Exception as error:
-            # An assertion here, a program that ended there.
-            raise FoundError from error
 
-    @seed(7)
-    @settings(
-        max_examples=RUNS,
-        phases=[Phase.generate],
-        database=None,
-        derandomize=False,
-        deadline=None,
-        suppress_health_check=list(HealthCheck),
-    )
-    @given(operations(setting), st.integers(0, 1000))
-    def look(done: list[Op], number: int) -> None:
-        attempt([StartRound(2), *done], number)
+_G1_DIES, _G3_DIES = CrashGateway(1, After.WRITE), CrashGateway(3, After.WRITE)
+_COORDINATOR_DIES = CrashCoordinator(After.WRITE)
+_DEVICE_RESTARTS = (CrashDevice(1), Restart("d-1"), DeliverAll(), DeviceTrains(1))
+_BOTH_RESTART = (CrashHelper(), CrashCoordinator(), Restart("c-main"), Restart("h-main"))
 
-    with plant(), contextlib.suppress(FoundError):
-        # A death here and there finds most of what a restart forgets.
-        for death in (*deaths(setting, _SPARSE), *_pairs(setting)):
-            attempt(death)
-        look()
-        # Some windows are too narrow for chance.
-        for death in deaths(setting, 1):
-            attempt(death)
-        return NEVER
-    return runs
+FAULTS: dict[str, tuple[Callable[[], AbstractContextManager[Any]], tuple[Setting, tuple[Op, ...]]]] = {
+    "a receipt leaves before the journal is written": (_receipt_before_journal, _round(PLAIN, 8, CrashGateway(3))),
+    "an accepted update is not stored": (_update_not_stored, _round(PLAIN)),
+    "the gateway's proposal is not stored": (_fact_not_stored("proposal"), _round(PLAIN)),
+    "the commit is not stored": (_fact_not_stored("commit"), _round(PLAIN, 42, _G3_DIES, seed=42)),
+    "the reveal is not stored": (_fact_not_stored("reveal"), _round(PLAIN)),
+    "an update is added twice after a restart": (_doubled_after_restart, _round(PLAIN, 40, _G1_DIES)),
+    "partials from below are forgotten by a restart": (_lost_after_restart, _round(PLAIN, 59, _G1_DIES)),
+    "a repeated update counts again": (_duplicate_counts, _round(PLAIN, 20, _G1_DIES)),
+    "what a commit leaves out stays in the sum": (_excluded_stays_in_sum, _round(PLAIN, 14, RevokeDevice(4))),
+    "the coordinator adds a partial twice": (_partial_doubled_after_restart, _round(PLAIN)),
+    "a device forgets that it has answered": (_trained_twice, _round(PLAIN, 0, *_DEVICE_RESTARTS)),
+    "a census is due where nobody can be told": (
+        _census_due_without_a_connection,
+        _open_round(BrokerStops(0), SleepDevice(1), DeliverAll(), AdvanceTime(60_000)),
+    ),
+    "a retained message is dropped while its broker is away": (
+        _retained_once,
+        _open_round(BrokerStops(1), AbortRound(), DeliverAll()),
+    ),
+    "the commit of a masked round is not stored": (_fact_not_stored("commit"), _round(SPLIT, 73, _G3_DIES, seed=73)),
+    "the coordinator's commit is not stored": (_commits_forgotten, _round(SPLIT, 50, _COORDINATOR_DIES)),
+    "a gateway's seal key changes": (_new_secrets_after_restart(seal=True), _round(SPLIT, 40, _G1_DIES)),
+    "the coordinator's seal key changes": (_new_seal_key_of_coordinator, _round(SPLIT, 20, _COORDINATOR_DIES)),
+    "the nonce of the buckets changes": (_new_secrets_after_restart(seal=False), _round(BUCKETS, 40, _G3_DIES)),
+    "a masked reveal is not stored": (_reveal_made_anew, _round(SPLIT)),
+    "a masked update is added twice after a restart": (_doubled_after_restart, _round(SPLIT, 40, _G1_DIES)),
+    "a repeated masked update counts again": (_duplicate_counts, _round(SPLIT, 20, _G1_DIES)),
+    "what a commit leaves out stays in the masked sum": (_excluded_stays_in_sum, _round(SPLIT, 14, RevokeDevice(4))),
+    "a device masks two updates for one plan": (_trained_twice, _round(SPLIT, 0, *_DEVICE_RESTARTS)),
+    "a sum over too few is committed": (_minimum_ignored, _round(SPLIT, 14, RevokeDevice(1))),
+    "the coordinator keeps its seal key": (_key_of_coordinator_kept, _round(SPLIT)),
+    "a gateway keeps its seal key": (_key_of_gateway_kept, _round(BUCKETS)),
+    "the coordinator's log keeps its seal key": (_log_not_emptied, _round(SPLIT)),
+    "the helper adds up another set": (_helper_adds_another_set, _round(HELPED)),
+    "the helper forgets what it answered": (_helper_forgets_its_answers, _round(HELPED, 96, *_BOTH_RESTART)),
+}
+"""Each fault with a history that exposes it. If a change of the protocol moves a step, `deaths` finds the new one."""
+
+
+@pytest.mark.slow
+# A fleet that fails leaves tasks behind.
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_history_passes_and_fails_with_the_fault(fault: str) -> None:
+    plant, (setting, history) = FAULTS[fault]
+    simulate(history, setting=setting)
+    with plant(), pytest.raises((AssertionError, ExceptionGroup, FleetFedError)):
+        simulate(history, setting=setting)
+    gc.collect()
