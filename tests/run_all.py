@@ -56,7 +56,9 @@ class Result:
 def run(suite: str) -> Result:
     report, began = LOGS / f"{suite}.xml", time.monotonic()
     report.unlink(missing_ok=True)
-    options = {"PYTEST_ADDOPTS": shlex.join([f"--junitxml={report}", "--durations=25"])}
+    options = {"PYTEST_ADDOPTS": shlex.join([f"--junitxml={report}", "--durations=25", "--timeout=1800"])}
+    # Each lane has only a part of the machine, so the ceilings of waits are higher.
+    options["FLEETFED_PATIENCE"] = os.environ.get("FLEETFED_PATIENCE", "300")
     with (LOGS / f"{suite}.log").open("w") as log:
         done = subprocess.run(["make", suite], cwd=ROOT, env=os.environ | options, stdout=log, stderr=log, check=False)
     result = Result(suite, (time.monotonic() - began) / 60, passed=int(suite in CHECKS and not done.returncode))

@@ -16,6 +16,7 @@ from typing import Any, Final
 import pytest
 import yaml
 from fleetfed_testing.prometheus import Prometheus, needs_prometheus
+from fleetfed_testing.waiting import PATIENCE, wait_until
 from grafana_foundation_sdk.cog import plugins
 from grafana_foundation_sdk.cog.encoder import JSONEncoder
 from grafana_foundation_sdk.models.dashboard import Dashboard
@@ -26,7 +27,7 @@ ROOT: Final = Path(__file__).resolve().parents[2]
 FOLDER: Final = ROOT / "deploy/monitoring/dashboards"
 NAMES: Final = ("executive", "oncall", "debug")
 _VARIABLES: Final = {"$window": "1m", "$site": ".*"}
-_ROUNDS: Final = 60
+_ROUNDS: Final = 30
 
 
 def _builder() -> Any:
@@ -116,10 +117,9 @@ def test_grafana_finds_them() -> None:
     assert source["isDefault"]
 
 
-@pytest.fixture(scope="module")
-def scraped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]:
-    folder = tmp_path_factory.mktemp("scraped")
-    demo = folder / "demo"
+@pytest.fixture
+def scraped(tmp_path: Path) -> Iterator[Prometheus]:
+    folder, demo = tmp_path, tmp_path / "demo"
     with (folder / "demo.log").open("wb") as log:
         fleet = subprocess.Popen(
             [
@@ -132,38 +132,29 @@ def scraped(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]:
         )
         prometheus = Prometheus(folder, demo / "prometheus.json")
         try:
-            deadline = time.monotonic() + 180
-            while not (demo / "report.json").exists():
-                assert fleet.poll() is None, (folder / "demo.log").read_text()
-                assert time.monotonic() < deadline, (folder / "demo.log").read_text()
-                time.sleep(0.5)
+            wait_until(lambda: (demo / "report.json").exists() or fleet.poll() is not None, seconds=4 * PATIENCE)
+            assert fleet.poll() is None, (folder / "demo.log").read_text()
             yield prometheus
         finally:
             for process in (fleet, prometheus.process):
                 process.send_signal(signal.SIGINT)
             for process in (fleet, prometheus.process):
-                process.wait(30)
+                process.wait(PATIENCE)
 
 
 @pytest.mark.slow
 @needs_prometheus
-@pytest.mark.parametrize("name", NAMES)
-def test_every_panel_shows_data_of_a_demo(scraped: Prometheus, name: str) -> None:
-    # Devices tell once a minute at most.
-    deadline = time.monotonic() + 120
+def test_a_demo_fills_every_panel_and_raises_no_alert(scraped: Prometheus) -> None:
+    # Devices report telemetry at most once a minute.
+    deadline = time.monotonic() + 60 + PATIENCE
     # The demo's model is a classifier, so it has an accuracy and no error.
-    missing = [(title, query) for title, query in queries(name) if query != "fleetfed_model_error"]
+    missing = [(title, query) for name in NAMES for title, query in queries(name) if query != "fleetfed_model_error"]
     while missing and time.monotonic() < deadline:
         missing = [(title, query) for title, query in missing if not scraped.shows(query)]
         if missing:
             time.sleep(1)
     assert not missing
-
-
-@pytest.mark.slow
-@needs_prometheus
-def test_a_demo_is_healthy_to_its_alerts(scraped: Prometheus) -> None:
-    assert all(target["health"] == "up" for target in scraped.ask("targets")["activeTargets"])
+    wait_until(lambda: all(target["health"] == "up" for target in scraped.ask("targets")["activeTargets"]))
     assert not scraped.alerts()
     rules = scraped.rules()
     assert rules

@@ -89,6 +89,7 @@ async def test_processes_that_are_gone(tmp_path: Path) -> None:
         )
         await fleet.begin(5)
         await prometheus.until(firing={"FleetfedStale": [{"site": "south"}]})
+        await fleet.until(lambda status: status.state == "finished")
         await fleet.start_again("g-south")
         await prometheus.until(quiet=("FleetfedTargetDown", "FleetfedSiteDown", "FleetfedStale"))
 
@@ -141,7 +142,7 @@ async def test_messages_that_do_not_belong(tmp_path: Path) -> None:
 
 
 async def test_rounds_and_models_that_go_wrong(tmp_path: Path) -> None:
-    rounds = {**_ROUNDS, "start_when": 4, "defence": {"outlier_score": 50.0, "minimum": 3}}
+    rounds = {"start_when": 4, "defence": {"outlier_score": 50.0, "minimum": 3}}
     async with prepared(tmp_path / "fleet", metrics=True, devices=4, trainer="misbehaving", rounds={**rounds}) as fleet:
         digits(fleet)
         fleet.settings.tables["release"] = {"seconds": 5.0}
@@ -150,6 +151,7 @@ async def test_rounds_and_models_that_go_wrong(tmp_path: Path) -> None:
             set_behaviour(fleet, "stands out", "d-04")
             await fleet.begin(3)
             await prometheus.until(firing={"FleetfedQuarantine": [{}], "FleetfedFailedUpdates": [{}]})
+            await fleet.finished(3)
             set_behaviour(fleet, "", "d-04")
             await fleet.ask(Command.FLEET_RELEASE, id="d-04")
             await prometheus.until(quiet=("FleetfedQuarantine",))
@@ -157,6 +159,7 @@ async def test_rounds_and_models_that_go_wrong(tmp_path: Path) -> None:
             set_behaviour(fleet, "runs away")
             await fleet.begin(3, stop_at_collapse=False)
             await prometheus.until(firing={"FleetfedDivergence": [{}]})
+            await fleet.finished(6)
             await fleet.ask(Command.MODEL_ROLLBACK, version=5)
             set_behaviour(fleet, "explodes")
             await fleet.begin(3, stop_at_collapse=False)
@@ -168,6 +171,7 @@ async def test_rounds_and_models_that_go_wrong(tmp_path: Path) -> None:
             set_behaviour(fleet, "")
             await fleet.begin(3)
             await prometheus.until(quiet=("FleetfedRoundsAbort", "FleetfedCollapse"))
+            await fleet.until(lambda status: status.state == "finished")
 
             # The first model knows nothing, and the devices see that.
             await fleet.ask(Command.MODEL_PUBLISH, file=str(fleet.model))
@@ -175,7 +179,7 @@ async def test_rounds_and_models_that_go_wrong(tmp_path: Path) -> None:
 
 
 async def test_data_that_drift(tmp_path: Path) -> None:
-    rounds = {**_ROUNDS, "drift": {"rounds": 1, "interval": 0}}
+    rounds = {"start_when": 2, "drift": {"rounds": 1, "interval": 0}}
     async with prepared(tmp_path / "fleet", metrics=True, devices=2, trainer="misbehaving", rounds=rounds) as fleet:
         await fleet.start()
         async with monitored(fleet) as prometheus:
@@ -243,7 +247,7 @@ async def test_a_disk_that_is_nearly_full(tmp_path: Path) -> None:
 
 async def test_privacy_that_is_spent(tmp_path: Path) -> None:
     pytest.importorskip("dp_accounting", reason="needs the extra `privacy`")
-    rounds = {**_ROUNDS, "start_when": 4, "privacy": {"epsilon": 8.0, "delta": 1e-5, "participations": 1}}
+    rounds = {"start_when": 4, "privacy": {"epsilon": 8.0, "delta": 1e-5, "participations": 1}}
     shape: dict[str, Any] = {"devices": 4, "trainer": "misbehaving", "rounds": rounds}
     async with running(tmp_path / "fleet", metrics=True, **shape) as fleet, monitored(fleet) as prometheus:
         await fleet.begin(1)

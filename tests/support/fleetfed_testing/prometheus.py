@@ -108,12 +108,12 @@ class Prometheus:
     def stop(self) -> None:
         """End it."""
         self.process.send_signal(signal.SIGINT)
-        self.process.wait(30)
+        self.process.wait(PATIENCE)
 
     def ask(self, path: str, **arguments: str) -> Any:
         """What its API says."""
         url = f"http://127.0.0.1:{self._port}/api/v1/{path}?{urllib.parse.urlencode(arguments)}"
-        with urllib.request.urlopen(url, timeout=30) as response:
+        with urllib.request.urlopen(url, timeout=PATIENCE) as response:
             return json.load(response)["data"]
 
     def shows(self, query: str) -> bool:
