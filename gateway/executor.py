@@ -155,6 +155,8 @@ class InstructionExecutor:
         """Wait until every message was sent or given up."""
         while self._tasks:
             await asyncio.gather(*self._tasks, return_exceptions=True)
+            # From Python 3.12 on, `gather` of finished tasks does not yield, so their callbacks would never run.
+            await asyncio.sleep(0)
 
     def count(
         self, what: str, reason: RejectReason, detail: str, *, alarm: bool = False, about: dict[str, str] | None = None

@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
+from fleetfed_testing.gateway_harness import GatewayHarness
 
 from fleetfed.gateway.executor import ROOM, WorkQueue
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
@@ -97,3 +98,11 @@ async def test_senders_wait_while_too_much_waits() -> None:
         gate.set()
         await asyncio.wait_for(held, 10)
         await worker.room()
+
+
+async def test_draining_ends_when_a_publication_has_just_finished(gateway: GatewayHarness) -> None:
+    publication = gateway.executor._spawn(gateway.above.publish("topic", b""))
+    while not publication.done():  # noqa: ASYNC110 - awaiting the task would run its callbacks first
+        await asyncio.sleep(0)
+    await gateway.executor.drain()
+    assert not gateway.executor._tasks
