@@ -38,6 +38,8 @@ def test_a_long_update_loses_only_as_much_weight_as_its_work_explains(seen: int,
     assert weigh(result, plan(quantization=quantization), Training(), CARD).weight == weight
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("weighting", ["examples", "uniform"])
 @pytest.mark.parametrize("batches", [0, 90])
 def test_a_device_with_sixty_times_the_data_counts_and_the_model_learns(weighting: str, batches: int) -> None:

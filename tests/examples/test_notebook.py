@@ -7,7 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 
+
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_the_notebook_trains_draws_and_saves(tmp_path: Path) -> None:
     notebook = Path(shutil.copy(Path(__file__).parents[2] / "examples" / "simulate.ipynb", tmp_path))
     folder = Path(sys.executable).parent

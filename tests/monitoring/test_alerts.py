@@ -62,6 +62,8 @@ def _which(alert: str) -> str:
     return f'alertname="{alert}",' if alert else ""
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @needs_promtool
 def test_every_alert_fires_on_what_it_is_for_and_a_healthy_fleet_is_quiet(tmp_path: Path) -> None:
     cases = [(alert, series, 1) for alert, series in FIRING.items()]

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+import pytest
 from fleetfed_testing.cloud import ScriptedGateway, World
 from fleetfed_testing.masked_cloud import MaskedGateway
 from hypothesis import given, settings
@@ -50,6 +51,8 @@ async def test_plain_and_weighted_means_differ(tmp_path: Path) -> None:
     assert weighted[0] != plain[0]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @settings(max_examples=16)
 @given(st.data())
 async def test_any_order_and_repetition_gives_the_same_version(data: st.DataObject) -> None:

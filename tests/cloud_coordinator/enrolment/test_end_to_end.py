@@ -112,6 +112,8 @@ class Enrolment:
         os.kill(self.fleet.fleet.supervisor.pid(BROKER), signal.SIGHUP)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_a_device_enrols_takes_part_and_is_shut_out(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     rounds = {"quorum_fraction": 0.5, "quorum_minimum": 1, "start_when": 2}
     async with prepared(tmp_path, devices=2, rounds=rounds) as fleet:

@@ -8,6 +8,7 @@ import sys
 import urllib.request
 from pathlib import Path
 
+import pytest
 from fleetfed_testing.local_fleet import running
 
 DASHBOARD = (sys.executable, "-P", "-m", "fleetfed.cloud_coordinator", "dashboard")
@@ -17,6 +18,8 @@ async def start(*arguments: str | Path) -> asyncio.subprocess.Process:
     return await asyncio.create_subprocess_exec(*DASHBOARD, *arguments, stdout=asyncio.subprocess.PIPE)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_it_serves_a_page_until_interrupted_and_saves_one_at_once(tmp_path: Path) -> None:
     async with running(tmp_path / "fleet", devices=1) as fleet:
         config = ("--config", fleet.folder.path / "operator.toml")

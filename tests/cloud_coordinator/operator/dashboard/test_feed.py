@@ -49,6 +49,8 @@ async def following(
             await following
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_a_view_follows_the_fleet(fleet: LocalFleet) -> None:
     async with following(fleet) as until:
         view = await until(lambda view: view.status and view.versions and len(view.devices) == 2)

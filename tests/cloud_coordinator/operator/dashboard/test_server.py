@@ -8,6 +8,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+import pytest
 from fleetfed_testing.local_fleet import running
 from fleetfed_testing.waiting import eventually
 
@@ -48,6 +49,8 @@ class Browser:
         return found
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_only_who_has_the_token_sees_the_fleet_and_commands_it(tmp_path: Path) -> None:
     # The coordinator answers all of this alone; starting devices and a gateway takes longer than the test.
     async with (
