@@ -25,9 +25,9 @@ LOGS: Final = ROOT / "runs" / "test-all"
 CHECKS: Final = ("lint", "types")
 """Targets that pass or fail as a whole."""
 LANES: Final = (
-    (*CHECKS, "test", "test-slow", "test-executors"),
+    ("test-slow",),
+    (*CHECKS, "test", "test-containers", "test-executors"),
     ("test-builder", "test-tflite-runtime", "test-arm"),
-    ("test-containers",),
     ("test-ansible",),
 )
 """The lanes run side by side, because containers mostly wait."""
