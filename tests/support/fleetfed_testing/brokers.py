@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import os
 import secrets
 import shutil
@@ -24,10 +25,14 @@ from fleetfed_testing.waiting import PATIENCE
 MOSQUITTO = shutil.which("mosquitto", path=os.environ.get("PATH", "") + ":/usr/sbin:/usr/local/sbin")
 
 
+_TURNS = itertools.count(secrets.randbelow(12_000))
+"""Ports are given out in turn: two random ones may be equal, and neither is taken until its server starts."""
+
+
 def free_port() -> int:
     """A port that nobody listens on just now, below those that the kernel gives to outgoing connections."""
     while True:
-        port = 20_000 + secrets.randbelow(12_000)
+        port = 20_000 + next(_TURNS) % 12_000
         with socket.socket() as sock, contextlib.suppress(OSError):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.bind(("127.0.0.1", port))
