@@ -137,7 +137,8 @@ def test_a_full_disk_is_named_wherever_it_shows(
 ) -> None:
     SignedFleet().identity("g-north", Role.GATEWAY, "north").save(tmp_path / "identity")
 
-    async def full(_self: Gateway) -> None:
+    async def full(self: Gateway) -> None:
+        await self.close()
         raise ExceptionGroup("gateway", [OSError(errno.ENOSPC, "No space left on device")])
 
     monkeypatch.setattr(Gateway, "run", full)

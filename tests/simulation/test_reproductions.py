@@ -45,8 +45,7 @@ from tests.simulation.world import World, simulate, world
 
 ALL_TRAIN = all_train()
 
-pytestmark = pytest.mark.timeout(900)
-_MORE = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.timeout(900)]
 """`test_every_step` has what is between."""
 
 
@@ -70,14 +69,14 @@ def test_a_device_dies_with_its_update(step: int) -> None:
 
 @pytest.mark.parametrize("after", After)
 @pytest.mark.parametrize("gateway", [1, 2, 3])
-@pytest.mark.parametrize("progress", [25, *(pytest.param(step, marks=_MORE) for step in (2, 9, 45))])
+@pytest.mark.parametrize("progress", [2, 9, 25, 45])
 def test_a_gateway_dies(gateway: int, after: After, progress: int) -> None:
     steps = (StartRound(), DeliverAll(), *ALL_TRAIN, Deliver(progress, seed=progress))
     assert play(*steps, CrashGateway(gateway, after), DeliverAll(), Restart(f"g-{gateway}")) == {1: 5}
 
 
 @pytest.mark.parametrize("after", After)
-@pytest.mark.parametrize("progress", [40, 70, *(pytest.param(step, marks=_MORE) for step in (2, 20, 55))])
+@pytest.mark.parametrize("progress", [2, 20, 40, 55, 70])
 def test_the_coordinator_dies(after: After, progress: int) -> None:
     steps = (StartRound(), DeliverAll(), *ALL_TRAIN, Deliver(progress, seed=progress))
     assert play(*steps, CrashCoordinator(after), DeliverAll(), Restart("c-main")) == {1: 5}

@@ -141,12 +141,15 @@ async def test_who_is_committed_elsewhere_is_no_outlier_whatever_a_gateway_says(
     assert aside(world) == []
 
 
+async def test_an_operator_is_told_that_an_id_is_unknown(world: World) -> None:
+    assert not (await world.ask(Command.FLEET_ASIDE, id="mistyped")).result["known"]
+
+
 async def test_an_operator_sets_aside_and_lets_back_in(world: World, north: ScriptedGateway) -> None:
     assert (await world.ask(Command.FLEET_ASIDE, id="c")).result["quarantined"]
     assert aside(world)[0]["by"] == "op"
     assert (await world.ask(Command.FLEET_ASIDE, id="c")).error == "already_quarantined"
     assert (await world.ask(Command.FLEET_ASIDE, id="No Such Id")).error == "invalid"
-    assert not (await world.ask(Command.FLEET_ASIDE, id="mistyped")).result["known"]
     assert not (await world.ask(Command.FLEET_RELEASE, id="c")).result["quarantined"]
     assert (await world.ask(Command.FLEET_RELEASE, id="c")).error == "not_quarantined"
     await world.ask(Command.ROUND_START, rounds=1)
