@@ -1,5 +1,6 @@
 """Fixtures for all tests: certificates and real brokers."""
 
+import gc
 import os
 import shutil
 import signal
@@ -75,3 +76,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Where several workers share the tests, begin with the dear ones: one at the end would keep the others waiting."""
     if "PYTEST_XDIST_WORKER" in os.environ:
         items.sort(key=lambda item: not item.nodeid.removeprefix("tests/").startswith(_DEAR))
+
+
+def pytest_collection_finish() -> None:
+    """Keep the modules and tests, which live until the end, out of every later garbage collection."""
+    gc.collect()
+    gc.freeze()

@@ -278,14 +278,10 @@ def world_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(device_runtime, "DeviceSession", FakeSession)
 
 
-@pytest.mark.parametrize(
-    ("lossy", "masked"),
-    [
-        *(pytest.param(*each, marks=pytest.mark.slow) for each in ((False, False), (True, False), (False, True))),
-        (True, True),
-    ],
-    ids=["plain", "plain, names lost", "masked", "masked, names lost"],
-)
+@pytest.mark.slow
+@pytest.mark.smoke
+@pytest.mark.parametrize("lossy", [False, True], ids=["names kept", "names lost"])
+@pytest.mark.parametrize("masked", [False, True], ids=["plain", "masked"])
 def test_death_at_every_step(tmp_path: Path, lossy: bool, masked: bool) -> None:
     whole = live(tmp_path / "whole", -1, lossy=lossy, masked=masked)
     assert whole.deaths == 1

@@ -57,6 +57,8 @@ def test_the_round_has_no_more_steps(setting: Setting) -> None:
 
 
 # The strides are primes, so that they meet different members and both kinds of death.
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("setting", STEPS, ids=["plain", "split", "buckets", "helped"])
 def test_death_at_some_steps(setting: Setting) -> None:
     for operations in deaths(setting, 499):

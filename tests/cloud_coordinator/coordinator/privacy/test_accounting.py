@@ -22,6 +22,7 @@ from fleetfed.shared.privacy.cost import column_square
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 dpa = pytest.importorskip("dp_accounting")
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 import mpmath  # noqa: E402
 from dp_accounting import pld, rdp  # noqa: E402
 
@@ -299,8 +300,6 @@ def test_more_noise_costs_less_and_more_rounds_cost_more(
         assert cost(one) >= dpa.get_epsilon_gaussian(z / math.sqrt(times), DELTA) * (1 - 1e-9)
 
 
-@pytest.mark.slow
-@pytest.mark.smoke
 @given(budget=st.floats(0.5, 20), times=st.integers(1, 100), mechanism=st.sampled_from(Mechanism))
 @settings(max_examples=8, deadline=None)
 def test_calibration_meets_the_budget_from_below(budget: float, times: int, mechanism: Mechanism) -> None:

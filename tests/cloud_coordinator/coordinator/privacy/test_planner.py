@@ -18,6 +18,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire.privacy import Mechanism
 
 dpa = pytest.importorskip("dp_accounting")
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 FLEET = PlannedFleet(devices=2000, cohort=200, rounds=100, parameters=6090)
 
 
