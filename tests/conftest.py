@@ -78,7 +78,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         items.sort(key=lambda item: not item.nodeid.removeprefix("tests/").startswith(_DEAR))
 
 
-def pytest_collection_finish() -> None:
+def pytest_collection_finish(session: pytest.Session) -> None:
     """Keep the modules and tests, which live until the end, out of every later garbage collection."""
     gc.collect()
     gc.freeze()
+    # Hypothesis cannot see that a frozen module refers to its random generator.
+    session.config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
