@@ -452,6 +452,8 @@ async def test_receive_maximum_bounds_what_is_in_flight(probed: Running, topic: 
     await publisher.disconnect()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_a_delayed_will_comes_late_and_not_after_a_return(
     probed: Running, topic: str, name: str, other: str
 ) -> None:

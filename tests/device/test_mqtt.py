@@ -246,6 +246,8 @@ def test_restart_of_the_broker_is_survived(any_broker: RunningBroker, device: Ma
     assert one.collect(1) == [b"after"]
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_idle_connection_costs_a_ping_per_keepalive(any_broker: RunningBroker, device: MakeDevice) -> None:
     one = device(any_broker.config("d-1", keepalive=1), "work")
     time.sleep(0.3)

@@ -621,6 +621,8 @@ def factory(settings): return Slow()
 """
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_kill_in_mid_training_and_after_the_update(site: Site) -> None:
     """A real process, SIGKILL twice: it trains again, makes one update, and sends the same bytes after the second."""
     (site.directory / "slow_trainer.py").write_text(SLOW_TRAINER)

@@ -151,6 +151,8 @@ def start(site: Site) -> None:
     site.wait_status(lambda s: s["release"]["version"] == 1)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_a_hang_costs_one_round_and_reaches_the_operator(
     site: Site, sensor: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -170,6 +172,8 @@ def test_a_hang_costs_one_round_and_reaches_the_operator(
     assert site.status["rounds"][0]["outcome"] == "cancelled:training_hung"
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 def test_repeated_crashes_make_a_device_not_ready_while_releases_go_on(
     site: Site, sensor: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

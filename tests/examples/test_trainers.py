@@ -34,6 +34,8 @@ def example(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
     sys.modules.pop(name, None)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("example", "needs", "reaches"),
     [("linear", "numpy", 0.85), ("sklearn_net", "sklearn", 0.85), ("torch_net", "torch", 0.9)],

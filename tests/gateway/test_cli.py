@@ -85,6 +85,8 @@ async def world(mosquitto_broker: Callable[..., Any], tmp_path: Path) -> AsyncIt
     await asyncio.gather(task, return_exceptions=True)
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.mosquitto
 async def test_killed_in_mid_round_twice_it_ends_the_round_with_everything_it_promised(
     world: tuple[Everybody, Path],

@@ -189,6 +189,8 @@ class EmbeddedProcess:
             assert await self.end(signal.SIGTERM) == 0
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 @pytest.mark.parametrize("kind", ["embedded", pytest.param("mosquitto", marks=pytest.mark.mosquitto)])
 async def test_kill_9_keeps_retained_and_queued(kind: str, tmp_path: Path, authority: Authority) -> None:
     if kind == "mosquitto":

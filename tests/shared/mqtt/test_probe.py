@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 
+import pytest
 from fleetfed_testing.brokers import RunningBroker
 from fleetfed_testing.mqtt_peer import MakePeer
 from fleetfed_testing.slow_link import SlowLink
@@ -24,6 +25,8 @@ async def test_a_probe_returns_behind_what_is_on_the_link(any_broker: RunningBro
     await link.close()
 
 
+@pytest.mark.slow
+@pytest.mark.smoke
 async def test_a_message_that_outlasts_the_keepalive_arrives(any_broker: RunningBroker, peer: MakePeer) -> None:
     link = SlowLink(rate=45_000)
     slow = await peer(any_broker.config("d-1", port=await link.open(any_broker.port), keepalive=1))
