@@ -119,8 +119,8 @@ def test_grafana_finds_them() -> None:
 
 @pytest.fixture
 def scraped(tmp_path: Path) -> Iterator[Prometheus]:
-    folder, demo = tmp_path, tmp_path / "demo"
-    with (folder / "demo.log").open("wb") as log:
+    demo = tmp_path / "demo"
+    with (tmp_path / "demo.log").open("wb") as log:
         fleet = subprocess.Popen(
             [
                 *(sys.executable, "-m", "fleetfed.cloud_coordinator", "demo", "--metrics", "--keep"),
@@ -130,10 +130,10 @@ def scraped(tmp_path: Path) -> Iterator[Prometheus]:
             stdout=log,
             stderr=log,
         )
-        prometheus = Prometheus(folder, demo / "prometheus.json")
+        prometheus = Prometheus(tmp_path, demo / "prometheus.json")
         try:
             wait_until(lambda: (demo / "report.json").exists() or fleet.poll() is not None, seconds=4 * PATIENCE)
-            assert fleet.poll() is None, (folder / "demo.log").read_text()
+            assert fleet.poll() is None, (tmp_path / "demo.log").read_text()
             yield prometheus
         finally:
             for process in (fleet, prometheus.process):

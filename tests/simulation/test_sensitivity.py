@@ -114,7 +114,7 @@ def _excluded_stays_in_sum() -> AbstractContextManager[Any]:
     return mock.patch.object(Summation, "drop")
 
 
-def _partial_doubled_after_restart() -> AbstractContextManager[Any]:
+def _partial_doubled() -> AbstractContextManager[Any]:
     def doubled(words: Any, ring: Any, *, count: int) -> Any:
         partial = decode_words(words, ring, count=count)
         partial.words[:2] *= 2
@@ -250,7 +250,7 @@ FAULTS: dict[str, tuple[Callable[[], AbstractContextManager[Any]], tuple[Setting
     "partials from below are forgotten by a restart": (_lost_after_restart, _round(PLAIN, 59, _G1_DIES)),
     "a repeated update counts again": (_duplicate_counts, _round(PLAIN, 20, _G1_DIES)),
     "what a commit leaves out stays in the sum": (_excluded_stays_in_sum, _round(PLAIN, 14, RevokeDevice(4))),
-    "the coordinator adds a partial twice": (_partial_doubled_after_restart, _round(PLAIN)),
+    "the coordinator adds a partial twice": (_partial_doubled, _round(PLAIN)),
     "a device forgets that it has answered": (_trained_twice, _round(PLAIN, 0, *_DEVICE_RESTARTS)),
     "a census is due where nobody can be told": (
         _census_due_without_a_connection,
