@@ -11,6 +11,7 @@ BIN := $(VENV)/bin
 # One test at a time to whoever is free.
 PARALLEL := -n auto --maxschedchunk 1
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
+unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help
 help: ## Show this help
@@ -93,14 +94,17 @@ test-arm test-smoke: export FLEETFED_PATIENCE ?= 600
 test-arm: arm ## Run a device and a gateway on emulated arm64 and armv7; needs Debian's mmdebstrap
 	$(BIN)/python -m pytest -m emulated -rs tests/arm
 
-.PHONY: test-smoke
-test-smoke: $(VENV)/.dev .venv-tf/.ready .arm/arm64/usr/bin/emulated-python ## Run a short test of the builder, of containers, of ARM and of real fleets
+.PHONY: test-smoke smoke-fleets smoke-platforms
+test-smoke: smoke-platforms smoke-fleets ## Run a short test of the builder, of containers, of ARM and of real fleets
+smoke-fleets: $(VENV)/.dev
 	$(BIN)/python -m pytest $(PARALLEL) -m "smoke and slow and not tensorflow and not docker and not emulated"
+smoke-platforms: .venv-tf/.ready .arm/arm64/usr/bin/emulated-python
 	.venv-tf/bin/python -m pytest -m smoke -k "not armhf" -rs tests/cloud_coordinator/models tests/containers tests/arm
 
+# Python compiles the modules that tests import, which are a small part of TensorFlow.
 .venv-tf/.ready: pyproject.toml hatch_build.py
 	$(PYTHON) -m venv .venv-tf
-	.venv-tf/bin/python -m pip install --quiet --editable '.[dev,model]'
+	.venv-tf/bin/python -m pip install --quiet --no-compile --editable '.[dev,model]'
 	@touch $@
 
 # tflite-runtime has no wheel for a newer Python than 3.11 and needs NumPy 1.

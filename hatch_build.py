@@ -9,6 +9,7 @@ The hook also provides `fleetfed/__init__.py`, which has no folder of its own in
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -37,4 +38,6 @@ class EditableLinks(BuildHookInterface):  # type: ignore[type-arg]
                 if link.readlink() == wanted:
                     continue
                 link.unlink()
-            link.symlink_to(wanted)
+            # Several environments may be installed at the same time.
+            with suppress(FileExistsError):
+                link.symlink_to(wanted)
