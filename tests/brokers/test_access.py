@@ -200,7 +200,8 @@ async def test_who_is_revoked_is_thrown_out(fleet: LocalFleet) -> None:
     with connected(fleet, "d-01") as gone, connected(fleet, "d-02") as other:
         await asyncio.to_thread(fleet.engine.throw_out, fleet, "d-01")
         assert gone.grants.get(timeout=PATIENCE) is False, "its connection is closed"
-        assert other.listen(f"{OTHER}/dn/+"), "and nobody else's"
+        # Nobody else's is. NATS elects its leaders again after a reload, and refuses subscriptions meanwhile.
+        await eventually(partial(other.listen, f"{OTHER}/dn/+"))
     assert not comes_in(fleet, "d-01")
 
 
