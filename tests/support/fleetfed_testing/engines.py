@@ -146,6 +146,8 @@ class RabbitMq:
             # The script then becomes the server, so that a signal reaches it.
             "RABBITMQ_ALLOW_INPUT": "1",
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "-noinput",
+            # Schedulers that spin and yield while they wait for each other take minutes to start on a busy machine.
+            "ERL_FLAGS": "+S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none",
         }
 
     def throw_out(self, fleet: LocalFleet, name: str) -> None:
