@@ -31,8 +31,8 @@ from fleetfed.cloud_coordinator.demo.report import RoundFacts, facts, overhead
 from fleetfed.cloud_coordinator.operator.client import ControlClient
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.metric import Metric
-from fleetfed.shared.model.card import Input, ModelCard
-from fleetfed.shared.model.table import FLOAT32, TensorSlot, WeightTable
+from fleetfed.shared.model.card import Input, ModelCard, file_fields
+from fleetfed.shared.model.table import FLOAT32, TensorSlot
 
 _ENGINE = "Flower 1.42, deployment engine"
 _LEGACY = "its legacy gRPC stream (no TLS, no signature, no disk)"
@@ -53,18 +53,16 @@ def write_model(path: Path, parameters: int, *, head: int = 4096) -> None:
         TensorSlot(name="noise/bias", shape=(sizes[1],), dtype=FLOAT32, offset=head + 4 * sizes[0]),
     )
     rng = np.random.default_rng(0)
-    # The identifier is all of the format that anybody looks at before training.
-    data = b"\0\0\0\0TFL3" + rng.bytes(head - 8) + rng.normal(0, 0.05, parameters).astype("<f4").tobytes()
+    data = rng.bytes(head) + rng.normal(0, 0.05, parameters).astype("<f4").tobytes()
     card = ModelCard(
         name="noise",
         builder="bench/overhead.py",
-        file_bytes=len(data),
         inputs=(Input(shape=(1,)),),
         output_shape=(2,),
         classes=2,
         batch=1,
-        tensors=slots,
-        layout=WeightTable(tensors=slots).layout_hash(),
+        signatures=(),
+        **file_fields(data, slots),
     )
     path.write_bytes(data)
     path.with_suffix(".card").write_bytes(card.encode())

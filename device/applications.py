@@ -64,7 +64,7 @@ def choose(
         if held.fleet_sha256 == release.sha256.hex():
             return Choice(model, ModelCard.decode(held.card.read_bytes()), held.fleet_model, release)
     path = store.model_path(model)
-    return Choice(model, store.card(model) if path.exists() else None, path, release)
+    return Choice(model, store.card(model) if path.exists() and store.has_card(model.card) else None, path, release)
 
 
 def files_to_compare(survey: Survey, store: DeviceStore, folder: ReleaseFolder) -> tuple[Path, ...]:

@@ -43,6 +43,7 @@ import numpy as np
 from fleetfed.device.child import UserCodeError
 from fleetfed.device.config import PersonalConfig, ReleaseConfig
 from fleetfed.device.personal import Tuned
+from fleetfed.device.probes import Probes
 from fleetfed.device.state import HeldModel
 from fleetfed.device.supervisor import AnyTrainer, ProcessClosedError, ProcessFailedError, TrainerProcess, run_on
 from fleetfed.device.trainer import HeldBackError, InterruptedCheckError, Scores, Signals
@@ -52,7 +53,7 @@ from fleetfed.shared.files import Disk
 from fleetfed.shared.logs import make_thread
 from fleetfed.shared.metric import Metric, worse_by
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.tensors import iterate_weights
+from fleetfed.shared.model.tensors import iterate_weights, map_file
 
 _log = logging.getLogger(__name__)
 
@@ -96,6 +97,7 @@ class Releases:
         trainer: measures versions if it is a `MeasuringTrainer`.
         on_state: called in the worker's thread with the result of a check.
         personal: the ``[personal]`` table; None for none.
+        probes: finds files that crash the runtime; None to look for none.
 
     Attributes:
         folder: the folder for applications.
@@ -112,7 +114,9 @@ class Releases:
         on_state: Callable[[ReleaseState], object],
         *,
         personal: PersonalConfig | None = None,
+        probes: Probes | None = None,
     ) -> None:
+        self._probes = probes or Probes()
         self._personal = personal
         self._tolerance = settings.tolerance
         self.folder = ReleaseFolder(folder, group=settings.group)
@@ -222,12 +226,12 @@ class Releases:
             HeldBackError: the version must not be released.
             InterruptedCheckError: ``interrupted`` returned true.
         """
-        check_weights(path, card)
+        check_file(path, card)
+        old_card = None if before is None else ModelCard.decode(before.card.read_bytes())
+        if (old_card is None or old_card.graph != card.graph) and (crash := self._probes.find_crash(card, path)):
+            raise HeldBackError(HeldBack.CRASHES, crash)
         scores = self._measure(card, path, interrupted)
-        if before is None or not len(scores):
-            return scores
-        old_card = ModelCard.decode(before.card.read_bytes())
-        if not _comparable(old_card, card):
+        if before is None or old_card is None or not len(scores) or not _comparable(old_card, card):
             return scores
         known = before.about.get("metric")
         mean = float(scores.mean())
@@ -340,12 +344,16 @@ def _describe_untuned(about: Mapping[str, Any]) -> dict[str, Any]:
 # --- The check --------------------------------------------------------------------------------------------------------
 
 
-def check_weights(model: Path, card: ModelCard) -> None:
-    """Check that all weights are finite, which needs no runtime.
+def check_file(model: Path, card: ModelCard) -> None:
+    """Check that a file matches its card and that all weights are finite, which needs no runtime.
 
     Raises:
-        HeldBackError: some are not.
+        HeldBackError: it does not, or they are not.
     """
+    try:
+        card.check_file(map_file(model))
+    except ConfigError as error:
+        raise HeldBackError(HeldBack.UNUSABLE, str(error)[:300]) from error
     for slot, (_, values) in zip(card.tensors, iterate_weights(model, card), strict=True):
         if not np.isfinite(values).all():
             raise HeldBackError(HeldBack.NOT_FINITE, f"its weights {slot.name} are not finite")

@@ -28,6 +28,7 @@ from fleetfed.device.mqtt import (
     ReceivedMessage,
     Sender,
 )
+from fleetfed.device.probes import Probes
 from fleetfed.device.readiness import Conditions, Readiness, Watcher
 from fleetfed.device.receiver import BROADCASTS, DeviceReceiver
 from fleetfed.device.release import Releases, ReleaseState
@@ -172,9 +173,15 @@ class DeviceRuntime:
         )
         self._process = trainer if isinstance(trainer, TrainerProcess) else None
         self._updates_since_failure = 0
-        self._worker = TrainingWorker(trainer, self._queue.put)
+        probes = Probes(None if settings.trainer else self._process)
+        self._worker = TrainingWorker(trainer, self._queue.put, probes)
         self._releases = Releases(
-            settings.release, store.directory / "release", trainer, self._queue.put, personal=settings.personal
+            settings.release,
+            store.directory / "release",
+            trainer,
+            self._queue.put,
+            personal=settings.personal,
+            probes=probes,
         )
         self._readiness = Readiness()
         self._watcher = self._conditions = None

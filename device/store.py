@@ -43,6 +43,7 @@ from fleetfed.shared.files import Disk, add_checksum, lock_directory, strip_chec
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.model.step import StepBound, VersionPath, step_rms
+from fleetfed.shared.model.tensors import map_file
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.state_directory import check_format
 from fleetfed.shared.wire import codec, limits
@@ -283,19 +284,21 @@ class DeviceStore:
         if hashlib.sha256(data).digest() != manifest.sha256:
             raise RemoteProtocolError(RejectReason.BODY_MISMATCH, f"version {manifest.version}: another SHA-256")
         model = HeldModel(version=manifest.version, sha256=manifest.sha256, card=manifest.card.digest)
-        try:
-            self.card(model).check_file(bytes(data[:8]), len(data))
-        except ConfigError as error:
-            raise RemoteProtocolError(RejectReason.WRONG_MODEL, str(error)) from error
+        self._check_file(model, data)
         if walk.needs_whole(manifest.version, manifest.sha256):
             held = self._record.models[0]
             # The old file is mapped, since the new file and its base are in memory already.
-            before = np.memmap(self.model_path(held), dtype=np.uint8, mode="r").data
-            layout = self.card(held).table.layout_hash()
+            before, layout = map_file(self.model_path(held)), self.card(held).layout
             walk.check_whole(before, layout, data, self.card(model).table, version=manifest.version)
         # The file may exist, and be linked into the folder for applications: it must not be written in place.
         self._replace(self.model_path(model), data)
         return self._commit_model(manifest)
+
+    def _check_file(self, model: HeldModel, data: bytes | bytearray) -> None:
+        try:
+            self.card(model).check_file(data)
+        except ConfigError as error:
+            raise RemoteProtocolError(RejectReason.WRONG_MODEL, str(error)) from error
 
     def _commit_model(self, manifest: Manifest) -> HeldModel:
         model = HeldModel(version=manifest.version, sha256=manifest.sha256, card=manifest.card.digest)
@@ -312,17 +315,18 @@ class DeviceStore:
             bound: the policy's limit on the step from one version to the next.
 
         Raises:
-            RemoteProtocolError: the file is damaged, or it is further from the model held than ``bound`` allows.
+            RemoteProtocolError: the file is corrupt, does not match its card, or is further from the model held than
+                ``bound`` allows.
         """
         data = self.downloads.unpack(release.file)
         what = f"released version {release.version}"
         if hashlib.sha256(data).digest() != release.sha256:
             raise RemoteProtocolError(RejectReason.BODY_MISMATCH, f"{what}: another SHA-256")
         model = HeldModel(version=release.version, sha256=release.sha256, card=release.card.digest)
+        self._check_file(model, data)
         if bound.largest and self.models and release.sha256 not in bound.models:
             held = self.models[0]
-            before = np.memmap(self.model_path(held), dtype=np.uint8, mode="r").data
-            moved = step_rms(before, data, self.card(held).table)
+            moved = step_rms(map_file(self.model_path(held)), data, self.card(held).table)
             bound.check(moved, versions=abs(held.version - release.version), what=what)
         self._disk.write(self.model_path(model), data)
 

@@ -43,7 +43,7 @@ from fleetfed.shared import dataset, memory
 from fleetfed.shared.arrays import blocks
 from fleetfed.shared.columns import note_unnamed
 from fleetfed.shared.console import printable
-from fleetfed.shared.dataset import Dataset, Indices, join_inputs
+from fleetfed.shared.dataset import Dataset, Indices
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem, HeldBack, RemoteProtocolError
 from fleetfed.shared.files import Disk, write_atomic
@@ -51,6 +51,7 @@ from fleetfed.shared.model.card import INFERENCE, Input, ModelCard, Task
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import NOISE_PERIOD, Adam, Sgd, estimate_statistic, training_signature
 from fleetfed.shared.model.optimizers import Optimizer as Rule
+from fleetfed.shared.model.probe import random_examples
 from fleetfed.shared.model.scores import score_examples
 from fleetfed.shared.model.tensors import iterate_weights
 from fleetfed.shared.schema import Length
@@ -336,7 +337,7 @@ def measure(
             memory.release_clean_pages(card.parameters)
             # Only one signature is used, since each allocates memory of its own.
             if examples is None or not len(examples):
-                output: NDArray[Any] = runtime.infer(_random_examples(card))
+                output: NDArray[Any] = runtime.infer(random_examples(card, _RANDOM_EXAMPLES))
             else:
                 output = _evaluate(runtime, examples, interrupted)
                 scores = output[:, 1]
@@ -362,16 +363,6 @@ def _evaluate(runtime: Model, examples: Dataset, interrupted: Callable[[], bool]
         else:
             found[index] = runtime.evaluate(x, y, chunk=1)[:2]
     return found
-
-
-def _random_examples(card: ModelCard) -> NDArray[Any]:
-    """Return random examples within the model's range, for a device that has none of its own."""
-    rng = np.random.default_rng(0)
-    parts = {}
-    for each in card.inputs:
-        low, high = each.range or (0.0, 1.0)
-        parts[each.name] = rng.uniform(low, high, (_RANDOM_EXAMPLES, *each.shape)).astype(each.dtype)
-    return join_inputs(parts) if len(parts) > 1 else next(iter(parts.values()))
 
 
 # --- Data -------------------------------------------------------------------------------------------------------------

@@ -26,6 +26,7 @@ from fleetfed.device.trainer import (
 )
 from fleetfed.shared import memory
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.probe import probe
 from fleetfed.shared.wire.messages import DeclineReason, Plan, Training
 
 _FOR_COMPARING = 0.25
@@ -113,6 +114,18 @@ class CheckData:
             trainer.prepare(self.card)
         elif type(trainer) is TfliteTrainer:
             trainer.data.read(None)
+
+
+@dataclass(frozen=True, slots=True)
+class Probe:
+    """Run every signature of the model with this card and file on random numbers."""
+
+    card: ModelCard
+    model: Path
+
+    def __call__(self, trainer: Trainer, signals: Signals) -> None:
+        """Raise as `probe`."""
+        probe(self.model, self.card)
 
 
 @dataclass(frozen=True, slots=True)

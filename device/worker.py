@@ -19,6 +19,7 @@ from typing import Any, Final
 from fleetfed.device import work
 from fleetfed.device.child import UserCodeError
 from fleetfed.device.events import TrainingDeclined, TrainingDone
+from fleetfed.device.probes import Probes
 from fleetfed.device.supervisor import AnyTrainer, ProcessClosedError, ProcessFailedError, TrainerProcess, run_on
 from fleetfed.device.trainer import Signals, TrainingCancelledError, TrainingDeclinedError, Work
 from fleetfed.device.update import TrainingJob, make_update
@@ -78,13 +79,20 @@ class TrainingWorker:
     Args:
         trainer: trains.
         on_result: called in the worker's thread when a job ended, and when `data` changes.
+        probes: finds files that crash the runtime; None to look for none.
 
     Attributes:
         data: whether the device can train.
         newest: card and file of the latest model, on which failed work is repeated; None before the first.
     """
 
-    def __init__(self, trainer: AnyTrainer, on_result: Callable[[TrainingEnd | DataState | RoundLost], None]) -> None:
+    def __init__(
+        self,
+        trainer: AnyTrainer,
+        on_result: Callable[[TrainingEnd | DataState | RoundLost], None],
+        probes: Probes | None = None,
+    ) -> None:
+        self._probes = probes or Probes()
         self._trainer = trainer
         self._process = trainer if isinstance(trainer, TrainerProcess) else None
         self._hang_seconds = self._process.hang_seconds if self._process else math.inf
@@ -252,6 +260,8 @@ class TrainingWorker:
         """
         try:
             if isinstance(job, TrainingJob):
+                if crash := self._probes.known_crash(job.card):
+                    return TrainingDeclined(job.plan, DeclineReason.NO_MODEL, f"model {job.card.name}: {crash}")
                 return TrainingDone(job.plan, make_update(self._trainer, job, cancel.is_set))
             run_on(self._trainer, job, self._cancel_when_overdue())
         except ProcessFailedError:
@@ -272,7 +282,10 @@ class TrainingWorker:
     # --- A training process that fails --------------------------------------------------------------------------------
 
     def _on_failure(self, job: Job, error: ProcessFailedError) -> None:
-        self._failures += 1
+        crashed = error.reason is DeclineReason.TRAINING_CRASHED
+        # A bad model file is not a fault of this device.
+        if not (crashed and isinstance(job, TrainingJob) and self._probes.find_crash(job.card, job.model)):
+            self._failures += 1
         if self._failures >= MOST_FAILURES or not isinstance(job, TrainingJob):
             self._failed_work = job.work() if isinstance(job, TrainingJob) else job
             self._set_data(DataState(str(error.reason), error.detail, failing=True))

@@ -149,6 +149,8 @@ class HeldBack(StrEnum):
 
     UNUSABLE = "model_unusable"
     """The runtime cannot load or run the file."""
+    CRASHES = "model_crashes"
+    """The file crashes or hangs the runtime on random inputs."""
     NOT_FINITE = "model_not_finite"
     """Its weights or its output are not finite."""
     WORSE = "model_worse"

@@ -485,7 +485,9 @@ class Coordinator:
 
     def store_manifest(self, now: int) -> None:
         """Sign and store the manifest of the newest version."""
-        named = self.releases.named if self.config.release.every else ()
+        # Gateways would reject the whole manifest for a release whose card the owners have removed from the policy.
+        allowed = (each for each in self.releases.named if self.verifier.policy.allows_card(each.card.digest))
+        named = tuple(allowed) if self.config.release.every else ()
         manifest = manifest_of(self.versions.recent, available=self.blobs.has, releases=named)
         self.publisher.store_manifest(self.sign(MessageKind.MANIFEST, manifest, now=now).encode())
 

@@ -1,7 +1,8 @@
 """The model card: what a program must know of a model file to train it, in a few hundred bytes.
 
 A card travels beside the file. It says nothing about the values of the weights, so one card serves every version of
-a model; its `layout` ties it to the weight table that updates and patches are made for.
+a model. Its `layout` ties it to the weight table that updates and patches are made for. Its `graph` ties it to the rest
+of the file, which is a program that every device runs.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Annotated
+from typing import Annotated, TypedDict
 
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.metric import Metric
@@ -18,7 +19,7 @@ from fleetfed.shared.model.table import FLOAT32, INT32, TensorSlot, WeightTable
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec, limits
 
-FORMAT = 2
+FORMAT = 3
 SIGNATURES = (
     "evaluate",
     "get_slots",
@@ -102,6 +103,21 @@ class Input:
         return fits and len(names) == len(distinct) == math.prod(self.shape)
 
 
+class FileFields(TypedDict):
+    """The fields of a `ModelCard` that follow from its file."""
+
+    file_bytes: int
+    tensors: tuple[TensorSlot, ...]
+    layout: bytes
+    graph: bytes
+
+
+def file_fields(data: bytes | bytearray, tensors: tuple[TensorSlot, ...]) -> FileFields:
+    """Return the fields of the card of a model file that has these tensors."""
+    table = WeightTable(tensors=tensors)
+    return {"file_bytes": len(data), "tensors": tensors, "layout": table.layout_hash(), "graph": table.graph_hash(data)}
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelCard:
     """The facts that a program needs to train a model file.
@@ -127,6 +143,7 @@ class ModelCard:
         signatures: names of the .tflite's signatures, sorted: `SIGNATURES` and any more, or `INFERENCE` alone; empty
             for a ``.safetensors``.
         layout: `WeightTable.layout_hash` of the tensors.
+        graph: `WeightTable.graph_hash` of the file.
     """
 
     format: Annotated[int, Range(FORMAT, FORMAT)] = FORMAT
@@ -146,6 +163,7 @@ class ModelCard:
     clips: bool = False
     signatures: Annotated[tuple[_Text, ...], Length(0, 64)] = SIGNATURES
     layout: Annotated[bytes, Length(32, 32)]
+    graph: Annotated[bytes, Length(32, 32)]
 
     @property
     def suffix(self) -> str:
@@ -246,28 +264,19 @@ class ModelCard:
         if self.class_names and len(self.class_names) != self.classes:
             raise _malformed(f"{len(self.class_names)} names for {self.classes} classes")
 
-    def check_file(self, head: bytes, size: int) -> None:
-        """Refuse a file that cannot be this card's.
-
-        Args:
-            head: at least its first 8 bytes.
-            size: its length in bytes.
+    def check_file(self, data: bytes | bytearray | memoryview) -> None:
+        """Reject a model file that differs from this card's in more than its weights.
 
         Raises:
-            ConfigError: it has another length, or is of another kind.
+            ConfigError: it has another length or another graph.
         """
-        if size != self.file_bytes:
-            raise ConfigError(
-                f"model {self.name}: the file has {size} bytes, its card says {self.file_bytes}; copy both again from "
-                "where they were made together"
-            )
-        if self.signatures:
-            right = head[4:8] == b"TFL3"
+        if len(data) != self.file_bytes:
+            problem = f"the file has {len(data)} bytes, and its card expects {self.file_bytes}"
+        elif (found := self.table.graph_hash(data)) != self.graph:
+            problem = f"the SHA-256 of the graph is {found.hex()[:12]}, and its card expects {self.graph.hex()[:12]}"
         else:
-            # The length of the header, which the first tensor follows.
-            right = 8 + int.from_bytes(head[:8], "little") == min(slot.offset for slot in self.tensors)
-        if not right:
-            raise ConfigError(f"model {self.name}: the file is not a {self.suffix}")
+            return
+        raise ConfigError(f"model {self.name}: {problem}. Copy both again from where they were built together")
 
 
 def _malformed(detail: str) -> RemoteProtocolError:

@@ -26,6 +26,7 @@ from fleetfed.shared.model.card import ModelCard, Task, TensorKind
 from fleetfed.shared.model.optimizers import Adam, Optimizer, Sgd
 from fleetfed.shared.model.runtime import make_interpreter, silent_stderr
 from fleetfed.shared.model.table import split_weights
+from fleetfed.shared.model.tensors import map_file
 
 Floats = NDArray[np.float32]
 Array = NDArray[Any]
@@ -74,18 +75,10 @@ class Model:
             raise ConfigError(f"num_threads {num_threads} must be at least 1")
         self.card = card
         self._table = card.table
-        if isinstance(source, Path):
-            try:
-                size = source.stat().st_size
-                with source.open("rb") as file:
-                    head = file.read(8)
-            except OSError as error:
-                raise ConfigError(f"model file {source} cannot be read: {error}") from error
-            arguments: dict[str, Any] = {"model_path": str(source)}
-        else:
-            size, head = len(source), source[:8]
-            arguments = {"model_content": source}
-        card.check_file(head, size)
+        card.check_file(map_file(source) if isinstance(source, Path) else source)
+        arguments: dict[str, Any] = (
+            {"model_path": str(source)} if isinstance(source, Path) else {"model_content": source}
+        )
         try:
             with silent_stderr():
                 self._interpreter: Any = make_interpreter(num_threads=num_threads, delegate=delegate, **arguments)

@@ -12,7 +12,6 @@ that was trained elsewhere. Without a bound (0), or on a device that holds nothi
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Final
 
@@ -87,7 +86,7 @@ def step_rms(before: Data, after: Data, table: WeightTable) -> float:
             differ, which could say anything; `MALFORMED`, `TOO_LARGE` where the table does not fit the files.
     """
     table.validate(len(before))
-    if len(before) != len(after) or not _same(_around(before, table), _around(after, table)):
+    if len(before) != len(after) or table.graph_hash(before) != table.graph_hash(after):
         raise RemoteProtocolError(RejectReason.LARGE_STEP, "more than its weights differs from the model before")
     total = 0.0
     with np.errstate(over="ignore", invalid="ignore"):
@@ -169,16 +168,3 @@ class VersionPath:
 
 def _values(data: Data, offset: int, size: int) -> NDArray[np.float32]:
     return np.frombuffer(data, dtype="<f4", count=size, offset=offset)
-
-
-def _around(data: Data, table: WeightTable) -> Iterator[memoryview]:
-    """Return the parts of the file that hold no weights, in order of the file."""
-    view, at = memoryview(data), 0
-    for slot in sorted(table.tensors, key=lambda slot: slot.offset):
-        yield view[at : slot.offset]
-        at = slot.end
-    yield view[at:]
-
-
-def _same(one: Iterator[memoryview], other: Iterator[memoryview]) -> bool:
-    return all(a == b for a, b in zip(one, other, strict=True))

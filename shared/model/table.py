@@ -91,6 +91,15 @@ class WeightTable:
             digest.update(struct.pack("<Q", slot.offset))
         return digest.digest()
 
+    def graph_hash(self, data: bytes | bytearray | memoryview) -> bytes:
+        """Return the SHA-256 of every byte of a model file that is not a weight: equal for all versions of a model."""
+        digest, view, at = hashlib.sha256(), memoryview(data), 0
+        for slot in sorted(self.tensors, key=lambda slot: slot.offset):
+            digest.update(view[at : slot.offset])
+            at = slot.end
+        digest.update(view[at:])
+        return digest.digest()
+
     def validate(self, file_bytes: int) -> None:
         """Check the table against a file's length.
 

@@ -42,6 +42,18 @@ def read_tensors(file: Path | bytes, card: ModelCard) -> dict[str, Floats]:
     return {slot.name: value for slot, value in zip(card.tensors, values, strict=True)}
 
 
+def map_file(file: Path) -> memoryview:
+    """Map a model file into memory; only the parts that are read take memory.
+
+    Raises:
+        ConfigError: it cannot be read, or is empty.
+    """
+    try:
+        return np.memmap(file, dtype=np.uint8, mode="r").data
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"model file {file} cannot be read: {error}") from error
+
+
 def iterate_weights(file: Path, card: ModelCard) -> Iterator[tuple[slice, Floats]]:
     """Read the weights of a model file tensor by tensor, which takes less memory than all of them at once.
 

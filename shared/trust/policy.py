@@ -54,7 +54,7 @@ class Policy:
         same_work: whether a plan must ask the same of every device. That forbids ``training_for`` and comparisons of
             releases, with which a coordinator could make a few devices stand out of a masked sum.
         privacy: what a plan must promise; None for nothing.
-        cards: BLAKE2b-256 of the model cards (architectures) that may be trained; empty for any.
+        cards: BLAKE2b-256 of the model cards (architectures) that devices may run; empty for any.
         largest_step: largest root mean square by which one version's weights may differ from the one before, which
             bounds what a coordinator can plant in a model to read devices ("trap weights"); 0 for no bound. How it is
             judged is in `shared.model.step`.
@@ -75,6 +75,10 @@ class Policy:
     cards: Annotated[tuple[Bytes32, ...], Length(0, 1000)] = field(default_factory=tuple)
     largest_step: Annotated[float, Range(0.0, 1e6)] = 0.0
     models: Annotated[tuple[Bytes32, ...], Length(0, 1000)] = field(default_factory=tuple)
+
+    def allows_card(self, digest: bytes) -> bool:
+        """Return whether devices may run models whose published card has this digest."""
+        return not self.cards or digest in self.cards
 
 
 def check_plan(plan: Plan, policy: Policy) -> None:

@@ -277,15 +277,15 @@ class Verifier:
         check_plan(plan, self.policy)
 
     def check_manifest(self, manifest: Manifest) -> None:
-        """Refuse a model whose architecture the pinned policy does not name.
+        """Reject a manifest that names a card which the policy does not allow, for training or as a release.
 
         Raises:
             RemoteProtocolError: `BELOW_POLICY`.
         """
-        if self.policy.cards and manifest.card.digest not in self.policy.cards:
-            raise RemoteProtocolError(
-                RejectReason.BELOW_POLICY, f"the policy does not allow card {manifest.card.digest.hex()}"
-            )
+        for card in (manifest.card, *(release.card for release in manifest.releases)):
+            if not self.policy.allows_card(card.digest):
+                detail = f"the policy does not allow card {card.digest.hex()}"
+                raise RemoteProtocolError(RejectReason.BELOW_POLICY, detail)
 
     def install(self, trust: Trust) -> None:
         """Put in force what verified trust metadata says."""

@@ -362,6 +362,8 @@ class CommandHandler:
         if len(site) > limits.MAX_ID:
             raise CommandError("invalid", f"site: at most {limits.MAX_ID} characters")
         version = releases.find_version(coordinator, number)
+        if version is not None:
+            coordinator.versions.check_card(version.card_ref, version.name)
         release = None if version is None else await _in_thread(lambda: coordinator.versions.release_of(version))
         return releases.promote(coordinator, version, release, percent=min(percent, 100), labels=labels, site=site)
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.own_optimizer import StoredOptimizer
+from fleetfed.cloud_coordinator.coordinator.training.probe import check_runs
 from fleetfed.cloud_coordinator.coordinator.training.robust import RobustRule
 from fleetfed.cloud_coordinator.coordinator.training.step import (
     ExactSums,
@@ -140,10 +141,24 @@ class Versions:
         """Evaluate a model file and store its objects; return the record of its version.
 
         Raises:
-            ConfigError: the weights or the metrics are not finite, or the file is too large to publish.
+            ConfigError: the file cannot be run, its weights or metrics are not finite, it is too large to publish, or
+                the policy does not allow its card.
             RemoteProtocolError: `LARGE_STEP`: devices would reject it because of the policy's ``largest_step``.
         """
+        self.check_card(make_publishable(source.encoded_card).ref, source.card.name)
         return self._with_patch(self._whole(source, self.recent[0].version if self.recent else 0, now), source.patch)
+
+    def check_card(self, card: BlobRef, name: str) -> None:
+        """Reject the card of the model ``name`` unless the policy allows it.
+
+        Raises:
+            ConfigError: it does not.
+        """
+        if not self._policy().allows_card(card.digest):
+            raise ConfigError(
+                f"the fleet's policy does not allow the architecture of model {name}, so devices would reject it. Have "
+                f"the owners allow it: `fleetfed keys policy set policy.toml --card {card.digest.hex()}`"
+            )
 
     def of_fleet(self, source: SourceModel, parent: int, now: int) -> VersionRecord:
         """Return the record of the version after ``parent``, whose file the fleet has and the database lacks.
@@ -160,6 +175,8 @@ class Versions:
         )
 
     def _whole(self, source: SourceModel, parent: int, now: int) -> VersionRecord:
+        source.card.check_file(source.file)
+        check_runs(source.file, source.card)
         metrics = {} if self.evaluator is None else self.evaluator.evaluate(source.file, source.card)
         if not all(math.isfinite(value) for value in metrics.values()):
             raise ConfigError(
@@ -194,7 +211,7 @@ class Versions:
         """Return the record of a rollback: a new version with an old file and the server's old state.
 
         Raises:
-            ConfigError: the old file is no longer kept.
+            ConfigError: the old file is no longer kept, or the policy does not allow its card.
             RemoteProtocolError: `LARGE_STEP`: devices would reject it because of the policy's ``largest_step``.
         """
         if source.file is None:
@@ -202,6 +219,7 @@ class Versions:
         full = make_publishable(self._blobs.get(source.file), level=_FILE_LEVEL)
         # The card as it was published is gone if another architecture came in between.
         card = make_publishable(self._blobs.get(source.card))
+        self.check_card(card.ref, source.name)
         self._blobs.put(full.data, card.data)
         parent = self.recent[0].version
         record = replace(
@@ -371,8 +389,7 @@ def read_model(file: Path, card: Path) -> SourceModel:
     encoded = _read(card, limits.MAX_MANIFEST, "the card that `fleetfed model build` made")
     try:
         parsed = ModelCard.decode(encoded)
-        parsed.check_file(content, len(content))
-        read_weights(content, parsed.table)
+        parsed.check_file(content)
     except RemoteProtocolError as error:
         raise ConfigError(f"{card}: {error}; build the model again") from error
     patch_file = file.with_suffix(".patch")

@@ -17,8 +17,8 @@ from fleetfed.cloud_coordinator.models.builder import source as sources
 from fleetfed.cloud_coordinator.models.builder.environment import quiet, require_tensorflow, uncollected
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.files import write_atomic
-from fleetfed.shared.model.card import ModelCard, Scaling, TensorKind
-from fleetfed.shared.model.table import WeightTable, write_weights
+from fleetfed.shared.model.card import FileFields, ModelCard, Scaling, TensorKind, file_fields
+from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.wire import limits
 
 if TYPE_CHECKING:
@@ -97,7 +97,7 @@ def build(
         tell(f"Converting {name}: {operations:,} operations, and as many backwards …")
         data, slots = convert(programs, clip=clip)
         builder = f"fleetfed {VERSION}, tensorflow {version}"
-        card = _card(programs, name, class_names, clip, len(data), slots, builder)
+        card = _card(programs, name, class_names, clip, file_fields(data, slots), builder)
         tell("Comparing the file with Keras …")
         prove(programs, data, card)
         values = [np.asarray(variable) for variable in model.weights]
@@ -106,8 +106,7 @@ def build(
     if frozen == "float32":
         return built
     data, slots = store(data, slots, frozen)
-    layout = WeightTable(tensors=slots).layout_hash()
-    smaller = _with_weights(data, replace(card, file_bytes=len(data), tensors=slots, layout=layout), flat)
+    smaller = _with_weights(data, replace(card, **file_fields(data, slots)), flat)
     prove_equal(built.data, built.card, smaller.data, smaller.card, what=f"storing frozen weights as {frozen}")
     return smaller
 
@@ -134,8 +133,7 @@ def _card(
     name: str,
     class_names: Sequence[str],
     clip: bool,
-    file_bytes: int,
-    slots: tuple[Any, ...],
+    file: FileFields,
     builder: str,
 ) -> ModelCard:
     from fleetfed.cloud_coordinator.models.builder.scaling import find_scalings
@@ -151,7 +149,6 @@ def _card(
     card = ModelCard(
         name=name,
         builder=builder,
-        file_bytes=file_bytes,
         inputs=inputs,
         task=objective.task,
         loss=objective.loss,
@@ -161,9 +158,8 @@ def _card(
         probabilities=objective.probabilities,
         batch=programs.batch,
         clips=clip,
-        tensors=slots,
         kinds=kinds if set(kinds) != {TensorKind.TRAINED} else (),
-        layout=WeightTable(tensors=slots).layout_hash(),
+        **file,
     )
     card.validate()
     return card

@@ -12,7 +12,7 @@ import numpy as np
 
 from fleetfed.shared import extras
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
-from fleetfed.shared.model.card import ModelCard, Task, TensorKind
+from fleetfed.shared.model.card import ModelCard, Task, TensorKind, file_fields
 from fleetfed.shared.model.table import FLOAT32, TensorSlot, WeightTable
 from fleetfed.shared.wire import limits
 
@@ -58,13 +58,11 @@ def build_from_tensors(
             raise ConfigError(f"tensor {key!r} holds NaN, infinity, or a number beyond float32")
     data = save(weights)
     slots = _slots(data)
-    table = WeightTable(tensors=slots)
     try:
-        table.validate(len(data))
+        WeightTable(tensors=slots).validate(len(data))
         card = ModelCard(
             name=name,
             builder="named tensors",
-            file_bytes=len(data),
             inputs=(),
             task=Task.CLASSIFICATION if classes else Task.REGRESSION,
             loss="",
@@ -72,10 +70,9 @@ def build_from_tensors(
             classes=classes,
             class_names=tuple(class_names),
             batch=1,
-            tensors=slots,
             kinds=tuple(_kind(slot.name) for slot in slots),
             signatures=(),
-            layout=table.layout_hash(),
+            **file_fields(data, slots),
         )
         # What a peer would refuse is refused here, too.
         return data, ModelCard.decode(card.encode())

@@ -13,8 +13,7 @@ from typing import Any, Final
 from fleetfed.cloud_coordinator.models.export import folding, fusing
 from fleetfed.cloud_coordinator.models.export.graph import Graph, constants, parse, write
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.card import INFERENCE, ModelCard
-from fleetfed.shared.model.table import WeightTable
+from fleetfed.shared.model.card import INFERENCE, ModelCard, file_fields
 
 _SIGNATURE: Final = b"infer"
 _LINKS: Final = ("condSubgraphIndex", "bodySubgraphIndex", "thenSubgraphIndex", "elseSubgraphIndex")
@@ -64,16 +63,7 @@ def inference_card(data: bytes, card: ModelCard) -> ModelCard:
         data: that file.
         card: of the file that it was made from.
     """
-    tensors = constants(data)
-    return replace(
-        card,
-        file_bytes=len(data),
-        tensors=tensors,
-        kinds=(),
-        clips=False,
-        signatures=INFERENCE,
-        layout=WeightTable(tensors=tensors).layout_hash(),
-    )
+    return replace(card, kinds=(), clips=False, signatures=INFERENCE, **file_fields(data, constants(data)))
 
 
 def _keep(model: Any, signature: Any) -> None:

@@ -27,8 +27,8 @@ from fleetfed.shared.aggregate.body import encode_body
 from fleetfed.shared.aggregate.lanes import Values, Words
 from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.blobstore import BlobStore
-from fleetfed.shared.model.card import Input, ModelCard
-from fleetfed.shared.model.table import TensorSlot, WeightTable
+from fleetfed.shared.model.card import Input, ModelCard, file_fields
+from fleetfed.shared.model.table import TensorSlot
 from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
@@ -69,7 +69,6 @@ def small_model(seed: int = 1, *, name: str = "small", width: int = 12) -> tuple
     for slot_name, shape in shapes:
         slots.append(TensorSlot(name=slot_name, shape=shape, dtype="float32", offset=offset))
         offset = slots[-1].end + 8
-    table = WeightTable(tensors=tuple(slots))
     file = bytearray(b"\x1c\0\0\0TFL3" + bytes(offset))
     rng = np.random.default_rng(seed)
     for slot in slots:
@@ -77,13 +76,12 @@ def small_model(seed: int = 1, *, name: str = "small", width: int = 12) -> tuple
     card = ModelCard(
         name=name,
         builder="test",
-        file_bytes=len(file),
         inputs=(Input(shape=(width,)),),
         output_shape=(5,),
         classes=5,
         batch=4,
-        tensors=table.tensors,
-        layout=table.layout_hash(),
+        signatures=(),
+        **file_fields(file, tuple(slots)),
     )
     return bytes(file), card
 

@@ -16,8 +16,8 @@ from fleetfed.shared.aggregate.accumulator import Ring
 from fleetfed.shared.aggregate.body import encode_body
 from fleetfed.shared.aggregate.lanes import Values, Words, levels
 from fleetfed.shared.aggregate.meta import Contribution
-from fleetfed.shared.model.card import Input, ModelCard
-from fleetfed.shared.model.table import TensorSlot, WeightTable
+from fleetfed.shared.model.card import Input, ModelCard, file_fields
+from fleetfed.shared.model.table import TensorSlot
 from fleetfed.shared.secure import split as masked
 from fleetfed.shared.secure.box import Recipient, SealSecret
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
@@ -136,13 +136,11 @@ class SignedFleet:
         return ModelCard(
             name="small",
             builder="test",
-            file_bytes=offset,
             inputs=(Input(shape=(2,)),),
             output_shape=(2,),
             classes=2,
             batch=1,
-            tensors=tuple(slots),
-            layout=WeightTable(tensors=tuple(slots)).layout_hash(),
+            **file_fields(self.file(1), tuple(slots)),
         )
 
     def model(self, version: int) -> tuple[Manifest, list[Publishable]]:

@@ -1,0 +1,45 @@
+"""Run a model file in a child process before the coordinator or any device loads it."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from typing import Final
+
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.card import ModelCard
+
+SECONDS = 300.0
+"""Time limit for two training steps and a few other calls."""
+_passed: Final[set[bytes]] = set()
+
+
+def check_runs(file: bytes, card: ModelCard) -> None:
+    """Run every signature of a file, unless that was done for its card. A file without signatures passes.
+
+    Raises:
+        ConfigError: the runtime reports an error, crashes, or takes more than `SECONDS`.
+    """
+    encoded = card.encode()
+    if not card.signatures or encoded in _passed:
+        return
+    with tempfile.TemporaryDirectory(prefix="fleetfed-") as directory:
+        paths = Path(directory, "model.tflite"), Path(directory, "model.card")
+        paths[0].write_bytes(file)
+        paths[1].write_bytes(encoded)
+        command = [sys.executable, "-P", "-m", "fleetfed.shared.model.probe", *map(str, paths)]
+        try:
+            done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, timeout=SECONDS, check=False)
+        except subprocess.TimeoutExpired:
+            problem = f"model {card.name} did not finish a test run within {SECONDS:g} s"
+        else:
+            if not done.returncode:
+                _passed.add(encoded)
+                return
+            problem = done.stderr.decode(errors="replace").strip().rpartition("\n")[2][:500]
+            if done.returncode < 0:
+                problem = f"model {card.name} crashed the TFLite runtime: {signal.strsignal(-done.returncode)}"
+    raise ConfigError(f"{problem}. It was not published. Build it again with `fleetfed model build`")

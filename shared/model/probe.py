@@ -1,0 +1,64 @@
+"""Run every signature of a model file on random numbers, to find a file that crashes the TFLite runtime.
+
+A model file is a program, and the runtime does not check all of it. Call `probe` only in a process that may crash.
+"""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.shared import memory, progress
+from fleetfed.shared.dataset import join_inputs
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.card import INFERENCE, ModelCard
+from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.optimizers import Adam, Sgd
+
+
+def probe(file: Path, card: ModelCard) -> None:
+    """Run each signature once. The results are not checked.
+
+    Raises:
+        ConfigError: the runtime reports an error, or the file does not match the card.
+    """
+    x, y = random_examples(card, card.batch), np.zeros((card.batch, *(card.target_shape or ())), dtype=np.int32)
+    order = np.arange(card.batch)
+    calls = {
+        "infer": lambda model: model.infer(x),
+        "evaluate": lambda model: model.evaluate(x, y),
+        "get_weights or set_weights": lambda model: model.set_weights(model.get_weights()),
+        "get_slots or set_slots": lambda model: model.set_slots(Sgd(), model.get_slots(Sgd()), 0),
+        "train_sgd": lambda model: model.train_epoch(x, y, optimizer=Sgd(), order=order),
+        "train_adam": lambda model: model.train_epoch(x, y, optimizer=Adam(), order=order),
+    }
+    for name in INFERENCE if card.signatures == INFERENCE else calls:
+        # An interpreter keeps memory for every graph that it ran.
+        with Model(file, card) as model:
+            try:
+                calls[name](model)
+            except (ValueError, RuntimeError, KeyError) as error:
+                raise ConfigError(f"model {card.name}: the TFLite runtime cannot run {name}: {error}") from error
+        memory.trim(card.parameters)
+        progress.advance()
+
+
+def random_examples(card: ModelCard, count: int) -> NDArray[Any]:
+    """Return ``count`` random examples within the range of the model's inputs, as `Model` takes them."""
+    rng = np.random.default_rng(0)
+    parts = {}
+    for each in card.inputs:
+        low, high = each.range or (0.0, 1.0)
+        parts[each.name] = rng.uniform(low, high, (count, *each.shape)).astype(each.dtype)
+    return join_inputs(parts) if len(parts) > 1 else next(iter(parts.values()))
+
+
+if __name__ == "__main__":
+    try:
+        probe(Path(sys.argv[1]), ModelCard.decode(Path(sys.argv[2]).read_bytes()))
+    except ConfigError as problem:
+        sys.exit(str(problem))
