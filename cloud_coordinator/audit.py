@@ -1,4 +1,4 @@
-"""The audit log: who did what, in JSON lines that nobody can change, remove or cut off unnoticed.
+"""The audit log: who did what, in JSON lines with a hash chain and a signed head.
 
 The coordinator logs operators' commands, the enrolment service enrolments and revocations, each in ``audit.jsonl`` in
 its state folder::
@@ -6,7 +6,11 @@ its state folder::
     {"entry":7,"at":"2026-12-21T09:53:00.123Z","who":"alice","what":"round.start","about":{"rounds":5},"hash":"5f3c…"}
 
 ``hash`` is the SHA-256 of the hash before it and of the line up to ``,"hash"``. ``audit.head`` beside the log has the
-number of entries and the last hash, signed with the program's own key.
+number of entries and the last hash, signed with the program's own key, and the certificate of that key.
+
+An old head is still validly signed, so a signature does not show that a log was cut. An *anchor* does: a copy of a head
+that is kept outside the directory. A program has its last head in memory, the coordinator also has it in its retained
+status on the broker, and `fleetfed audit --anchors` keeps more. A program that misses entries logs `BROKEN`.
 
 An entry is durable before its deed is confirmed. The head is written after the entry, so whatever follows the signed
 part belongs to a deed that was never confirmed: a crash left it there, and the next `AuditLog.append` removes it. A
@@ -15,6 +19,7 @@ crash just after an entry may also undo its deed, which is logged again when it 
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import logging
@@ -25,6 +30,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from fleetfed.shared.clock import format_time
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.files import write_atomic
 from fleetfed.shared.trust.keys import SigningKey, signature_is_good
@@ -35,6 +41,9 @@ LOG: Final = "audit.jsonl"
 RESTORE: Final = "coordinator.restore"
 CATCH_UP: Final = "coordinator.catch_up"
 """Entries that mark a gap: a restored log lacks what was done between its backup and the restore."""
+BEGIN: Final = "log.begin"
+BROKEN: Final = "log.broken"
+"""Entry that says that the program found its log corrupt, or shorter than an anchor."""
 MAX_LINE: Final = 8192
 """Most bytes of an entry."""
 _MAX_ABOUT: Final = 2000
@@ -64,15 +73,44 @@ class AuditEntry:
 
 
 @dataclass(frozen=True, slots=True)
-class _Head:
-    """The signed part of a log: its entries, their size in bytes, and the last hash."""
+class Head:
+    """The signed part of a log.
+
+    Attributes:
+        entries, size, hash: the number of entries, their bytes, and the last hash.
+        at: when it was signed, in unix milliseconds.
+        key, certificate: the signer's public key, and its encoded certificate, which is not verified here.
+    """
 
     entries: int = 0
     size: int = 0
     hash: str = _FIRST
+    at: int = 0
+    key: bytes = b""
+    certificate: bytes = b""
 
     def signed(self) -> bytes:
-        return f"fleetfed/1 audit log\0{self.entries} {self.size} {self.hash}".encode()
+        """Return the bytes that the signature covers."""
+        return f"fleetfed/1 audit log\0{self.entries} {self.size} {self.hash} {self.at}".encode()
+
+    @classmethod
+    def decode(cls, data: bytes, name: str) -> Head:
+        """Parse the content of the file ``name``, and verify its signature with the key in it.
+
+        Raises:
+            ConfigError: it is corrupt, or its signature is wrong.
+        """
+        try:
+            table = json.loads(data)
+            key, certificate, signature = (bytes.fromhex(table[each]) for each in ("key", "certificate", "signature"))
+            head = cls(
+                int(table["entries"]), int(table["size"]), str(table["hash"]), int(table["at"]), key, certificate
+            )
+        except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
+            raise ConfigError(f"{name}, its signed head, is damaged") from error
+        if not signature_is_good(key, head.signed(), signature):
+            raise ConfigError(f"the signature in {name} is wrong")
+        return head
 
 
 class AuditLog:
@@ -81,23 +119,34 @@ class AuditLog:
     Args:
         directory: state folder of the program.
         key: its signing key. A program with a new key begins a new log, and keeps the old one beside it.
+        certificate: the encoded certificate of that key, by which the log is verified once the key is replaced.
+
+    Attributes:
+        anchor: the content of the last head that this object read or wrote; empty before the first `append`.
     """
 
-    def __init__(self, directory: Path, key: SigningKey) -> None:
+    def __init__(self, directory: Path, key: SigningKey, certificate: bytes = b"") -> None:
         self._path = directory / LOG
         self._key = key
+        self._certificate = certificate
+        self.anchor = b""
 
-    def append(self, *entries: AuditEntry, now: int) -> None:
-        """Add entries; they are durable when this returns. Without any, begin the log, or repair it after a crash.
+    def append(self, *entries: AuditEntry, now: int, anchor: bytes = b"") -> None:
+        """Add entries; they are durable when this returns. Without any, only begin, check or repair the log.
 
         Call it last in the transaction that carries out the deed: the transaction also keeps other processes from
         writing at the same time.
+
+        Args:
+            entries: to add.
+            now: unix milliseconds.
+            anchor: an earlier `anchor` to check the log against, in addition to this object's own.
 
         Raises:
             StorageError: the log cannot be written, so the deed must not be confirmed.
         """
         try:
-            head, notes = self._resume(now)
+            head, notes = self._resume(now, anchor)
             if not notes and not entries:
                 return
             number, last, text = head.entries, head.hash, bytearray()
@@ -115,48 +164,88 @@ class AuditLog:
                 file.write(text)
                 file.flush()
                 os.fsync(file.fileno())
-            self._sign(_Head(number, head.size + len(text), last))
+            self._sign(Head(number, head.size + len(text), last, now))
         except OSError as error:
             raise StorageError(f"{self._path}: {error.strerror}; what cannot be logged is not done") from error
 
-    def _resume(self, now: int) -> tuple[_Head, list[AuditEntry]]:
-        """Return the head to continue from, and entries about a new log, or about what had to be repaired."""
+    def _resume(self, now: int, anchor: bytes) -> tuple[Head, list[AuditEntry]]:
+        """Return the head to continue from, and entries about a new log, or about what was wrong."""
+        anchors = {self.anchor, anchor} - {b""}
         size = self._path.stat().st_size if self._path.exists() else 0
         if not size and not head_of(self._path).exists():
             # The first head comes before the first entry, so that a log without one was tampered with.
-            self._sign(_Head())
+            self._sign(Head())
         try:
-            head, _ = _read_head(self._path, self._key.public)
+            head, signed = _read_head(self._path)
             if size < head.size:
                 raise ConfigError(f"{head.size - size} bytes were cut off its end")
         except ConfigError as error:
-            return self._begin_again(str(error), now)
-        notes = [] if head.entries else [AuditEntry(who="fleetfed", what="log.begin")]
+            return self._begin_again(now, problem=str(error))
+        if head.key != self._key.public:
+            return self._begin_again(now, last=head.hash)
+        notes = [] if head.entries else [AuditEntry(who="fleetfed", what=BEGIN)]
         if size > head.size:
             _log.warning("%s: removed an unfinished entry of %d bytes after a crash", self._path, size - head.size)
             notes.append(AuditEntry(who="fleetfed", what="log.repair", about={"bytes": size - head.size}))
+        for each in anchors - {signed}:
+            # An anchor may come from a broker, so one that this key did not sign proves nothing.
+            with contextlib.suppress(ConfigError):
+                earlier = Head.decode(each, "the anchor")
+                if earlier.key == head.key and (problem := missing_entries(self._path, head, earlier)):
+                    notes.append(self._broken(problem))
+        if not notes:
+            self.anchor = signed
         return head, notes
 
-    def _begin_again(self, why: str, now: int) -> tuple[_Head, list[AuditEntry]]:
+    def _begin_again(self, now: int, *, problem: str = "", last: str = "") -> tuple[Head, list[AuditEntry]]:
+        """Rename the log, because of a ``problem``, or because another key signed its ``last`` hash."""
         old = self._path.with_stem(f"{self._path.stem}-{now}")
         for path, target in ((self._path, old), (head_of(self._path), head_of(old))):
             if path.exists():
                 path.rename(target)
-        _log.warning("%s cannot be continued: %s; it is now %s, and a new log begins", self._path, why, old.name)
-        return self._sign(_Head()), [
-            AuditEntry(who="fleetfed", what="log.begin", about={"before": old.name, "why": why})
-        ]
+        _log.warning("%s is now %s, and a new log begins: %s", self._path, old.name, problem or "the key has changed")
+        begin = AuditEntry(who="fleetfed", what=BEGIN, about={"before": old.name, "hash": last})
+        return self._sign(Head()), [begin, self._broken(problem)] if problem else [begin]
 
-    def _sign(self, head: _Head) -> _Head:
+    def _broken(self, problem: str) -> AuditEntry:
+        _log.error("%s was changed by somebody else: %s. Run `fleetfed audit`", self._path, problem)
+        return AuditEntry(who="fleetfed", what=BROKEN, about={"why": problem})
+
+    def _sign(self, head: Head) -> Head:
         table = {
             "entries": head.entries,
             "size": head.size,
             "hash": head.hash,
+            "at": head.at,
             "key": self._key.public.hex(),
+            "certificate": self._certificate.hex(),
             "signature": self._key.sign(head.signed()).hex(),
         }
-        write_atomic(head_of(self._path), json.dumps(table).encode() + b"\n")
+        signed = json.dumps(table).encode() + b"\n"
+        write_atomic(head_of(self._path), signed)
+        if head.entries:
+            self.anchor = signed
         return head
+
+
+def missing_entries(path: Path, head: Head, earlier: Head) -> str:
+    """Return what a log with this ``head`` lacks of an ``earlier`` one; empty if nothing, or if a restore explains it.
+
+    Raises:
+        OSError, ConfigError: the log cannot be read.
+    """
+    if not earlier.entries:
+        return ""
+    end = _END.format(earlier.hash).encode()
+    if earlier.size <= head.size:
+        with path.open("rb") as file:
+            file.seek(earlier.size - len(end))
+            if file.read(len(end)) == end:
+                return ""
+    restored = read_log(path, wanted=lambda entry: entry.what == RESTORE and entry.at >= earlier.at)
+    if restored.entries and not restored.problem:
+        return ""
+    return f"entries were removed: on {format_time(earlier.at)} the log had {earlier.entries}, and the last one is gone"
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,17 +255,24 @@ class AuditReport:
     Attributes:
         entries: those that were asked for.
         count: number of all entries.
-        key: public key in hex that signed the head; empty without a valid head.
+        head: the log's; None without a valid one.
         problem: the first entry that was changed, removed or cut off, or what is wrong with the head; empty if the
             log is as it was written.
         gaps: numbers of the entries before which others may be missing, because a backup was restored.
+        own: the entries `BEGIN` and `BROKEN`, whatever was asked for.
     """
 
     entries: tuple[AuditEntry, ...]
     count: int
-    key: str
+    head: Head | None
     problem: str
     gaps: tuple[int, ...] = ()
+    own: tuple[AuditEntry, ...] = ()
+
+    @property
+    def key(self) -> str:
+        """The public key that signed the head, in hex; empty without a valid head."""
+        return self.head.key.hex() if self.head else ""
 
 
 def read_log(
@@ -193,13 +289,16 @@ def read_log(
         ConfigError: the log cannot be read.
     """
     if not path.exists():
-        return AuditReport((), 0, "", "the log is missing: its program never ran, or somebody removed it")
-    head, signer, no_head = None, "", ""
+        return AuditReport((), 0, None, "the log is missing: its program never ran, or somebody removed it")
+    head, no_head, own = None, "", []
     found, problem, gaps, before = [], "", [], ""
     number, position, last = 0, 0, _FIRST
     try:
         try:
-            head, signer = _read_head(path, key)
+            stated, _ = _read_head(path)
+            if key not in (None, stated.key):
+                raise ConfigError(f"{head_of(path).name} is signed by another key, {stated.key.hex()}")
+            head = stated
         except ConfigError as error:
             no_head = str(error)
         with path.open("rb") as file:
@@ -214,6 +313,8 @@ def read_log(
                     if entry.what in (RESTORE, CATCH_UP) and before not in (RESTORE, CATCH_UP):
                         gaps.append(number)
                     before = entry.what
+                    if entry.what in (BEGIN, BROKEN):
+                        own.append(entry)
                     if wanted(entry):
                         found.append(entry)
     except OSError as error:
@@ -223,7 +324,7 @@ def read_log(
             problem = f"entry {number + 1} is missing, and all after it: {head.entries} were signed"
         elif (number, position, last) != (head.entries, head.size, head.hash):
             problem = "entries were rewritten: they fit each other, but not the signed head"
-    return AuditReport(tuple(found), number, signer, problem or no_head, tuple(gaps))
+    return AuditReport(tuple(found), number, head, problem or no_head, tuple(gaps), tuple(own))
 
 
 def _check(line: bytes, number: int, before: str) -> tuple[AuditEntry | None, str, str]:
@@ -290,24 +391,16 @@ def signed_part(path: Path) -> dict[Path, bytes]:
         return {}
 
 
-def _read_head(path: Path, key: bytes | None) -> tuple[_Head, str]:
-    """Return the signed head of the log at ``path``, and the key that signed it, in hex.
+def _read_head(path: Path) -> tuple[Head, bytes]:
+    """Return the signed head of the log at ``path``, and the content of its file.
 
     Raises:
-        ConfigError: it is missing, damaged, or not signed by ``key``.
+        ConfigError: it is missing, or as `Head.decode`.
         OSError: it cannot be read at present.
     """
-    name = head_of(path).name
+    file = head_of(path)
     try:
-        table = json.loads(head_of(path).read_bytes())
-        head = _Head(int(table["entries"]), int(table["size"]), str(table["hash"]))
-        public, signature = bytes.fromhex(table["key"]), bytes.fromhex(table["signature"])
+        data = file.read_bytes()
     except FileNotFoundError as error:
-        raise ConfigError(f"{name}, its signed head, is missing") from error
-    except (ValueError, KeyError, TypeError, RecursionError) as error:
-        raise ConfigError(f"{name}, its signed head, is damaged") from error
-    if key is not None and public != key:
-        raise ConfigError(f"{name} is signed by another key, {public.hex()}")
-    if not signature_is_good(public, head.signed(), signature):
-        raise ConfigError(f"the signature in {name} is wrong")
-    return head, public.hex()
+        raise ConfigError(f"{file.name}, its signed head, is missing") from error
+    return Head.decode(data, file.name), data

@@ -183,6 +183,7 @@ class Runtime(Service):
             self._sender.run(),
             self._run_timers(),
             self._watch_clocks(),
+            self._watch_audit_log(),
             self._watch_steps(),
         ]
 
@@ -252,6 +253,14 @@ class Runtime(Service):
                 _log.error("%s", problem)
             before = problem
             await asyncio.sleep(_LOOK)
+
+    async def _watch_audit_log(self) -> None:
+        """Note in the audit log that somebody has cut it, even if no command follows."""
+        while True:
+            await asyncio.sleep(_LOOK)
+            # The next command fails with the same error, and reports it.
+            with contextlib.suppress(StorageError):
+                self.coordinator.write_audit()
 
     async def _watch_steps(self) -> None:
         """Fail with the error of a step that failed in its own task."""

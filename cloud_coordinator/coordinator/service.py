@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Final, assert_never
 
-from fleetfed.cloud_coordinator.audit import AuditLog
+from fleetfed.cloud_coordinator.audit import AuditEntry, AuditLog
 from fleetfed.cloud_coordinator.coordinator import events, releases
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.control import report
@@ -109,7 +109,7 @@ class Coordinator:
         self.config = config
         self.store = store
         self.blobs = blobs
-        self.audit = AuditLog(config.state, identity.key)
+        self.audit = AuditLog(config.state, identity.key, identity.encoded_certificate)
         self.fleet = KnownFleet()
         self._cohorts = ShortSiteFinder()
         self.verifier = identity.verifier()
@@ -548,6 +548,14 @@ class Coordinator:
 
     # --- Status -------------------------------------------------------------------------------------------------------
 
+    def write_audit(self, *entries: AuditEntry, anchor: bytes = b"") -> None:
+        """Add entries as `AuditLog.append` does, and publish the new anchor: the broker keeps it over a restart."""
+        before = self.audit.anchor
+        self.audit.append(*entries, now=self.clock(), anchor=anchor)
+        if self.audit.anchor != before:
+            self._status_due = self.clock()
+            self.wake()
+
     def publish_status(self) -> None:
         """Publish the signed status as a retained message."""
         self._status_due = None
@@ -595,6 +603,7 @@ class Coordinator:
             rounds=machine.run.settings.rounds,
             below_cohort=self.short_sites()[: limits.MAX_MISSING],
             pausing=machine.round is not None and machine.run.wish is DesiredState.PAUSE,
+            audit=self.audit.anchor,
         )
 
     def short_sites(self) -> tuple[ShortSite, ...]:

@@ -110,7 +110,7 @@ def init(identity: Path, keys: Path | None, directory: Path, as_json: bool) -> N
         write_atomic(directory / "identity" / "tls" / name, (identity / "tls" / name).read_bytes(), mode=mode)
     certificate = own.certificate
     EnrolmentStore(state / "enroll.sqlite").close()
-    AuditLog(state, own.key).append(now=unix_ms())
+    AuditLog(state, own.key, own.encoded_certificate).append(now=unix_ms())
     TlsAuthority.create(
         state / "ca.crt", state / "ca.key", certificate.fleet, certificate.id, now=unix_ms(), devices=True
     )

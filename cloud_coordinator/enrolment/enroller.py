@@ -82,7 +82,7 @@ class Enroller:
             self._tls_authorities = authorities.read_bytes()
         except OSError as error:
             raise unreadable(authorities, error) from error
-        self._audit = AuditLog(settings.state, self.identity.key)
+        self._audit = AuditLog(settings.state, self.identity.key, self.identity.encoded_certificate)
         self._lock = threading.Lock()
         register = settings.state / "enroll.sqlite"
         if not register.exists():

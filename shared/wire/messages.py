@@ -803,6 +803,7 @@ class Status:
         pausing: whether no further round follows the open one, since a pause was asked for.
         below_cohort: some of the sites that are too small for the masked sums of the present settings.
         history: the last rounds, oldest first, as `fleetfed round status --json` shows them.
+        audit: the signed head of the audit log, against which the next start checks that log.
     """
 
     state: Annotated[str, Length(1, 32)]
@@ -819,3 +820,4 @@ class Status:
     rounds: Tally = 0
     pausing: bool = False
     below_cohort: Annotated[tuple[ShortSite, ...], Length(0, limits.MAX_MISSING)] = ()
+    audit: Annotated[bytes, Length(0, 4096)] = b""

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from fleetfed.cloud_coordinator.audit import LOG, MAX_LINE, AuditEntry, AuditLog, head_of, read_log
+from fleetfed.cloud_coordinator.audit import BROKEN, LOG, MAX_LINE, RESTORE, AuditEntry, AuditLog, head_of, read_log
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.trust.keys import SigningKey
 
@@ -215,7 +215,7 @@ def test_a_log_that_was_cut_off_is_kept_as_evidence(tmp_path: Path) -> None:
     path = written(tmp_path)
     os.truncate(path, 10)
     AuditLog(tmp_path, KEY).append(AuditEntry(who="alice", what="round.pause"), now=NOW)
-    assert "cut off" in str(read_log(path).entries[0].about["why"])
+    assert "cut off" in str(read_log(path).entries[1].about["why"])
     assert problem(tmp_path / f"audit-{NOW}.jsonl") != ""
 
 
@@ -255,3 +255,54 @@ def test_a_head_that_cannot_be_read_at_present_begins_no_new_log(
 def test_a_log_that_root_begins_belongs_to_the_services_user(tmp_path: Path) -> None:
     os.chown(tmp_path, 1234, 1234)
     assert written(tmp_path).stat().st_uid == 1234
+
+
+# --- Anchors ----------------------------------------------------------------------------------------------------------
+
+
+def deed(log: AuditLog, who: str = "mallory", *, what: str = "round.start", now: int = NOW + 10) -> None:
+    log.append(AuditEntry(who=who, what=what), now=now)
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("attack", ["old head", "old head and log", "no files", "other entries"])
+def test_a_log_that_was_put_back_is_found_by_its_anchor(tmp_path: Path, attack: str, restart: bool) -> None:
+    path = written(tmp_path)
+    old = {each: each.read_bytes() for each in (head_of(path), path)}
+    log = AuditLog(tmp_path, KEY)
+    deed(log)
+    for each in [head_of(path)] if attack == "old head" else old:
+        each.unlink() if attack == "no files" else each.write_bytes(old[each])
+    if attack == "other entries":
+        # Another process, which has no anchor, makes the log longer than it was.
+        for _ in range(3):
+            deed(AuditLog(tmp_path, KEY), "alice")
+    checking = AuditLog(tmp_path, KEY) if restart else log
+    checking.append(now=NOW + 20, anchor=log.anchor)
+    checking.append(now=NOW + 30)
+    (broken,) = (entry for entry in read_log(path).entries if entry.what == BROKEN)
+    assert "the log had 4" in str(broken.about["why"])
+
+
+def test_growth_a_restore_and_a_strangers_anchor_are_no_break(tmp_path: Path) -> None:
+    path = written(tmp_path / "state")
+    backup = {each: each.read_bytes() for each in (head_of(path), path)}
+    log, stranger = AuditLog(path.parent, KEY), AuditLog(tmp_path, SigningKey.generate())
+    for each_log in (log, stranger, AuditLog(path.parent, KEY)):
+        deed(each_log)
+    for anchor in (log.anchor, stranger.anchor, b"junk"):
+        log.append(now=NOW + 20, anchor=anchor)
+    assert read_log(path).count == 5
+    for each, data in backup.items():
+        each.write_bytes(data)
+    restored = AuditLog(path.parent, KEY)
+    deed(restored, what=RESTORE, now=NOW + 30)
+    restored.append(now=NOW + 40, anchor=log.anchor)
+    assert read_log(path).count == 4
+
+    # That restore is no excuse for a later cut.
+    before = head_of(path).read_bytes()
+    deed(restored, now=NOW + 50)
+    head_of(path).write_bytes(before)
+    restored.append(now=NOW + 60)
+    assert read_log(path).entries[-1].what == BROKEN

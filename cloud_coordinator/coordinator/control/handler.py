@@ -171,7 +171,7 @@ class CommandHandler:
     def _log(self, operator: str, request: Request, *, refused: str = "") -> None:
         """Add a command to the audit log."""
         entry = AuditEntry(who=operator, what=request.command, about=request.arguments, refused=refused)
-        self._coordinator.audit.append(entry, now=self._coordinator.clock())
+        self._coordinator.write_audit(entry)
 
     def _response(self, head: Head, **content: Any) -> bytes:
         """Return the signed response to the request that has this head."""

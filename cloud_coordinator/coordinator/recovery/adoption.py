@@ -132,6 +132,6 @@ async def adopt(coordinator: Coordinator, source: SourceModel, *, version: int, 
 
 
 def _record(coordinator: Coordinator, text: str, **about: int) -> str:
-    coordinator.audit.append(AuditEntry(who="fleetfed", what=CATCH_UP, about=about), now=coordinator.clock())
+    coordinator.write_audit(AuditEntry(who="fleetfed", what=CATCH_UP, about=about))
     _log.warning("catch-up: %s", text)
     return text

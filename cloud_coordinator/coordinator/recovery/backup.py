@@ -191,7 +191,8 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[
                 for name in (name for name in names if (unpacked / name).exists()):
                     write_atomic(state / name, (unpacked / name).read_bytes())
         facts = {"created": format_time(about.created), "version": about.version, "round": about.round}
-        AuditLog(state, identity.key).append(AuditEntry(who=getpass.getuser(), what=RESTORE, about=facts), now=now)
+        log = AuditLog(state, identity.key, identity.encoded_certificate)
+        log.append(AuditEntry(who=getpass.getuser(), what=RESTORE, about=facts), now=now)
     return about, replaced
 
 

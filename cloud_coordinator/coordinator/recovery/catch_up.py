@@ -27,14 +27,14 @@ from fleetfed.shared.mqtt.session import Session
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.blobs import is_chunk, part_count
 from fleetfed.shared.wire.envelope import MessageKind, parse_head
-from fleetfed.shared.wire.messages import BlobRef, Held, Manifest, Need, Plan, Revocations, RoundEnd
+from fleetfed.shared.wire.messages import BlobRef, Held, Manifest, Need, Plan, Revocations, RoundEnd, Status
 from fleetfed.shared.wire.topics import BlobTopic, Broadcast, BroadcastTopic, MemberKind, MemberTopic, Verb, parse
 
 _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_RETAINED: Final = (Broadcast.TRUST, Broadcast.REVOKED, Broadcast.PLAN, Broadcast.MODEL)
+_RETAINED: Final = (Broadcast.STATUS, Broadcast.TRUST, Broadcast.REVOKED, Broadcast.PLAN, Broadcast.MODEL)
 _BROKER: Final = ""
 """The broker among the sources of a chunk; the others are ids of gateways."""
 _PATIENCE: Final = 5.0
@@ -143,6 +143,8 @@ class CatchUp:
         """Catch up with a message if it is newer than the database."""
         coordinator = self._coordinator
         match what:
+            case Broadcast.STATUS if source == _BROKER:
+                coordinator.write_audit(anchor=self._own(payload, Status, MessageKind.STATUS).audit)
             case Broadcast.TRUST if coordinator.trust.catch_up(payload):
                 self._note("took the fleet's newer trust metadata")
             case Broadcast.REVOKED:

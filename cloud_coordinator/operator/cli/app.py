@@ -32,7 +32,7 @@ _COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "fleet": (".fleet:fleet", "Show gateways and devices; quarantine devices."),
     "privacy": (".privacy:privacy", "Plan and explain differential privacy."),
     "keys": (".keys:keys", "Issue, list and revoke identities."),
-    "audit": (".audit:audit", "Show who did what, and prove that nobody changed it."),
+    "audit": (".audit:audit", "Show who did what, and verify the audit log."),
     "broker": (".broker:broker", "Run the embedded broker, or configure another one."),
 }
 """Command to (module, description), so that `fleetfed --help` imports none of them."""

@@ -1,4 +1,4 @@
-"""`fleetfed audit`: show who did what, and prove that nobody changed the log."""
+"""`fleetfed audit`: show who did what, and verify the log."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from typing import Any, Final
 
 import click
 
-from fleetfed.cloud_coordinator.audit import LOG, AuditEntry, AuditReport, read_log
+from fleetfed.cloud_coordinator.audit import LOG, AuditEntry, AuditReport
+from fleetfed.cloud_coordinator.audit_check import check_anchor, read_logs
 from fleetfed.cloud_coordinator.operator.cli import output
 from fleetfed.shared import console
 from fleetfed.shared.errors import ConfigError
@@ -58,7 +59,7 @@ def parse_time(text: str, *, now: datetime) -> datetime:
     epilog=output.example(
         "fleetfed audit --since monday",
         "fleetfed audit --since 2026-12-01 --who alice --match round.abort",
-        "fleetfed audit --verify /etc/fleetfed/coordinator.toml",
+        "fleetfed audit --verify /etc/fleetfed/coordinator.toml --anchors anchors",
     )
 )
 @click.argument("logs", nargs=-1, metavar="[LOG]...", type=click.Path(path_type=Path, dir_okay=False, exists=True))
@@ -67,6 +68,11 @@ def parse_time(text: str, *, now: datetime) -> datetime:
 @click.option("--who", help="Only what this operator, device or user did.")
 @click.option("--match", "text", default="", help="Only entries with this text: a command, a device, `refused`.")
 @click.option("--verify", is_flag=True, help="Only check that no entry was changed, removed or cut off.")
+@click.option(
+    "--anchors",
+    type=click.Path(path_type=Path, file_okay=False),
+    help="Directory in which to save each log's head. A later check with it fails if entries were removed since.",
+)
 @output.json_option
 def audit(
     logs: tuple[Path, ...],
@@ -75,12 +81,14 @@ def audit(
     who: str | None,
     text: str,
     verify: bool,
+    anchors: Path | None,
     as_json: bool,
 ) -> int:
     """Show who enrolled, revoked and commanded what; exit with 1 if a log was changed.
 
     LOG is the settings file of a coordinator or an enrolment service, or a copy of its audit.jsonl with audit.head
-    beside it. Without any, ./coordinator.toml and ./enroll/enroll.toml are used, where they exist.
+    beside it. Without any, ./coordinator.toml and ./enroll/enroll.toml are used, where they exist. The signer of a copy
+    is not checked. A break that the program noted before --since does not fail the check.
     """
 
     def wanted(entry: AuditEntry) -> bool:
@@ -92,7 +100,11 @@ def audit(
             and text.lower() in " ".join(map(str, _cells(entry)[1:])).lower()
         )
 
-    reports = {path: read_log(path, key=key, wanted=wanted) for path, key in _find(logs).items()}
+    reports: dict[Path, AuditReport] = {}
+    for path, identity in _find(logs).items():
+        reports |= read_logs(path, identity, since=since or 0, wanted=wanted)
+    if anchors is not None:
+        reports = {path: check_anchor(path, report, anchors) for path, report in reports.items()}
     entries = sorted((entry for report in reports.values() for entry in report.entries), key=lambda entry: entry.at)
     tampered = any(report.problem for report in reports.values())
     if as_json:
@@ -127,9 +139,9 @@ def _verdict(path: Path, report: AuditReport) -> str:
     return f"{path}: {report.count} entries, none changed, removed or cut off; signed by {report.key}"
 
 
-def _find(named: tuple[Path, ...]) -> dict[Path, bytes | None]:
-    """Return the logs to read, each with the key that must have signed it, if that is known."""
-    found: dict[Path, bytes | None] = {}
+def _find(named: tuple[Path, ...]) -> dict[Path, Identity | None]:
+    """Return the current logs, each with the identity of its program, if that is known."""
+    found: dict[Path, Identity | None] = {}
     paths = named or tuple(path for path in _DEFAULTS if path.exists())
     if not paths:
         raise ConfigError("no coordinator.toml and no enroll/ here; name a settings file or a log")
@@ -142,7 +154,5 @@ def _find(named: tuple[Path, ...]) -> dict[Path, bytes | None]:
             state, identity = path.parent / settings["state"], path.parent / settings["identity"]
         except (OSError, KeyError, TypeError, ValueError) as error:
             raise ConfigError(f"{path}: not the settings of a coordinator or an enrolment service: {error}") from error
-        # Logs that were set aside, for example under an earlier key, are still part of the story.
-        found |= dict.fromkeys(sorted(state.glob("audit-*.jsonl")))
-        found[state / LOG] = Identity.load(identity).key.public
+        found[state / LOG] = Identity.load(identity)
     return found

@@ -12,6 +12,7 @@ from fleetfed.cloud_coordinator.audit import LOG, AuditEntry, AuditLog
 from fleetfed.cloud_coordinator.operator.cli.app import run
 from fleetfed.cloud_coordinator.operator.cli.audit import parse_time
 from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.trust.keys import SigningKey
 
 NOW = round(datetime.fromisoformat("2026-12-23T12:00").timestamp() * 1000)
 DAY = 86_400_000
@@ -96,3 +97,70 @@ def test_a_log_that_is_not_there_is_said(settings: Path, capsys: pytest.CaptureF
     settings.unlink()
     assert run(["audit"]) == 2
     assert "name a settings file" in capsys.readouterr().err
+
+
+def log_of(directory: Path, member: str = "coordinator") -> AuditLog:
+    identity = Identity.load(Path("keys/identities") / member)
+    directory.mkdir(exist_ok=True)
+    return AuditLog(directory, identity.key, identity.encoded_certificate)
+
+
+def test_a_break_that_the_program_noted_fails_the_check_until_since_is_later(
+    settings: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    log, head = log_of(Path("state")), Path("state/audit.head").read_bytes()
+    log.append(AuditEntry(who="mallory", what="round.start"), now=NOW + 1)
+    Path("state/audit.head").write_bytes(head)
+    log.append(AuditEntry(who="alice", what="round.pause"), now=NOW + 2)
+    assert run(["audit", "--verify"]) == 1
+    assert "entries were removed" in capsys.readouterr().out
+    assert run(["audit", "--since", "2026-12-24"]) == 0
+
+
+def test_a_saved_anchor_finds_a_cut_that_no_program_has_seen(
+    settings: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    check, head = ["audit", "--verify", "--anchors", "anchors"], Path("state/audit.head").read_bytes()
+    assert run(check) == 0
+    log_of(Path("state")).append(AuditEntry(who="mallory", what="round.start"), now=NOW + 1)
+    assert run(check) == 0
+    Path("state/audit.head").write_bytes(head)
+    assert (run(check), run(check)) == (1, 1)
+    assert "the log had 5" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("in_place", [False, True])
+@pytest.mark.parametrize("signer", ["nobody", "operator", "coordinator's certificate"])
+def test_a_log_that_another_key_signed_is_not_believed(
+    settings: Path, capsys: pytest.CaptureFixture[str], signer: str, in_place: bool
+) -> None:
+    forged = log_of(Path("forged"), "operator")
+    if signer != "operator":
+        stolen = Identity.load(Path("keys/identities/coordinator")).encoded_certificate
+        forged = AuditLog(Path("forged"), SigningKey.generate(), b"" if signer == "nobody" else stolen)
+    forged.append(AuditEntry(who="framed", what="round.start"), now=NOW)
+    for suffix in (".jsonl", ".head"):
+        Path(f"forged/audit{suffix}").replace(f"state/audit{'' if in_place else '-1'}{suffix}")
+    log_of(Path("state")).append(now=NOW + 1)
+    assert run(["audit"]) == 1
+    assert "framed" not in capsys.readouterr().out
+
+
+def test_the_log_of_an_earlier_key_is_believed_until_it_is_cut_or_removed(
+    settings: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    log = log_of(Path("state"))
+    log.append(AuditEntry(who="alice", what="round.pause"), now=NOW + 1)
+    head = log.anchor
+    log.append(AuditEntry(who="mallory", what="round.start"), now=NOW + 2)
+    assert run(["keys", "issue", "second", "--role", "coordinator"]) == 0
+    settings.write_text(settings.read_text().replace("identities/coordinator", "identities/second"))
+    log_of(Path("state"), "second").append(now=NOW + 3)
+    capsys.readouterr()
+    assert shown(capsys, "--who", "mallory") == [6]
+    Path(f"state/audit-{NOW + 3}.head").write_bytes(head)
+    assert run(["audit", "--verify"]) == 1
+    assert "replaced or cut" in capsys.readouterr().out
+    Path(f"state/audit-{NOW + 3}.jsonl").unlink()
+    assert run(["audit", "--verify"]) == 1
+    assert "is missing" in capsys.readouterr().out
