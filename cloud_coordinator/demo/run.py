@@ -7,7 +7,6 @@ import contextlib
 import math
 import signal
 import time
-import webbrowser
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -198,7 +197,7 @@ async def _page(client: ControlClient, options: Options, screen: Screen) -> Asyn
         return
     async with Dashboard(client, config=str(_relative(options.directory / "operator.toml"))) as dashboard:
         screen.say(f"The fleet as a page: {dashboard.address}")
-        await asyncio.to_thread(webbrowser.open, dashboard.address)
+        await dashboard.open_in_browser()
         yield
 
 

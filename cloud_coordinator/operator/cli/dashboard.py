@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import webbrowser
 from pathlib import Path
 
 import click
@@ -56,5 +55,5 @@ async def _run(config: Path, timeout: float, *, port: int, read_only: bool, open
         async with Dashboard(client, port=port, read_only=read_only, config=named) as served:
             print(f"The fleet is at {served.address}\nCtrl-C ends the page, not the rounds.", flush=True)
             if open_:
-                webbrowser.open(served.address)
+                await served.open_in_browser()
             await served.wait()

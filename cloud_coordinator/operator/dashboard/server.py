@@ -5,7 +5,8 @@ Other users of the machine, and any page that the browser has open, can connect 
 - all but the empty page needs a token, which stands in the address behind the ``#``: browsers send it to nobody;
 - the name that the browser asked for must be this machine's: a stranger's name can be pointed here, and their page
   could then read the answers;
-- only the commands of the page's buttons pass.
+- only the commands of the page's buttons pass;
+- the token is never on a command line, which every user can read: the browser is given a private file that redirects.
 
 The page asks each second for what has changed. A stream would need no questions, but a browser opens six connections to
 one address, and the seventh tab would hang.
@@ -25,10 +26,14 @@ import contextlib
 import hmac
 import json
 import secrets
+import shutil
+import tempfile
 import threading
 import urllib.parse
+import webbrowser
 from collections.abc import Mapping
 from http import HTTPStatus
+from pathlib import Path
 from typing import Any, Final, Self
 
 from fleetfed.cloud_coordinator.coordinator.control.errors import NoAnswerError, RefusedError
@@ -110,6 +115,7 @@ class Dashboard:
             self.answer, connections=_CONNECTIONS, seconds=_SECONDS, max_body=64 * _MOST, max_headers=_HEADERS
         )
         self._changes = Changes()
+        self._redirects: list[Path] = []
         self._fixed = {"read_only": read_only, "config": config}
 
     async def __aenter__(self) -> Self:
@@ -127,6 +133,8 @@ class Dashboard:
 
     async def __aexit__(self, *_: object) -> None:
         self._following.cancel()
+        for directory in self._redirects:
+            shutil.rmtree(directory, ignore_errors=True)
         await self._http.stop()
         with contextlib.suppress(asyncio.CancelledError, FleetFedError):
             await self._following
@@ -135,6 +143,16 @@ class Dashboard:
     def address(self) -> str:
         """The page's address with its token: anybody who has it can use the page's buttons."""
         return f"http://{HOST}:{self._http.port}/#{self.token}"
+
+    async def open_in_browser(self) -> None:
+        """Open the page through a file that only this user can read, as Jupyter does. It is deleted at the end."""
+        # Browsers in a Snap, as on Ubuntu, can read neither /tmp nor hidden directories, only the home directory.
+        snaps = Path.home() / "snap"
+        directory = Path(tempfile.mkdtemp(prefix="fleetfed-", dir=snaps.parent if snaps.is_dir() else None))
+        self._redirects.append(directory)
+        file = directory / "dashboard.html"
+        file.write_text(f'<meta http-equiv="refresh" content="0;url={self.address}"><a href="{self.address}">Open</a>')
+        await asyncio.to_thread(webbrowser.open, file.as_uri())
 
     async def wait(self) -> None:
         """Wait until the fleet can no longer be followed, which raises why."""

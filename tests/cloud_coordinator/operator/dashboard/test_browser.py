@@ -47,6 +47,29 @@ async def shown(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Shown
         yield Shown(fleet, browser, dashboard.address)
 
 
+async def test_the_browser_is_opened_without_the_token_on_its_command_line(
+    shown: Shown, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from playwright.async_api import expect
+
+    opened: list[str] = []
+    monkeypatch.setattr("webbrowser.open", opened.append)
+    async with (
+        ControlClient(shown.fleet.fleet.operator(layout.WATCHER, shown.fleet.port)) as client,
+        Dashboard(client) as dashboard,
+    ):
+        await dashboard.open_in_browser()
+        (argument,) = opened
+        directory = Path(argument.removeprefix("file://")).parent
+        assert dashboard.token not in argument
+        assert not directory.stat().st_mode & 0o077
+        page = await shown.browser.new_page()
+        await page.goto(argument, wait_until="commit")
+        await expect(page.locator("#actions")).to_contain_text("fleetfed round")
+        await page.close()
+    assert not directory.exists()
+
+
 async def test_the_buttons_do_what_they_say(shown: Shown) -> None:
     from playwright.async_api import expect
 
