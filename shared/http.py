@@ -1,7 +1,7 @@
 """A minimal HTTP/1.1 server (RFC 9112): one request per connection, with limits on every size and time.
 
-It serves enrolment, metrics and the operators' page. Unsupported features are refused, so no proxy can disagree with it
-about where a request ends.
+It serves metrics and the operators' page, and is not meant for a port that strangers reach. Unsupported features are
+refused, so no proxy can disagree with it about where a request ends.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import contextlib
 import json
 import logging
 import re
-import ssl
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from http import HTTPStatus
@@ -32,7 +31,6 @@ class HttpRequest:
         method: ``GET``, ``POST``, or ``HEAD``, whose response is sent without its body.
         path, query: parts of the target before and after its ``?``.
         headers: by name in lower case.
-        address: the client's.
     """
 
     method: str
@@ -40,7 +38,6 @@ class HttpRequest:
     query: str
     headers: dict[str, str]
     body: bytes
-    address: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,11 +75,9 @@ class HttpServer:
         connections: most connections that are open at the same time.
         seconds: longest duration of a connection.
         max_body, max_headers: largest parts of a request in bytes.
-        context: TLS context; None for plain HTTP.
 
     Attributes:
         port: TCP port, once started.
-        refused: connections closed because too many were open.
     """
 
     def __init__(
@@ -93,23 +88,15 @@ class HttpServer:
         seconds: float,
         max_body: int = 0,
         max_headers: int = 8192,
-        context: ssl.SSLContext | None = None,
     ) -> None:
         self._handle = handle
         self._connections = connections
         self._seconds = seconds
         self._max_body = max_body
         self._max_headers = max_headers
-        self._context = context
         self._server: asyncio.Server | None = None
         self._open: set[asyncio.Task[None]] = set()
         self.port = 0
-        self.refused = 0
-
-    @property
-    def busy(self) -> int:
-        """Number of open connections."""
-        return len(self._open)
 
     async def start(self, host: str, port: int) -> None:
         """Open the listener.
@@ -117,16 +104,7 @@ class HttpServer:
         Raises:
             OSError: the address cannot be bound.
         """
-        patience = None if self._context is None else self._seconds
-        self._server = await asyncio.start_server(
-            self._connected,
-            host,
-            port,
-            limit=self._max_headers,
-            ssl=self._context,
-            ssl_handshake_timeout=patience,
-            ssl_shutdown_timeout=patience,
-        )
+        self._server = await asyncio.start_server(self._connected, host, port, limit=self._max_headers)
         self.port = self._server.sockets[0].getsockname()[1]
 
     async def stop(self) -> None:
@@ -143,14 +121,13 @@ class HttpServer:
         task = asyncio.current_task()
         assert task is not None
         if len(self._open) >= self._connections:
-            self.refused += 1
             writer.transport.abort()
             return
         self._open.add(task)
         try:
             async with asyncio.timeout(self._seconds):
                 await self._serve(reader, writer)
-        except (TimeoutError, OSError, ssl.SSLError, asyncio.IncompleteReadError):
+        except (TimeoutError, OSError, asyncio.IncompleteReadError):
             # The client was slow or has disconnected, so there is nobody to answer.
             writer.transport.abort()
         except asyncio.CancelledError:
@@ -162,7 +139,7 @@ class HttpServer:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         head_only = False
         try:
-            request = await self._read(reader, writer)
+            request = await self._read(reader)
             head_only = request.method == "HEAD"
         except HttpError as error:
             response = error.response
@@ -184,11 +161,11 @@ class HttpServer:
         )
         writer.write(head.encode() + (b"" if head_only else response.body))
         await writer.drain()
-        with contextlib.suppress(OSError, ssl.SSLError):
+        with contextlib.suppress(OSError):
             writer.close()
             await writer.wait_closed()
 
-    async def _read(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> HttpRequest:
+    async def _read(self, reader: asyncio.StreamReader) -> HttpRequest:
         try:
             head = await reader.readuntil(b"\r\n\r\n")
         except asyncio.LimitOverrunError as error:
@@ -210,9 +187,8 @@ class HttpServer:
         body = b""
         if match[1] == b"POST":
             body = await reader.readexactly(self._length(headers))
-        peer = writer.get_extra_info("peername") or ("",)
         path, _, query = match[2].decode().partition("?")
-        return HttpRequest(match[1].decode(), path, query, headers, body, str(peer[0]))
+        return HttpRequest(match[1].decode(), path, query, headers, body)
 
     def _length(self, headers: dict[str, str]) -> int:
         text = headers.get("content-length", "")

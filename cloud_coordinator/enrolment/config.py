@@ -37,11 +37,13 @@ class EnrolmentLimits:
 
     Attributes:
         connections: connections open at the same time.
+        per_address: connections of one address (IPv6: one /64) that are open at the same time.
         per_minute: requests per address (IPv6: per /64), and as many at once.
         seconds: longest duration of a connection.
     """
 
     connections: Annotated[int, Range(1, 10_000)] = 128
+    per_address: Annotated[int, Range(1, 10_000)] = 32
     per_minute: Annotated[int, Range(1, 100_000)] = 30
     seconds: Annotated[float, Range(0.1, 120.0)] = 15.0
 

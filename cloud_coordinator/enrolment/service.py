@@ -14,21 +14,24 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import logging
 import ssl
 import time
+from collections import Counter
 from collections.abc import Callable, Coroutine
 from http import HTTPStatus
 from typing import Any, Final
 
+from aiohttp import web
+from aiohttp.http import HttpProcessingError
+
 from fleetfed.cloud_coordinator.enrolment.brokerfiles import CURRENT, write_broker_files
 from fleetfed.cloud_coordinator.enrolment.config import EnrollConfig
 from fleetfed.cloud_coordinator.enrolment.enroller import Enroller
+from fleetfed.cloud_coordinator.enrolment.listener import Listener, household
 from fleetfed.shared import x509
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, FleetFedError, RejectReason, RemoteProtocolError, StorageError
-from fleetfed.shared.http import HttpRequest, HttpResponse, HttpServer
 from fleetfed.shared.monitoring import common_metrics
 from fleetfed.shared.monitoring.catalog import MetricSource
 from fleetfed.shared.monitoring.samples import Samples
@@ -81,44 +84,47 @@ class EnrolService(Service):
         per_minute = settings.limits.per_minute
         self._limit = RateLimiter(rate=per_minute / 60, burst=per_minute - 1)
         self._files_due = asyncio.Event()
-        self.http = HttpServer(
-            self.handle,
-            connections=settings.limits.connections,
-            seconds=settings.limits.seconds,
-            max_body=MAX_REQUEST,
-            context=server_context(settings),
-        )
+        self._context = server_context(settings)
+        self._server: web.Server | None = None
+        self.listener: Listener | None = None
 
-    async def handle(self, request: HttpRequest) -> HttpResponse:
-        """Return the response to one request."""
+    async def _handle(self, request: web.BaseRequest) -> web.Response:
+        response = await self._answer(request)
+        # An idle connection would count against the limits of its network.
+        response.force_close()
+        return response
+
+    async def _answer(self, request: web.BaseRequest) -> web.Response:
         if request.path == "/v1/health":
-            return HttpResponse.json({"ok": True})
-        if not self._limit.allows(household(request.address), now=self._monotonic()):
+            return web.json_response({"ok": True})
+        if not self._limit.allows(household(request.remote or ""), now=self._monotonic()):
             self.enroller.refused[RejectReason.OVERLOADED] += 1
             return _refusal(RemoteProtocolError(RejectReason.OVERLOADED, "too many requests; wait a minute"))
         if request.method == "POST" and request.path in _PURPOSES:
             return await self._certify(request, _PURPOSES[request.path])
-        if request.method == "GET":
-            return await asyncio.to_thread(self._read, request.path)
-        return _unknown(request.path)
+        is_list = (request.method, request.path) == ("GET", "/v1/revocations")
+        if is_list and (signed := await asyncio.to_thread(self.enroller.revocations)) is not None:
+            return web.Response(body=signed, content_type=_BINARY)
+        return _error(HTTPStatus.NOT_FOUND, "unknown", "this path does not exist")
 
-    async def _certify(self, request: HttpRequest, purpose: Purpose) -> HttpResponse:
+    async def _certify(self, request: web.BaseRequest, purpose: Purpose) -> web.Response:
+        if request.content_length is None:
+            return _error(HTTPStatus.LENGTH_REQUIRED, str(RejectReason.MALFORMED), "give Content-Length")
+        if request.content_length > MAX_REQUEST:
+            return _refusal(RemoteProtocolError(RejectReason.TOO_LARGE, f"at most {MAX_REQUEST} bytes are allowed"))
+        body = await request.read()
         try:
             # The disk may be slow, and other requests must not wait for it.
-            answer = await asyncio.to_thread(self.enroller.answer, request.body, now=self._clock(), purpose=purpose)
+            answer = await asyncio.to_thread(self.enroller.answer, body, now=self._clock(), purpose=purpose)
         except RemoteProtocolError as error:
-            _log.warning("%s: refused to %s: %s", request.address, purpose, error)
+            _log.warning("%s: refused to %s: %s", request.remote, purpose, error)
             return _refusal(error)
         except StorageError as error:
-            _log.error("%s: cannot %s, the register failed: %s", request.address, purpose, error)
-            return HttpResponse.error(HTTPStatus.SERVICE_UNAVAILABLE, "storage", "try again later")
-        _log.info("%s: answered the request to %s", request.address, purpose)
+            _log.error("%s: cannot %s, the register failed: %s", request.remote, purpose, error)
+            return _error(HTTPStatus.SERVICE_UNAVAILABLE, "storage", "try again later")
+        _log.info("%s: answered the request to %s", request.remote, purpose)
         self._files_due.set()
-        return HttpResponse(HTTPStatus.OK, answer, _BINARY)
-
-    def _read(self, path: str) -> HttpResponse:
-        signed = self.enroller.revocations() if path == "/v1/revocations" else None
-        return _unknown(path) if signed is None else HttpResponse(HTTPStatus.OK, signed, _BINARY)
+        return web.Response(body=answer, content_type=_BINARY)
 
     # --- Running ------------------------------------------------------------------------------------------------------
 
@@ -130,22 +136,25 @@ class EnrolService(Service):
         """
         self._write_files()
         try:
-            await self.http.start(self._settings.host, self._settings.port)
+            self.listener = Listener(self._settings.host, self._settings.port, self._context, self._settings.limits)
         except OSError as error:
             raise ConfigError(
                 f"cannot listen on {self._settings.host}:{self._settings.port}: {error.strerror or error}"
             ) from error
-        address = f"listening on {self._settings.host}:{self.http.port}"
+        address = f"listening on {self._settings.host}:{self.listener.port}"
         print(address, flush=True)
         self.systemd.ready(address)
-        return [self._daily()]
+        self._server = web.Server(self._handle, logger=_log, access_log=None, auto_decompress=False)
+        return [self.listener.serve(self._server), self._daily()]
 
     async def say_goodbye(self) -> None:
         """Do nothing: a device that finds no service asks again."""
 
     async def close(self) -> None:
         """Close the listener and its connections."""
-        await self.http.stop()
+        if self.listener is not None and self._server is not None:
+            self.listener.close()
+            await self._server.shutdown(self._settings.limits.seconds)
 
     def not_ready_reason(self) -> str:
         """Return an empty text: a service that listens can work."""
@@ -175,7 +184,8 @@ class EnrolService(Service):
             samples.set(name, x509.earliest_end(files.out / CURRENT / "crl.pem") / 1000)
 
     def _rejected(self) -> dict[str, int]:
-        return {str(reason): count for reason, count in self.enroller.refused.items()}
+        dropped = Counter({RejectReason.OVERLOADED: self.listener.dropped if self.listener else 0})
+        return {str(reason): count for reason, count in (Counter(self.enroller.refused) + dropped).items()}
 
     async def _daily(self) -> None:
         """Write the lists again before they expire, and after each enrolment if devices are listed."""
@@ -215,22 +225,17 @@ def server_context(settings: EnrollConfig) -> ssl.SSLContext:
     return context
 
 
-def household(address: str) -> str:
-    """Return the network that shares one rate limit: an IPv4 address, or the 2^64 addresses of an IPv6 /64."""
-    try:
-        parsed = ipaddress.ip_address(address.partition("%")[0])
-    except ValueError:
-        return address
-    if isinstance(parsed, ipaddress.IPv4Address):
-        return address
-    if parsed.ipv4_mapped is not None:
-        return str(parsed.ipv4_mapped)
-    return str(ipaddress.ip_network((parsed, 64), strict=False))
+def _is_our_fault(record: logging.LogRecord) -> bool:
+    """Keep the tracebacks of malformed and broken requests out of the log, which strangers could fill."""
+    return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError | ConnectionError))
 
 
-def _refusal(error: RemoteProtocolError) -> HttpResponse:
-    return HttpResponse.error(_STATUS.get(error.reason, HTTPStatus.FORBIDDEN), str(error.reason), error.detail)
+_log.addFilter(_is_our_fault)
 
 
-def _unknown(path: str) -> HttpResponse:
-    return HttpResponse.error(HTTPStatus.NOT_FOUND, "unknown", f"{path} is nothing here")
+def _refusal(error: RemoteProtocolError) -> web.Response:
+    return _error(_STATUS.get(error.reason, HTTPStatus.FORBIDDEN), str(error.reason), error.detail)
+
+
+def _error(status: HTTPStatus, label: str, detail: str) -> web.Response:
+    return web.json_response({"error": label, "detail": detail}, status=status)

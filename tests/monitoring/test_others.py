@@ -102,9 +102,10 @@ async def test_the_enrolment_service(tmp_path: Path, ports: list[int]) -> None:
     service = EnrolService(enrolment.enroller, settings)
     running = asyncio.create_task(service.run())
     try:
-        await eventually(lambda: service.http.port)
+        await eventually(lambda: service.listener)
+        assert service.listener is not None
         context = ssl.create_default_context(cafile=enrolment.ca)
-        health = f"https://localhost:{service.http.port}/v1/health"
+        health = f"https://localhost:{service.listener.port}/v1/health"
         with await asyncio.to_thread(urllib.request.urlopen, health, context=context) as answer:
             assert answer.status == 200
         seen = await asyncio.to_thread(scrape, ports[0])

@@ -21,6 +21,7 @@ ALLOWED = {
 IO = {"asyncio", "socket", "time", "random", "os", "pathlib", "threading", "subprocess", "sqlite3"}
 ONLY_IN = {
     "sqlalchemy": {"cloud_coordinator"},
+    "aiohttp": {"cloud_coordinator/enrolment"},
     "click": {"cloud_coordinator"},
     "rich": {"cloud_coordinator"},
     "cryptography": {"cloud_coordinator", "shared/secure"},

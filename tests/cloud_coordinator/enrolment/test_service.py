@@ -1,13 +1,13 @@
-"""The service over real HTTPS: devices, unknown clients, and malformed requests; also covers `shared.http`."""
+"""The service over real HTTPS: devices, unknown clients, and malformed requests."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import dataclasses
-import json
 import shutil
 import ssl
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -17,7 +17,8 @@ from fleetfed_testing.enrolment import NOW, EnrolmentHarness, sealed
 from fleetfed_testing.waiting import eventually
 
 from fleetfed.cloud_coordinator.enrolment.config import EnrolmentLimits
-from fleetfed.cloud_coordinator.enrolment.service import EnrolService, household
+from fleetfed.cloud_coordinator.enrolment.listener import household
+from fleetfed.cloud_coordinator.enrolment.service import EnrolService
 from fleetfed.device import enroll
 from fleetfed.device.cli import main
 from fleetfed.device.enroll import NotReachedError, send
@@ -33,12 +34,17 @@ async def serving(enrolment: EnrolmentHarness, **limits: object) -> AsyncIterato
     settings = dataclasses.replace(enrolment.settings, limits=EnrolmentLimits(**{"per_minute": 1000, **limits}))  # type: ignore[arg-type]
     service = EnrolService(enrolment.enroller, settings)
     running = asyncio.create_task(service.run())
-    await eventually(lambda: service.http.port or running.done())
+    await eventually(lambda: service.listener or running.done())
     try:
-        yield service, f"https://localhost:{service.http.port}"
+        yield service, f"https://localhost:{port_of(service)}"
     finally:
         service.stop()
         await running
+
+
+def port_of(service: EnrolService) -> int:
+    assert service.listener is not None
+    return service.listener.port
 
 
 async def raw(enrolment: EnrolmentHarness, port: int, data: bytes) -> bytes:
@@ -47,7 +53,7 @@ async def raw(enrolment: EnrolmentHarness, port: int, data: bytes) -> bytes:
     try:
         writer.write(data)
         await writer.drain()
-        return await reader.read(100_000)
+        return await reader.read()
     finally:
         writer.close()
         with contextlib.suppress(OSError):
@@ -145,56 +151,82 @@ async def test_an_enrolment_does_not_pass_as_a_renewal(enrolment: EnrolmentHarne
     assert not enrolment.logged()
 
 
+POST = b"POST /v1/enrol HTTP/1.1\r\nHost: localhost\r\n"
+
+
 @pytest.mark.parametrize(
     ("data", "status"),
     [
-        (b"POST /v1/enrol HTTP/1.1\r\nContent-Length: %d\r\n\r\n" % (MAX_REQUEST + 1), 413),
-        (b"POST /v1/enrol HTTP/1.1\r\nContent-Length: 99999999999999999999\r\n\r\n", 411),
-        (b"POST /v1/enrol HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\n\r\n", 411),
-        (b"POST /v1/enrol HTTP/1.1\r\nContent-Length: -1\r\n\r\n", 411),
-        (b"POST /v1/enrol HTTP/1.1\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\nx", 400),
-        (b"POST /v1/enrol HTTP/1.1\r\n\r\n", 411),
-        (b"POST /v1/enrol HTTP/1.1\r\nContent-Length: 3\r\n\r\nabc", 400),
-        (b"DELETE /v1/enrol HTTP/1.1\r\n\r\n", 400),
-        (b"GET /v1/nothing HTTP/1.1\r\n\r\n", 404),
-        (b"GET /v1/log HTTP/1.1\r\n\r\n", 404),
-        (b"GET /" + b"x" * 300 + b" HTTP/1.1\r\n\r\n", 400),
-        (b"GET / HTTP/1.1\r\nx: " + b"y" * 10_000 + b"\r\n\r\n", 431),
+        (POST + b"Content-Length: %d\r\n\r\n%s" % (MAX_REQUEST + 1, bytes(MAX_REQUEST + 1)), 413),
+        (POST + b"Content-Length: 99999999999999999999\r\n\r\n", 400),
+        (POST + b"Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n", 411),
+        (POST + b"Content-Length: -1\r\n\r\n", 400),
+        (POST + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\nx", 400),
+        (POST + b"\r\n", 411),
+        (POST + b"Content-Length: 3\r\n\r\nabc", 400),
+        (POST + b"Content-Encoding: gzip\r\nContent-Length: 3\r\n\r\nabc", 400),
+        (b"DELETE /v1/enrol HTTP/1.1\r\nHost: localhost\r\n\r\n", 404),
+        (b"GET /v1/log HTTP/1.1\r\nHost: localhost\r\n\r\n", 404),
+        (b"GET / HTTP/1.1\r\nx: " + b"y" * 10_000 + b"\r\n\r\n", 400),
         (b"\x16\x03\r\n\r\n", 400),
     ],
+    ids=lambda value: repr(value)[-50:],
 )
-async def test_what_nobody_should_send(enrolment: EnrolmentHarness, data: bytes, status: int) -> None:
+async def test_what_nobody_should_send(
+    enrolment: EnrolmentHarness, data: bytes, status: int, caplog: pytest.LogCaptureFixture
+) -> None:
     before = enrolment.snapshot()
     async with serving(enrolment) as (service, _):
-        answer = await raw(enrolment, service.http.port, data)
-        assert int(answer.split()[1]) == status
-        assert json.loads(answer.partition(b"\r\n\r\n")[2])["error"]
+        assert int((await raw(enrolment, port_of(service), data)).split()[1]) == status
     assert enrolment.snapshot() == before
+    assert not [record for record in caplog.records if record.exc_info]
 
 
-async def test_a_request_that_never_ends_is_cut_off(enrolment: EnrolmentHarness) -> None:
-    async with serving(enrolment, seconds=0.1) as (service, _):
-        answer = await raw(enrolment, service.http.port, b"POST /v1/enrol HTTP/1.1\r\nContent-Length: 10\r\n\r\nabc")
-        assert answer == b""
+@pytest.mark.parametrize("data", [b"", b"POST /v1/en", POST + b"Content-Length: 10\r\n\r\nabc"])
+async def test_a_request_that_never_ends_is_cut_off(enrolment: EnrolmentHarness, data: bytes) -> None:
+    async with serving(enrolment, seconds=1.0) as (service, _):
+        with contextlib.suppress(ConnectionError):
+            assert await raw(enrolment, port_of(service), data) == b""
 
 
-async def test_only_so_many_are_served_at_once(enrolment: EnrolmentHarness) -> None:
-    context = ssl.create_default_context(cafile=enrolment.ca)
-    async with serving(enrolment, connections=1) as (service, _):
-        _, held = await asyncio.open_connection("localhost", service.http.port, ssl=context)
-        held.write(b"GET ")
-        await held.drain()
-        while not service.http.busy:  # noqa: ASYNC110 - the server tells nobody
-            await asyncio.sleep(0)
-        with contextlib.suppress(OSError):
-            assert await raw(enrolment, service.http.port, b"GET /v1/health HTTP/1.1\r\n\r\n") == b""
-        assert service.http.refused == 1
-        held.close()
+@contextlib.asynccontextmanager
+async def silent_connections(port: int, addresses: list[str]) -> AsyncIterator[list[asyncio.StreamReader]]:
+    """Connections from these addresses that never begin their handshake."""
+    streams = [await asyncio.open_connection("127.0.0.1", port, local_addr=(each, 0)) for each in addresses]
+    try:
+        yield [reader for reader, _ in streams]
+    finally:
+        for _, writer in streams:
+            writer.close()
+
+
+async def test_a_handshake_that_never_begins_is_cut_off(enrolment: EnrolmentHarness) -> None:
+    async with (
+        serving(enrolment, seconds=0.1) as (service, _),
+        silent_connections(port_of(service), ["127.0.0.1"]) as (reader,),
+    ):
+        assert await reader.read() == b""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127.0.0.0/8")
+@pytest.mark.parametrize(("addresses", "kept"), [(1, 32), (10, 127), (200, 127)])
+async def test_a_device_enrols_while_strangers_hold_many_slow_connections(
+    enrolment: EnrolmentHarness, addresses: int, kept: int
+) -> None:
+    strangers = [f"127.0.1.{1 + number % addresses}" for number in range(200)]
+    async with (
+        serving(enrolment, seconds=120.0) as (service, url),
+        silent_connections(port_of(service), strangers) as readers,
+    ):
+        request = enrolment.request("d1", enrolment.token(), url=url)
+        assert await asyncio.to_thread(send, url, Purpose.ENROL, request, ca=enrolment.ca)
+        await eventually(lambda: sum(not each.at_eof() for each in readers) == kept)
+        assert service.status()["rejected"] == {"overloaded": len(strangers) - kept}
 
 
 async def test_one_address_asks_only_so_often(enrolment: EnrolmentHarness) -> None:
     async with serving(enrolment, per_minute=2) as (service, url):
-        port = service.http.port
+        port = port_of(service)
         assert [(await get(enrolment, port, "/v1/revocations"))[0] for _ in range(3)] == [404, 404, 429]
         with pytest.raises(NotReachedError, match="wait"):
             await asyncio.to_thread(send, url, Purpose.ENROL, b"x", ca=enrolment.ca)
@@ -220,9 +252,9 @@ async def test_a_full_disk_is_said_and_nothing_is_lost(
 async def test_anybody_reads_the_revocation_list(enrolment: EnrolmentHarness) -> None:
     identity = enrolment.enrol("d1")
     async with serving(enrolment) as (service, _):
-        assert (await get(enrolment, service.http.port, "/v1/revocations"))[0] == 404
+        assert (await get(enrolment, port_of(service), "/v1/revocations"))[0] == 404
         enrolment.enroller.revoke([identity.certificate.id], now=NOW)
-        assert await get(enrolment, service.http.port, "/v1/revocations") == (200, enrolment.enroller.revocations())
+        assert await get(enrolment, port_of(service), "/v1/revocations") == (200, enrolment.enroller.revocations())
 
 
 @pytest.mark.parametrize(
