@@ -23,7 +23,7 @@ x-build: &build
 
 x-broker: &broker
   <<: *service
-  image: fleetfed/broker:${FLEETFED_TAG:-0.2.0}
+  image: fleetfed/broker:${FLEETFED_TAG:-0.3.0}
   build: {<<: *build, target: broker}
   mem_limit: 256m
   cpus: 1.0
@@ -34,7 +34,7 @@ x-broker: &broker
 
 x-gateway: &gateway
   <<: *service
-  image: fleetfed/gateway:${FLEETFED_TAG:-0.2.0}
+  image: fleetfed/gateway:${FLEETFED_TAG:-0.3.0}
   build: {<<: *build, target: gateway}
   mem_limit: 512m
   cpus: 1.0
@@ -42,7 +42,7 @@ x-gateway: &gateway
 
 x-device: &device
   <<: *service
-  image: fleetfed/device:${FLEETFED_TAG:-0.2.0}
+  image: fleetfed/device:${FLEETFED_TAG:-0.3.0}
   build: {<<: *build, target: device}
   profiles: [demo]
   mem_limit: 768m  # data.max_mib, and 256 MiB for the device and its training process
@@ -52,7 +52,7 @@ x-device: &device
 services:
   # --- Once: keys, trust metadata, access lists, settings, the demo's data; what is there already is kept ----------------
   keys:
-    image: fleetfed/coordinator:${FLEETFED_TAG:-0.2.0}
+    image: fleetfed/coordinator:${FLEETFED_TAG:-0.3.0}
     build: {<<: *build, target: coordinator}
     # It hands every container's files to that container's account, and nothing else needs these rights.
     user: "0:0"
@@ -94,7 +94,7 @@ services:
 
   coordinator:
     <<: *service
-    image: fleetfed/coordinator:${FLEETFED_TAG:-0.2.0}
+    image: fleetfed/coordinator:${FLEETFED_TAG:-0.3.0}
     build: {<<: *build, target: coordinator}
     networks: [cloud]
     volumes: ["coordinator:/etc/fleetfed:ro", "coordinator-state:/var/lib/fleetfed"]
@@ -108,7 +108,7 @@ services:
   # For `docker compose exec operator fleetfed …`; it holds the operator's key and does nothing by itself.
   operator:
     <<: *service
-    image: fleetfed/coordinator:${FLEETFED_TAG:-0.2.0}
+    image: fleetfed/coordinator:${FLEETFED_TAG:-0.3.0}
     build: {<<: *build, target: coordinator}
     networks: [cloud]
     entrypoint: [python3, -c, "import signal; signal.signal(signal.SIGTERM, lambda *_: exit()); signal.pause()"]

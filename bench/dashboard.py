@@ -68,7 +68,7 @@ def devices_of(site: str, count: int, now: int) -> DeviceList:
                 site=site,
                 life=Life.LOST if ill else Life.READY,
                 since=now - rng.randrange(10**8),
-                software="fleetfed-device 0.2.0",
+                software="fleetfed-device 0.3.0",
                 heard=now - rng.randrange(60_000),
                 labels={"class": rng.choice(("pi4", "pi5")), "line": str(rng.randrange(20))},
                 round=1,
@@ -88,7 +88,7 @@ async def speak(place: GatewayPlace, count: int, identities: Path, port: int) ->
     listed = devices_of(place.site, count, now)
     lost = sum(device.life is Life.LOST for device in listed.devices)
     census = Census(site=place.site, level=0, devices=count, ready=count - lost, sleeping=0, lost=lost, model_version=1)
-    presence = Presence(life=Life.READY, session=1, since=now, software="fleetfed-gateway 0.2.0")
+    presence = Presence(life=Life.READY, session=1, since=now, software="fleetfed-gateway 0.3.0")
     said = {
         Verb.STATE: codec.encode(presence),
         Verb.CENSUS: signer.sign(MessageKind.CENSUS, census, now=now).encode(),

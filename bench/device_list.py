@@ -44,7 +44,7 @@ def measure(devices: int) -> tuple[int, int, int]:
     for name in names:
         labels = {"class": rng.choice(("pi4", "pi5")), "line": str(rng.randrange(20))}
         since = START - rng.randrange(10**9)
-        said = Presence(life=Life.READY, session=1, since=since, software="fleetfed-device 0.2.0", labels=labels)
+        said = Presence(life=Life.READY, session=1, since=since, software="fleetfed-device 0.3.0", labels=labels)
         members.take_presence(MemberKind.DEVICE, name, said, now=START)
     listing = DeviceListing("north", members)
     sizes, now, number = [], START, 0

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import Final
 
-VERSION = "0.2.0"
+VERSION = "0.3.0"
 
-FORMAT: Final = 2
+FORMAT: Final = 3
 """Number of the formats of messages, trust metadata and state directories; programs work together if theirs is equal.
 
 ``tests/vectors/formats.txt`` lists what it stands for. A change raises this number and the minor version.

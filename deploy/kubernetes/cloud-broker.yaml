@@ -41,7 +41,7 @@ spec:
       initContainers:
         # A Secret's files are open to the pod's group, and keys that others can read are refused.
         - name: unpack
-          image: fleetfed/broker:0.2.0
+          image: fleetfed/broker:0.3.0
           command: [sh, -euc]
           args:
             - |
@@ -58,7 +58,7 @@ spec:
             - {name: files, mountPath: /files}
       containers:
         - name: broker
-          image: fleetfed/broker:0.2.0
+          image: fleetfed/broker:0.3.0
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           ports:
             - {name: mqtts, containerPort: 8883}

@@ -69,7 +69,7 @@ spec:
       initContainers:
         # A Secret's files are open to the pod's group, and keys that others can read are refused.
         - name: unpack
-          image: fleetfed/coordinator:0.2.0
+          image: fleetfed/coordinator:0.3.0
           command: [sh, -euc]
           args:
             - |
@@ -86,7 +86,7 @@ spec:
             - {name: files, mountPath: /files}
       containers:
         - name: coordinator
-          image: fleetfed/coordinator:0.2.0
+          image: fleetfed/coordinator:0.3.0
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           ports:
             - {name: metrics, containerPort: 9464}

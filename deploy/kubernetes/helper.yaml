@@ -61,7 +61,7 @@ spec:
       initContainers:
         # A Secret's files are open to the pod's group, and keys that others can read are refused.
         - name: unpack
-          image: fleetfed/helper:0.2.0
+          image: fleetfed/helper:0.3.0
           command: [sh, -euc]
           args:
             - |
@@ -78,7 +78,7 @@ spec:
             - {name: files, mountPath: /files}
       containers:
         - name: helper
-          image: fleetfed/helper:0.2.0
+          image: fleetfed/helper:0.3.0
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           ports:
             - {name: metrics, containerPort: 9466}

@@ -56,7 +56,7 @@ def test_no_secret_is_in_an_environment_a_command_or_an_image(fleet: ComposeFlee
                 word in name.lower() for word in ("password", "secret", "key", "token")
             )
     for role in ("broker", "gateway", "device", "coordinator"):
-        told = run("docker", "history", "--no-trunc", f"fleetfed/{role}:0.2.0")
+        told = run("docker", "history", "--no-trunc", f"fleetfed/{role}:0.3.0")
         assert not any(secret in told for secret in secrets), role
         paths = run(
             "docker",
@@ -66,7 +66,7 @@ def test_no_secret_is_in_an_environment_a_command_or_an_image(fleet: ComposeFlee
             "none",
             "--entrypoint",
             "find",
-            f"fleetfed/{role}:0.2.0",
+            f"fleetfed/{role}:0.3.0",
             "/etc/fleetfed",
             "/var/lib/fleetfed",
             "-not",

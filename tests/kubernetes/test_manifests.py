@@ -145,7 +145,7 @@ def test_names_lead_somewhere(document: Document) -> None:
     mounted = {mount["name"] for container in containers(document) for mount in container["volumeMounts"]}
     assert mounted == volumes
     targets = re.findall(r"^FROM runtime AS (\w+)$|^FROM \S+ AS (broker)$", (ROOT / "Dockerfile").read_text(), re.M)
-    images = {f"fleetfed/{first or second}:0.2.0" for first, second in targets}
+    images = {f"fleetfed/{first or second}:0.3.0" for first, second in targets}
     assert {container["image"] for container in containers(document)} <= images
 
 
