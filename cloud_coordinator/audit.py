@@ -182,7 +182,8 @@ class AuditLog:
         except ConfigError as error:
             return self._begin_again(now, problem=str(error))
         if head.key != self._key.public:
-            return self._begin_again(now, last=head.hash)
+            # Under a new key, this object has no anchor yet.
+            return self._begin_again(now, old=head, problem="another key signed its head" if self.anchor else "")
         notes = [] if head.entries else [AuditEntry(who="fleetfed", what=BEGIN)]
         if size > head.size:
             _log.warning("%s: removed an unfinished entry of %d bytes after a crash", self._path, size - head.size)
@@ -191,20 +192,27 @@ class AuditLog:
             # An anchor may come from a broker, so one that this key did not sign proves nothing.
             with contextlib.suppress(ConfigError):
                 earlier = Head.decode(each, "the anchor")
-                if earlier.key == head.key and (problem := missing_entries(self._path, head, earlier)):
+                problem = earlier.key == head.key and missing_entries(self._path, head, earlier)
+                if problem and not self._was_restored(since=earlier.at):
                     notes.append(self._broken(problem))
         if not notes:
-            self.anchor = signed
+            # Not the file's bytes: somebody without the key can pad them until no status holds them.
+            self.anchor = self._encode_head(head)
         return head, notes
 
-    def _begin_again(self, now: int, *, problem: str = "", last: str = "") -> tuple[Head, list[AuditEntry]]:
-        """Rename the log, because of a ``problem``, or because another key signed its ``last`` hash."""
-        old = self._path.with_stem(f"{self._path.stem}-{now}")
-        for path, target in ((self._path, old), (head_of(self._path), head_of(old))):
+    def _was_restored(self, *, since: int) -> bool:
+        report = read_log(self._path, wanted=lambda entry: False)
+        return not report.problem and any(entry.what == RESTORE and entry.at >= since for entry in report.own)
+
+    def _begin_again(self, now: int, *, problem: str, old: Head | None = None) -> tuple[Head, list[AuditEntry]]:
+        """Rename the log, because of a ``problem``, or because another key signed its ``old`` head."""
+        kept = self._path.with_stem(f"{self._path.stem}-{now}")
+        for path, target in ((self._path, kept), (head_of(self._path), head_of(kept))):
             if path.exists():
                 path.rename(target)
-        _log.warning("%s is now %s, and a new log begins: %s", self._path, old.name, problem or "the key has changed")
-        begin = AuditEntry(who="fleetfed", what=BEGIN, about={"before": old.name, "hash": last})
+        _log.warning("%s is now %s, and a new log begins: %s", self._path, kept.name, problem or "the key has changed")
+        about = {"before": kept.name} | ({} if old is None else {"key": old.key.hex(), "hash": old.hash})
+        begin = AuditEntry(who="fleetfed", what=BEGIN, about=about)
         return self._sign(Head()), [begin, self._broken(problem)] if problem else [begin]
 
     def _broken(self, problem: str) -> AuditEntry:
@@ -212,6 +220,13 @@ class AuditLog:
         return AuditEntry(who="fleetfed", what=BROKEN, about={"why": problem})
 
     def _sign(self, head: Head) -> Head:
+        signed = self._encode_head(head)
+        write_atomic(head_of(self._path), signed)
+        if head.entries:
+            self.anchor = signed
+        return head
+
+    def _encode_head(self, head: Head) -> bytes:
         table = {
             "entries": head.entries,
             "size": head.size,
@@ -221,18 +236,14 @@ class AuditLog:
             "certificate": self._certificate.hex(),
             "signature": self._key.sign(head.signed()).hex(),
         }
-        signed = json.dumps(table).encode() + b"\n"
-        write_atomic(head_of(self._path), signed)
-        if head.entries:
-            self.anchor = signed
-        return head
+        return json.dumps(table).encode() + b"\n"
 
 
 def missing_entries(path: Path, head: Head, earlier: Head) -> str:
-    """Return what a log with this ``head`` lacks of an ``earlier`` one; empty if nothing, or if a restore explains it.
+    """Return what a log with this ``head`` lacks of an ``earlier`` one; empty if nothing.
 
     Raises:
-        OSError, ConfigError: the log cannot be read.
+        OSError: the log cannot be read.
     """
     if not earlier.entries:
         return ""
@@ -242,9 +253,6 @@ def missing_entries(path: Path, head: Head, earlier: Head) -> str:
             file.seek(earlier.size - len(end))
             if file.read(len(end)) == end:
                 return ""
-    restored = read_log(path, wanted=lambda entry: entry.what == RESTORE and entry.at >= earlier.at)
-    if restored.entries and not restored.problem:
-        return ""
     return f"entries were removed: on {format_time(earlier.at)} the log had {earlier.entries}, and the last one is gone"
 
 
@@ -259,7 +267,7 @@ class AuditReport:
         problem: the first entry that was changed, removed or cut off, or what is wrong with the head; empty if the
             log is as it was written.
         gaps: numbers of the entries before which others may be missing, because a backup was restored.
-        own: the entries `BEGIN` and `BROKEN`, whatever was asked for.
+        own: the entries `BEGIN`, `BROKEN` and `RESTORE`, whatever was asked for.
     """
 
     entries: tuple[AuditEntry, ...]
@@ -310,10 +318,12 @@ def read_log(
                 problem = problem or wrong
                 if entry is not None:
                     number = entry.number
-                    if entry.what in (RESTORE, CATCH_UP) and before not in (RESTORE, CATCH_UP):
+                    # An operator can send a command of any name, which is then logged as refused.
+                    what = "" if entry.refused else entry.what
+                    if what in (RESTORE, CATCH_UP) and before not in (RESTORE, CATCH_UP):
                         gaps.append(number)
-                    before = entry.what
-                    if entry.what in (BEGIN, BROKEN):
+                    before = what
+                    if what in (BEGIN, BROKEN, RESTORE):
                         own.append(entry)
                     if wanted(entry):
                         found.append(entry)

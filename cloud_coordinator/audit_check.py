@@ -58,7 +58,9 @@ def read_logs(
             break
         path = earlier.pop(name)
         report = read_log(path, wanted=wanted)
-        if report.head is not None and begin.about.get("hash") not in ("", report.head.hash):
+        # A log that was found corrupt is named without its head, and the entry about that fails the check.
+        named = begin.about.get("key"), begin.about.get("hash")
+        if report.head is not None and "key" in begin.about and named != (report.key, report.head.hash):
             report = _fail(report, "it was replaced or cut: the next log names another last entry")
         if report.head is not None and identity is not None and not _is_certified(report.head, identity):
             report = _fail(replace(report, entries=()), f"the authority did not certify its signer, {report.key}")

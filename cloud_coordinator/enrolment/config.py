@@ -37,7 +37,7 @@ class EnrolmentLimits:
 
     Attributes:
         connections: connections open at the same time.
-        per_address: connections of one address (IPv6: one /64) that are open at the same time.
+        per_address: connections of one address (IPv6: one /48) that are open at the same time.
         per_minute: requests per address (IPv6: per /64), and as many at once.
         seconds: longest duration of a connection.
     """

@@ -436,6 +436,11 @@ class Enroller:
         with self._writing():
             self._store.forget_answers(now)
 
+    def check_audit_log(self, *, now: int) -> None:
+        """Note in the audit log if it was cut since the last call; other processes append to it too."""
+        with self._writing():
+            self._audit.append(now=now)
+
     # --- Inside -------------------------------------------------------------------------------------------------------
 
     @contextmanager

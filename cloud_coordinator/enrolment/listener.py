@@ -66,7 +66,8 @@ class Listener:
                     _log.warning("cannot accept a connection: %s", error)
                     await asyncio.sleep(0.1)
                     continue
-                network = household(address)
+                # One customer of an internet provider often has a whole /48.
+                network = household(address, prefix=48)
                 if self._make_room(network):
                     self._open[connection] = network, loop.call_later(self._limits.seconds, self._end, connection)
                     group.create_task(self._shake_hands(connection, protocol))
@@ -107,8 +108,8 @@ class Listener:
             _log.debug("TLS handshake failed: %s", error)
 
 
-def household(address: str) -> str:
-    """Return the network that shares one limit: an IPv4 address, or the 2^64 addresses of an IPv6 /64."""
+def household(address: str, *, prefix: int = 64) -> str:
+    """Return the network that shares one limit: an IPv4 address, or the IPv6 addresses with the same prefix."""
     try:
         parsed = ipaddress.ip_address(address.partition("%")[0])
     except ValueError:
@@ -117,4 +118,4 @@ def household(address: str) -> str:
         return address
     if parsed.ipv4_mapped is not None:
         return str(parsed.ipv4_mapped)
-    return str(ipaddress.ip_network((parsed, 64), strict=False))
+    return str(ipaddress.ip_network((parsed, prefix), strict=False))

@@ -43,6 +43,7 @@ from fleetfed.shared.wire.enrolment import MAX_REQUEST, Purpose
 _log = logging.getLogger(__name__)
 
 _DAY: Final = 86_400.0
+_CHECK_AUDIT_LOG: Final = 30.0
 _BINARY: Final = "application/octet-stream"
 _PURPOSES: Final = {"/v1/enrol": Purpose.ENROL, "/v1/renew": Purpose.RENEW}
 _STATUS: Final = {
@@ -145,7 +146,7 @@ class EnrolService(Service):
         print(address, flush=True)
         self.systemd.ready(address)
         self._server = web.Server(self._handle, logger=_log, access_log=None, auto_decompress=False)
-        return [self.listener.serve(self._server), self._daily()]
+        return [self.listener.serve(self._server), self._daily(), self._watch_audit_log()]
 
     async def say_goodbye(self) -> None:
         """Do nothing: a device that finds no service asks again."""
@@ -203,6 +204,13 @@ class EnrolService(Service):
                 await asyncio.to_thread(self.enroller.tidy, now=self._clock())
             except FleetFedError as error:
                 _log.error("cannot update the broker's files, the old ones stay in force: %s", error)
+
+    async def _watch_audit_log(self) -> None:
+        while True:
+            # The next request fails with the same error, and reports it.
+            with contextlib.suppress(StorageError):
+                await asyncio.to_thread(self.enroller.check_audit_log, now=self._clock())
+            await asyncio.sleep(_CHECK_AUDIT_LOG)
 
     def _write_files(self) -> None:
         if self._settings.broker is not None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from fleetfed.cloud_coordinator.audit import LOG, AuditEntry, AuditLog
+from fleetfed.cloud_coordinator.audit import BROKEN, LOG, RESTORE, AuditEntry, AuditLog, Head
 from fleetfed.cloud_coordinator.operator.cli.app import run
 from fleetfed.cloud_coordinator.operator.cli.audit import parse_time
 from fleetfed.shared.trust.identity import Identity
@@ -164,3 +164,29 @@ def test_the_log_of_an_earlier_key_is_believed_until_it_is_cut_or_removed(
     Path(f"state/audit-{NOW + 3}.jsonl").unlink()
     assert run(["audit", "--verify"]) == 1
     assert "is missing" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_a_pretended_change_of_the_key_hides_no_cut(settings: Path, restart: bool) -> None:
+    log = log_of(Path("state"))
+    log.append(now=NOW)
+    old = log.anchor
+    log.append(AuditEntry(who="mallory", what="round.start"), now=NOW + 1)
+    stranger = AuditLog(Path("state"), SigningKey.generate())
+    stranger._sign(Head.decode(old, "old"))
+    (log_of(Path("state")) if restart else log).append(now=NOW + 2)
+    Path(f"state/audit-{NOW + 2}.head").write_bytes(old)
+    assert run(["audit"]) == 1
+
+
+def test_a_refused_command_is_not_taken_for_the_programs_own_entry(settings: Path) -> None:
+    log = log_of(Path("state"))
+    log.append(AuditEntry(who="fleetfed", what=BROKEN, refused="unknown_command"), now=NOW)
+    assert run(["audit"]) == 0
+    old = log.anchor
+    log.append(AuditEntry(who="mallory", what="round.start"), now=NOW + 1)
+    Path("state/audit.head").write_bytes(old)
+    restarted = log_of(Path("state"))
+    restarted.append(AuditEntry(who="mallory", what=RESTORE, refused="unknown_command"), now=NOW + 2)
+    restarted.append(now=NOW + 3, anchor=log.anchor)
+    assert run(["audit"]) == 1
