@@ -40,6 +40,7 @@ def choose(
     device: str,
     site: str,
     labels: Mapping[str, str],
+    reuse: bool = True,
 ) -> Choice | None:
     """Return the version for applications; None to leave the one that they use.
 
@@ -48,6 +49,8 @@ def choose(
         store: with the models on this device.
         folder: with the version that applications use, and those before it.
         device, site, labels: of this device.
+        reuse: whether earlier releases in the folder may save a download. Which are there depends on the device's
+            examples, so a download would show that it held a version back.
     """
     if releases is None or not store.models:
         return None
@@ -55,16 +58,18 @@ def choose(
         newest = store.models[0]
         return Choice(newest, store.card(newest), store.model_path(newest))
     release = next((each for each in releases if is_for(each, device, site=site, labels=labels)), None)
-    current = folder.current()
-    # A manifest that was sent again by somebody else names an older decision.
-    if release is None or (current is not None and current.about.get("decided", 0) > release.decided):
+    if release is None:
         return None
     model = HeldModel(version=release.version, sha256=release.sha256, card=release.card.digest)
-    for held in () if current is None else current.kept():
+    path, current = store.model_path(model), folder.current()
+    is_here = path.exists() and store.has_card(model.card)
+    # A manifest that was sent again by somebody else names an older decision.
+    if (reuse or is_here) and current is not None and current.about.get("decided", 0) > release.decided:
+        return None
+    for held in current.kept() if reuse and current is not None else ():
         if held.fleet_sha256 == release.sha256.hex():
             return Choice(model, ModelCard.decode(held.card.read_bytes()), held.fleet_model, release)
-    path = store.model_path(model)
-    return Choice(model, store.card(model) if path.exists() and store.has_card(model.card) else None, path, release)
+    return Choice(model, store.card(model) if is_here else None, path, release)
 
 
 def files_to_compare(survey: Survey, store: DeviceStore, folder: ReleaseFolder) -> tuple[Path, ...]:

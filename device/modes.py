@@ -237,10 +237,6 @@ class NoPrivacy:
         """
         return None
 
-    def may_explain(self, reason: DeclineReason) -> bool:
-        """Return whether the details of a decline may leave the device."""
-        return True
-
     def quantize(
         self, trained: Trained, scheme: Scheme, *, rng: np.random.Generator, residual: Residual | None
     ) -> QuantizedUpdate:

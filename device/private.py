@@ -34,7 +34,7 @@ from fleetfed.shared.privacy.cost import add_costs, is_within_budget, participat
 from fleetfed.shared.privacy.mechanism import add_device_noise, check_privacy
 from fleetfed.shared.trust.policy import PrivacyFloor
 from fleetfed.shared.wire.envelope import Digest
-from fleetfed.shared.wire.messages import DATA_REASONS, DeclineReason, Plan
+from fleetfed.shared.wire.messages import DeclineReason, Plan
 from fleetfed.shared.wire.privacy import Privacy
 
 _NOISE_KEY: Final = 32
@@ -99,10 +99,6 @@ class DifferentialPrivacy(NoPrivacy):
             most=self._bounds(floor)[0],
             cost=self._cost_after(spending),
         )
-
-    def may_explain(self, reason: DeclineReason) -> bool:
-        """Keep back details that would tell something of the device's data."""
-        return reason not in DATA_REASONS
 
     def quantize(
         self, trained: Trained, scheme: Scheme, *, rng: np.random.Generator, residual: Residual | None

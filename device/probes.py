@@ -44,6 +44,9 @@ class Probes:
         try:
             process.run(Probe(card, file), Signals(lambda: time.monotonic() > until))
         except ProcessFailedError as error:
+            if isinstance(error.__cause__, OSError):
+                # The process did not even start.
+                return ""
             # The probe runs every optimizer, so it may need more memory than the fleet's rounds do.
             if error.reason is not DeclineReason.OUT_OF_MEMORY:
                 crash = f"its file crashes or hangs this device's TFLite runtime ({error.reason}). Publish another one"

@@ -48,7 +48,7 @@ from fleetfed.device.state import HeldModel
 from fleetfed.device.supervisor import AnyTrainer, ProcessClosedError, ProcessFailedError, TrainerProcess, run_on
 from fleetfed.device.trainer import HeldBackError, InterruptedCheckError, Scores, Signals
 from fleetfed.device.work import Measure, Tune
-from fleetfed.shared.errors import ConfigError, HeldBack
+from fleetfed.shared.errors import ConfigError, HeldBack, RemoteProtocolError
 from fleetfed.shared.files import Disk
 from fleetfed.shared.logs import make_thread
 from fleetfed.shared.metric import Metric, worse_by
@@ -470,7 +470,7 @@ class ReleaseFolder:
             corrupt = [path for path, expected in hashes.items() if not path.exists() or _sha256(path) != expected]
             sums = released.card.with_suffix(_SUM)
             described = (released.card.read_bytes(), released.card.with_suffix(".json").read_bytes())
-            if corrupt or not sums.exists() or sums.read_bytes() != _sum(*described):
+            if corrupt or not sums.exists() or sums.read_bytes() != _sum(*described) or not _is_card(described[0]):
                 _log.warning(
                     "%s has a corrupt file; the version is fetched again if it is needed",
                     released.card.with_suffix(".*"),
@@ -552,6 +552,15 @@ class ReleaseFolder:
             # A change of the mode would wake programs that watch the folder.
             if stat.S_IMODE(status.st_mode) != mode:
                 path.chmod(mode)
+
+
+def _is_card(data: bytes) -> bool:
+    """Return whether this program can read a card; one of another format was left by an earlier version."""
+    try:
+        ModelCard.decode(data)
+    except RemoteProtocolError:
+        return False
+    return True
 
 
 def _sum(card: bytes, described: bytes) -> bytes:

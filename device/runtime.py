@@ -18,6 +18,7 @@ from typing import Final, assert_never
 from fleetfed.device import events, update
 from fleetfed.device.applications import choose, files_to_compare
 from fleetfed.device.config import DeviceConfig, ReadyConfig, StopAs
+from fleetfed.device.disclosure import Disclosure, allowed_disclosure, redact
 from fleetfed.device.mqtt import (
     ConnectFailed,
     ConnectionLost,
@@ -55,7 +56,7 @@ from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.sequence import SequenceFile
 from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.messages import Life
+from fleetfed.shared.wire.messages import DeclineReason, Life
 from fleetfed.shared.wire.presence import format_mismatch
 from fleetfed.shared.wire.progress import Progress
 from fleetfed.shared.wire.results import result_request
@@ -129,7 +130,14 @@ class DeviceRuntime:
         self._certificate = identity.certificate
         self._id = identity.certificate.id
         self._topics = SiteTopics(fleet=identity.certificate.fleet, site=identity.certificate.site)
-        self._presence = OwnPresence(identity.certificate, self._clock, software=software, labels=settings.labels)
+        self._presence = OwnPresence(
+            identity.certificate,
+            self._clock,
+            software=software,
+            labels=settings.labels,
+            redact=lambda each: redact(each, self._disclosure),
+        )
+        self._announced = b""
         self._sequence = SequenceFile(store.directory / "sequence")
         self._signer = identity.signer(sequence=self._sequence, randomness=os.urandom)
         self._receiver = DeviceReceiver(
@@ -203,6 +211,10 @@ class DeviceRuntime:
         spending = self._store.spending(self._certificate.fleet).with_at_least(self._spent)
         durable = dataclasses.replace(self._store.durable_state(), spending=spending)
         return DeviceMachine(device=self._id, labels=self._settings.labels, durable=durable)
+
+    @property
+    def _disclosure(self) -> Disclosure:
+        return allowed_disclosure(self._verifier.policy, self._machine.spending)
 
     def request_stop(self) -> None:
         """End `run` in good order. Any thread may call this, any number of times."""
@@ -326,6 +338,7 @@ class DeviceRuntime:
         self._check_clock()
         self._fire_timers()
         self._announce_rest()
+        self._announce_changes()
         # An update that cannot be sent, since there is no connection, holds up nothing else.
         if not self._sender.online or self._machine.state not in (DeviceState.TRAINING, DeviceState.SENDING):
             self._worker.resume_idle_work()
@@ -445,12 +458,20 @@ class DeviceRuntime:
         """Let applications use the version that is for them, once the worker has time; fetch it if it is not here."""
         labels, site = self._settings.labels, self._topics.site
         choice = choose(
-            self._sync.releases, self._store, self._releases.folder, device=self._id, site=site, labels=labels
+            self._sync.releases,
+            self._store,
+            self._releases.folder,
+            device=self._id,
+            site=site,
+            labels=labels,
+            reuse=self._disclosure is Disclosure.CONTENT,
         )
         self._sync.cancel_release(unless=choice.release if choice is not None and choice.card is None else None)
         if choice is None:
             return
         if choice.card is not None:
+            if choice.release is not None and choice.path == self._store.model_path(choice.model):
+                self._store.keep_release(choice.model)
             decided = 0 if choice.release is None else choice.release.decided
             staged = choice.release is not None and choice.release.is_staged
             release = partial(
@@ -483,7 +504,9 @@ class DeviceRuntime:
             case events.SignUpdate():
                 return events.AnswerStored(self._sign_update(instruction))
             case events.SignDecline(signed, reason, detail):
-                message = update.sign_decline(signed, reason, detail, signer=self._signer, now=self._clock())
+                message = update.sign_decline(
+                    signed, reason, detail, signer=self._signer, now=self._clock(), allowed=self._disclosure
+                )
                 answer = update.pending_answer(message, AnswerKind.DECLINE, signed, reason=str(reason))
                 self._store.store_answer(answer, message.head.encode(), message.body)
                 self._record_round(answer.round, f"declined:{reason}", detail[:300])
@@ -525,6 +548,9 @@ class DeviceRuntime:
 
     def _start_training(self, order: events.Train) -> None:
         plan = order.plan.plan
+        if not self._verifier.policy.allows_card(order.model.card):
+            self._queue.put(events.TrainingDeclined(order.plan, DeclineReason.POLICY, "the card is no longer allowed"))
+            return
         self._status.on_training_started(plan.round, self._clock(), evaluation=plan.evaluation)
         self._telemetry.on_training_started(self._clock())
         self._status.usage.on_training_started(self._steady())
@@ -554,9 +580,10 @@ class DeviceRuntime:
     def _sign_update(self, order: events.SignUpdate) -> Answer:
         made = order.update
         usage = self._status.usage.report(self._status.total_traffic(self._session.meter.snapshot()))
-        # The time for a training tells how many examples a device has, which differential privacy must hide.
-        told = usage if self._settings.run.telemetry and not self._machine.spending.most else None
-        message = update.sign(order, signer=self._signer, now=self._clock(), hedge=self._store.hedge, usage=told)
+        told = usage if self._settings.run.telemetry else None
+        message = update.sign(
+            order, signer=self._signer, now=self._clock(), hedge=self._store.hedge, usage=told, allowed=self._disclosure
+        )
         answer = update.pending_answer(message, AnswerKind.UPDATE, order.plan)
         self._store.store_answer(answer, message.head.encode(), message.body, lost=made.lost, layout=made.layout)
         self._status.on_update_made(answer.round, self._clock(), made, size=answer.size)
@@ -580,10 +607,10 @@ class DeviceRuntime:
 
     def _report_speed(self) -> None:
         """Announce how long training takes, if that has changed by more than a quarter."""
-        new, old = 0 if self._machine.spending.most else self._status.work_time, self._presence.work_time
+        new, old = self._status.work_time, self._presence.work_time
         if abs(new - old) > old / 4:
             self._presence.work_time = new
-            self._announce()
+            self._announce_changes()
 
     def _report_transfer(self, transfer: str, progress: Progress | None) -> None:
         """Log and announce how far a long ``download`` or ``upload`` is; None at its end."""
@@ -620,7 +647,13 @@ class DeviceRuntime:
 
     def _announce(self) -> None:
         if self._sender.online:
+            self._announced = self._presence.content()
             self._sender.send(Verb.STATE, self._presence.ready(), retain=True)
+
+    def _announce_changes(self) -> None:
+        """Announce only what others can read: a presence after each change of a hidden field would reveal it."""
+        if self._sender.online and self._presence.content() != self._announced:
+            self._announce()
 
     def _check_clock(self) -> None:
         if self._clock.detect_jump():
@@ -699,11 +732,7 @@ class DeviceRuntime:
         self._status.release = release
         self._status.mark_changed()
         self._telemetry.report_soon()
-        # The reason depends on the device's examples: under differential privacy it may not leave the device.
-        held_back = "" if self._machine.spending.most else release.held_back
-        if held_back != self._presence.held_back:
-            self._presence.held_back = held_back
-            self._announce()
+        self._presence.held_back = release.held_back
 
     def _model_in_words(self) -> str:
         models = self._store.models
@@ -733,7 +762,7 @@ class DeviceRuntime:
             memory=resident_bytes() + (self._process.resident if self._process else 0),
             peak=round(peak_mb() * 1e6) + (self._process.peak if self._process else 0),
         )
-        self._sender.send(Verb.TELEMETRY, codec.encode(report), qos=0)
+        self._sender.send(Verb.TELEMETRY, codec.encode(redact(report, self._disclosure)), qos=0)
 
     def _problem(self) -> str:
         """Return why the device cannot take part now; empty if it can."""

@@ -316,7 +316,7 @@ class TelemetryReporter:
         memory: int,
         peak: int,
     ) -> Telemetry:
-        """Return the report to send now.
+        """Return the report that is due now; `redact` it before it is sent.
 
         Args:
             now: unix milliseconds.
@@ -329,19 +329,16 @@ class TelemetryReporter:
         """
         self._last = now
         self._changed = False
-        # The time and memory of a training grow with the number of examples, and the examples decide which version is
-        # released: under differential privacy none of these may leave the device.
-        private = bool(spending.most)
         return Telemetry(
             started=self._started,
             sent=wire.sent,
             received=wire.received,
-            cpu=0 if private else cpu,
-            memory=0 if private else memory,
-            memory_peak=0 if private else peak,
-            trained=0 if private else self._trained,
+            cpu=cpu,
+            memory=memory,
+            memory_peak=peak,
+            trained=self._trained,
             model_version=model_version,
-            released_version=0 if private else released_version,
+            released_version=released_version,
             rounds=dict(self._rounds.most_common(16)),
             reasons=dict(self._reasons.most_common(64)),
             refused=dict(self._refused.most_common(64)),

@@ -81,6 +81,7 @@ class _Record:
     format: Annotated[int, Range(_FORMAT, _FORMAT)] = _FORMAT
     floor: Count = 0
     models: Annotated[tuple[HeldModel, ...], Length(0, 2)] = ()
+    release: HeldModel | None = None
     fates: Annotated[tuple[Answer, ...], Length(0, _KEPT_FATES)] = ()
     spent: Count = 0
     floors: Annotated[dict[str, Count], Length(0, _MOST_FLOORS)] = field(default_factory=dict)
@@ -203,19 +204,24 @@ class DeviceStore:
             if strip_checksum(path.read_bytes()) is None:
                 _log.warning("%s is corrupt; it will be downloaded again", path)
                 self._disk.remove(path)
-        good = []
-        for model in self._record.models:
-            try:
-                intact = hashlib.sha256(self.model_path(model).read_bytes()).digest() == model.sha256
-            except FileNotFoundError:
-                intact = False
-            if intact and self._card_path(model.card).exists():
-                good.append(model)
-            else:
-                text = "model version %d is damaged or incomplete (%s); it will be downloaded again"
-                _log.warning(text, model.version, self.model_path(model))
-        held, self._record = self._record.models, replace(self._record, models=tuple(good))
-        return len(good) < len(held)
+        held, release = self._record.models, self._record.release
+        if release is not None and not self._is_intact(release):
+            self._disk.remove(self.model_path(release))
+            release = None
+        self._record = replace(self._record, models=tuple(filter(self._is_intact, held)), release=release)
+        return len(self._record.models) < len(held)
+
+    def _is_intact(self, model: HeldModel) -> bool:
+        path = self.model_path(model)
+        if path.exists() and hashlib.sha256(path.read_bytes()).digest() == model.sha256 and self.has_card(model.card):
+            return True
+        _log.warning("model version %d is damaged or incomplete (%s); it will be downloaded again", model.version, path)
+        return False
+
+    def keep_release(self, model: HeldModel) -> None:
+        """Keep the file of a release until the next one, so that a version that is held back is not fetched again."""
+        if model != self._record.release:
+            self._write_record(replace(self._record, release=model))
 
     def has_card(self, card: bytes) -> bool:
         """Return whether the model card with this digest is on disk."""
@@ -308,7 +314,7 @@ class DeviceStore:
         return model
 
     def install_release(self, release: Release, *, bound: StepBound = _NO_BOUND) -> None:
-        """Make a model file of a downloaded release, for `model_path`; it stays until another version is installed.
+        """Make a model file of a downloaded release, for `model_path`; call `keep_release` to keep it.
 
         Args:
             release: whose card is on disk.
@@ -477,12 +483,13 @@ class DeviceStore:
         self._compact_outbox()
 
     def _remove_old_models(self) -> None:
-        files = {self.model_path(model) for model in self._record.models}
+        kept = [model for model in (*self._record.models, self._record.release) if model is not None]
+        files = {self.model_path(model) for model in kept}
         for path in self._models.glob("*.tflite"):
             if path not in files:
                 self._disk.remove(path)
         if self._record.models:
-            cards = {self._card_path(model.card) for model in self._record.models}
+            cards = {self._card_path(model.card) for model in kept}
             for path in self._cards.glob("*.card"):
                 if path not in cards:
                     self._disk.remove(path)

@@ -5,9 +5,9 @@ not hold it in memory. There is one interpreter at a time, with one purpose, sin
 it ran.
 
 The optimizer may keep its state between rounds, if the plan asks for that: one file, which is replaced as a whole, with
-four bytes per weight for SGD, eight for Adam and its variants. It stays valid over rounds that the device missed, or
-whose updates were not counted. After a new model, a rollback, a change of the optimizer or a plan that keeps no state,
-the optimizer starts without it.
+four bytes per weight for SGD, eight for Adam and its variants. It stays valid over rounds that the device missed. The
+optimizer starts without it after an update that was not counted, a new model, a rollback, a change of the optimizer or
+a plan that keeps no state.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import math
 import struct
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -208,7 +208,7 @@ class TfliteTrainer:
             optimizer = replace(optimizer, corrected=True)
             model.set_slots(optimizer, task.correction, 0)
         elif task.training.keep_state:
-            kept.restore(model, optimizer, since=task.since)
+            kept.restore(model, optimizer, since=task.since, counted=task.counted)
         batch = task.card.batch
         within = np.arange(batch)
         for _ in range(task.training.epochs):
@@ -231,7 +231,7 @@ class TfliteTrainer:
                     memory.release_clean_pages(task.card.parameters)
                 steps.add(loss, len(y))
         if task.training.keep_state:
-            kept.store(model, optimizer, since=task.since)
+            kept.store(model, optimizer, since=task.since, round_=task.round)
         else:
             kept.delete()
         memory.release_clean_pages(task.card.parameters)
@@ -333,14 +333,15 @@ def measure(
         return np.empty(0)
     scores = np.empty(0)
     try:
+        # Applications call `infer`, so it is always tried. Each signature allocates memory of its own.
         with Model(model, card, num_threads=threads) as runtime:
             memory.release_clean_pages(card.parameters)
-            # Only one signature is used, since each allocates memory of its own.
-            if examples is None or not len(examples):
-                output: NDArray[Any] = runtime.infer(random_examples(card, _RANDOM_EXAMPLES))
-            else:
+            output: NDArray[Any] = runtime.infer(random_examples(card, _RANDOM_EXAMPLES), chunk=1)
+        if examples is not None and len(examples):
+            with Model(model, card, num_threads=threads) as runtime:
+                memory.release_clean_pages(card.parameters)
                 output = _evaluate(runtime, examples, interrupted)
-                scores = output[:, 1]
+            scores = output[:, 1]
     # The runtimes raise ValueError and RuntimeError for a graph that they can load but not run.
     except (ConfigError, ValueError, RuntimeError) as error:
         raise HeldBackError(HeldBack.UNUSABLE, str(error)[:300]) from error
@@ -527,6 +528,7 @@ class _OptimizerHeader:
 
     Attributes:
         since: `Plan.since`.
+        round: that left it.
         layout: layout hash of the model card.
         rule: signature of the optimizer.
         steps: number of steps so far.
@@ -534,6 +536,7 @@ class _OptimizerHeader:
     """
 
     since: Count
+    round: Count
     layout: Bytes32
     rule: Annotated[str, Length(1, 100)]
     steps: Count
@@ -552,13 +555,13 @@ class OptimizerState:
         self._path = path
         self._disk = disk or Disk()
 
-    def restore(self, model: Model, rule: Rule, *, since: int) -> bool:
+    def restore(self, model: Model, rule: Rule, *, since: int, counted: Container[int]) -> bool:
         """Restore the stored state; return whether there was one that fits.
 
         Args:
             model: the model to train, with its initial weights.
             rule: the optimizer.
-            since: `Plan.since`.
+            since, counted: as in `TrainingTask`.
         """
         try:
             with self._path.open("rb") as file:
@@ -567,6 +570,8 @@ class OptimizerState:
                     raise ValueError("no state of an optimizer")
                 header = codec.decode(_OptimizerHeader, file.read(size), limit=_MOST_HEADER)
                 if (header.since, header.layout, header.rule) != (since, model.card.layout, training_signature(rule)):
+                    return False
+                if header.round not in counted:
                     return False
                 values = np.fromfile(file, dtype="<f4")
             if digest(values.data.cast("B")) != header.digest:
@@ -580,7 +585,7 @@ class OptimizerState:
         model.set_slots(rule, values, header.steps)
         return True
 
-    def store(self, model: Model, rule: Rule, *, since: int) -> None:
+    def store(self, model: Model, rule: Rule, *, since: int, round_: int) -> None:
         """Store the state after a training for the next round; a full disk is logged and is no error."""
         values = model.get_slots(rule)
         if not np.isfinite(values).all():
@@ -590,6 +595,7 @@ class OptimizerState:
         header = codec.encode(
             _OptimizerHeader(
                 since=since,
+                round=round_,
                 layout=model.card.layout,
                 rule=training_signature(rule),
                 steps=model.steps,

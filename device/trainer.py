@@ -82,6 +82,9 @@ class TrainingTask:
         rng: source of all randomness.
         since: first version after which only rounds changed the model; state that a trainer kept from before is
             invalid.
+        round: the number of the round.
+        counted: the last rounds whose updates were counted. Use no state that any other round left: it would show in
+            the next sum as this device's alone.
         projection: the part of the delta that is sent; a trainer may train only that part. None for all of it.
         correction: to add to every gradient, float32 of shape (parameters,); only a simulation of SCAFFOLD has one.
         cancelled: returns whether to stop without a result; call it often.
@@ -97,6 +100,8 @@ class TrainingTask:
     rng: np.random.Generator
     cancelled: Callable[[], bool]
     since: int = 0
+    round: int = 0
+    counted: tuple[int, ...] = ()
     projection: Projection | None = None
     correction: Floats | None = None
     until: float = math.inf

@@ -6,6 +6,7 @@ in place: beside the delta there are one more float vector, the quantization err
 
 from __future__ import annotations
 
+import logging
 import math
 import threading
 import time
@@ -17,16 +18,18 @@ from typing import Final, Self
 import numpy as np
 
 from fleetfed.device import work
+from fleetfed.device.disclosure import Disclosure, redact
 from fleetfed.device.events import SignUpdate, Train
 from fleetfed.device.modes import Residual, SignedPlan
-from fleetfed.device.state import Answer, AnswerKind
+from fleetfed.device.state import Answer, AnswerKind, Fate
 from fleetfed.device.store import DeviceStore
 from fleetfed.device.supervisor import AnyTrainer, run_on
-from fleetfed.device.trainer import Signals, Trained
+from fleetfed.device.trainer import Signals, Trained, TrainingDeclinedError
 from fleetfed.device.weighting import weigh
 from fleetfed.shared import memory
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.aggregate.projection import check_projection
+from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.errors import LocalProtocolError
 from fleetfed.shared.model.card import ModelCard
@@ -35,7 +38,10 @@ from fleetfed.shared.wire.envelope import MessageKind, digest
 from fleetfed.shared.wire.messages import Decline, DeclineReason, Plan
 from fleetfed.shared.wire.update import UpdateExtension, Usage
 
+_log = logging.getLogger(__name__)
+
 _TRAINING, _ROUNDING = range(2)
+_COUNTED: Final = AnswerKind.UPDATE, Fate.ACCEPTED
 _NO_DELTA: Final = np.empty(0, dtype=np.float32)
 
 
@@ -53,6 +59,7 @@ class TrainingJob:
         until: when to stop training and return what is done, on the monotonic clock.
         finish: set to do that at once.
         compared: files of the two versions that the plan's survey compares; empty unless the device has both.
+        counted: as in `TrainingTask`.
     """
 
     plan: SignedPlan
@@ -64,6 +71,7 @@ class TrainingJob:
     until: float = math.inf
     finish: threading.Event = field(default_factory=threading.Event)
     compared: tuple[Path, ...] = ()
+    counted: tuple[int, ...] = ()
 
     @classmethod
     def of(cls, order: Train, store: DeviceStore, *, device: str, labels: Mapping[str, str], seed: int) -> Self:
@@ -77,6 +85,7 @@ class TrainingJob:
             seed=seed_of(seed, order.plan.plan.round, device) if seed else None,
             labels=labels,
             until=time.monotonic() + order.time / 1000 if order.time else math.inf,
+            counted=tuple(each.round for each in store.fates() if (each.kind, each.fate) == _COUNTED),
         )
 
     def rng(self, stream: int) -> np.random.Generator:
@@ -93,6 +102,7 @@ class TrainingJob:
             rng=self.rng(_TRAINING),
             until=self.until,
             compared=self.compared,
+            counted=self.counted,
         )
 
 
@@ -130,6 +140,8 @@ class PreparedUpdate:
 def make_update(trainer: AnyTrainer, job: TrainingJob, cancelled: Callable[[], bool]) -> PreparedUpdate:
     """Train for a plan, or evaluate its model; answer its survey; and quantize the result.
 
+    In a private round, a training that diverges makes an update of zeros.
+
     Raises:
         TrainingCancelledError, TrainingDeclinedError: as `Trainer.train`.
         NonFiniteDeltaError: the trainer's delta is not finite.
@@ -140,9 +152,17 @@ def make_update(trainer: AnyTrainer, job: TrainingJob, cancelled: Callable[[], b
     plan = job.plan.plan
     check_plan(plan, job.card)
     training = job.work()
-    trained = run_on(trainer, training, Signals(cancelled, job.finish.is_set))
-    trained = weigh(trained, plan, training.training, job.card)
-    update = prepare(trained, job.plan, job.card, rng=job.rng(_ROUNDING), residual=job.residual())
+    try:
+        trained = run_on(trainer, training, Signals(cancelled, job.finish.is_set))
+        trained = weigh(trained, plan, training.training, job.card)
+        update = prepare(trained, job.plan, job.card, rng=job.rng(_ROUNDING), residual=job.residual())
+    except (TrainingDeclinedError, NonFiniteDeltaError) as error:
+        if plan.privacy is None or getattr(error, "reason", DeclineReason.DIVERGED) is not DeclineReason.DIVERGED:
+            raise
+        # A coordinator can choose a model that diverges on certain examples only. A decline would answer that for free.
+        _log.warning("round %d: %s. The private update is zero; lower the learning rate", plan.round, error)
+        trained = Trained(delta=np.zeros(plan.dimension, np.float32), examples=0, seen=0, steps=0, training_loss=0.0)
+        update = prepare(trained, job.plan, job.card, rng=job.rng(_ROUNDING), residual=None)
     del trained
     memory.trim(job.card.parameters)
     return update
@@ -207,7 +227,13 @@ def prepare(
 
 
 def sign(
-    order: SignUpdate, *, signer: Signer, now: int, hedge: Callable[[], bytes], usage: Usage | None = None
+    order: SignUpdate,
+    *,
+    signer: Signer,
+    now: int,
+    hedge: Callable[[], bytes],
+    usage: Usage | None = None,
+    allowed: Disclosure = Disclosure.PARTICIPATION,
 ) -> SignedMessage:
     """Sign an update. It expires with the round.
 
@@ -218,6 +244,7 @@ def sign(
         now: unix milliseconds.
         hedge: returns the device's own secret, `DeviceStore.hedge`; called in masked rounds only.
         usage: to report with the update; None for none.
+        allowed: the most that the head may reveal.
 
     Raises:
         RemoteProtocolError: `BAD_BOX`: one of the keys is not valid.
@@ -235,23 +262,31 @@ def sign(
         usage=usage,
     )
     lifetime = max(plan.expires - now, 1)
-    return secrecy.sign(order, extension, signer, now=now, lifetime=lifetime, hedge=hedge)
+    return secrecy.sign(order, redact(extension, allowed), signer, now=now, lifetime=lifetime, hedge=hedge)
 
 
-def sign_decline(signed: SignedPlan, reason: DeclineReason, detail: str, *, signer: Signer, now: int) -> SignedMessage:
+def sign_decline(
+    signed: SignedPlan,
+    reason: DeclineReason,
+    detail: str,
+    *,
+    signer: Signer,
+    now: int,
+    allowed: Disclosure = Disclosure.PARTICIPATION,
+) -> SignedMessage:
     """Sign a decline. It expires with the round.
 
     Args:
         signed: the plan that is declined.
         reason: the stable label.
-        detail: for people. In a private round it is left out where it would tell something of the device's data.
+        detail: for people.
         signer: in the device's name.
         now: unix milliseconds.
+        allowed: the most that the decline may reveal.
     """
-    told = detail[:2000] if signed.mode.privacy.may_explain(reason) else ""
     return signer.sign(
         MessageKind.DECLINE,
-        Decline(plan=signed.hash, reason=reason, detail=told),
+        redact(Decline(plan=signed.hash, reason=reason, detail=detail[:2000]), allowed),
         now=now,
         round=signed.plan.round,
         lifetime=max(signed.plan.expires - now, 1),

@@ -39,7 +39,7 @@ class Train:
 
     Attributes:
         plan: the plan.
-        training, card, model, rng, until: as in `TrainingTask`.
+        training, card, model, rng, until, counted: as in `TrainingTask`.
         compared: files of the two versions that the plan's survey compares; empty unless the device has both.
     """
 
@@ -50,6 +50,7 @@ class Train:
     rng: np.random.Generator
     until: float
     compared: tuple[Path, ...]
+    counted: tuple[int, ...] = ()
 
     def __call__(self, trainer: Trainer, signals: Signals) -> Trained:
         """Return the result, or raise as `Trainer.train`."""
@@ -62,6 +63,8 @@ class Train:
             rng=self.rng,
             cancelled=signals.cancelled,
             since=plan.since,
+            round=plan.round,
+            counted=self.counted,
             projection=plan.projection,
             until=self.until,
             time_is_up=lambda needed: signals.finish() or time.monotonic() + needed >= self.until,

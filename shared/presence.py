@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 from fleetfed.shared.fleet_clock import FleetClock
 from fleetfed.shared.trust.certificates import Certificate
@@ -19,6 +19,7 @@ class OwnPresence:
         clock: the member's.
         software: name and version of its program.
         labels: a device's.
+        redact: removes from each presence what the member may not reveal.
 
     Attributes:
         certificate: to be replaced when it is renewed.
@@ -30,7 +31,13 @@ class OwnPresence:
     """
 
     def __init__(
-        self, certificate: Certificate, clock: FleetClock, *, software: str, labels: Mapping[str, str] | None = None
+        self,
+        certificate: Certificate,
+        clock: FleetClock,
+        *,
+        software: str,
+        labels: Mapping[str, str] | None = None,
+        redact: Callable[[Presence], Presence] = lambda each: each,
     ) -> None:
         self.certificate = certificate
         self.problem = ""
@@ -42,6 +49,7 @@ class OwnPresence:
         self.transfer_percent = 0
         self.on_demand = False
         self._clock = clock
+        self._redact = redact
         self._software = software[:100]
         self._labels = dict(labels or {})
         self._session = secrets.randbits(62)
@@ -61,25 +69,28 @@ class OwnPresence:
         """Return the presence for another state; no node answers it."""
         return self._encode(life, since=self._clock())
 
+    def content(self) -> bytes:
+        """Return a value that changes only with what others can read in the presence."""
+        return self._encode(Life.READY, since=0, problem=self.problem or self.resting)
+
     def _encode(self, life: Life, *, since: int, problem: str = "") -> bytes:
         connected = life in (Life.READY, Life.RESTING, Life.NOT_READY)
-        return codec.encode(
-            Presence(
-                life=life,
-                session=self._session,
-                since=since,
-                software=self._software,
-                labels=self._labels,
-                serial=self.certificate.serial,
-                until=self.certificate.not_after,
-                clock_offset=self._clock.offset,
-                problem=problem,
-                held_back=self.held_back if life is not Life.LOST else "",
-                failure=self.failure,
-                failure_round=self.failure_round,
-                work_time=self.work_time,
-                transfer=self.transfer if connected else "",
-                transfer_percent=self.transfer_percent if connected else 0,
-                on_demand=self.on_demand,
-            )
+        presence = Presence(
+            life=life,
+            session=self._session,
+            since=since,
+            software=self._software,
+            labels=self._labels,
+            serial=self.certificate.serial,
+            until=self.certificate.not_after,
+            clock_offset=self._clock.offset,
+            problem=problem,
+            held_back=self.held_back if life is not Life.LOST else "",
+            failure=self.failure,
+            failure_round=self.failure_round,
+            work_time=self.work_time,
+            transfer=self.transfer if connected else "",
+            transfer_percent=self.transfer_percent if connected else 0,
+            on_demand=self.on_demand,
         )
+        return codec.encode(self._redact(presence))

@@ -7,7 +7,7 @@ coordinator can stop the fleet, but cannot tell its devices "this round: plain",
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Annotated
+from typing import Annotated, Final
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.schema import Length, Range
@@ -16,6 +16,8 @@ from fleetfed.shared.wire.fields import Bytes32, Count
 from fleetfed.shared.wire.masking import HYBRID, SEALED_BOX
 from fleetfed.shared.wire.messages import Mode, Plan
 from fleetfed.shared.wire.privacy import Mechanism
+
+_SAME_WORK: Final = "The policy allows it with same_work = false, which lets the coordinator isolate one update"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,8 +53,11 @@ class Policy:
         minimum_owners: fewest distinct owners among them.
         minimum_lane_bits, maximum_bits: bounds of the ring: narrow lanes overflow, wide symbols dominate a sum.
         weight_cap: largest weight_cap; a device of weight w counts for w others.
-        same_work: whether a plan must ask the same of every device. That forbids ``training_for`` and comparisons of
-            releases, with which a coordinator could make a few devices stand out of a masked sum.
+        same_work: whether a plan must ask the same of every device, so that none stands out of a masked sum. That
+            forbids ``training_for``, ``keep_state``, ``error_feedback`` and comparisons of releases. Devices then do
+            not report whether a release is worse on their examples.
+        minimum_examples: with ``same_work`` or ``privacy``, the largest ``minimum_examples`` of a plan. Whether a
+            device takes part reveals that it has so many.
         privacy: what a plan must promise; None for nothing.
         cards: BLAKE2b-256 of the model cards (architectures) that devices may run; empty for any.
         largest_step: largest root mean square by which one version's weights may differ from the one before, which
@@ -71,6 +76,7 @@ class Policy:
     maximum_bits: Annotated[int, Range(2, 16)] = 16
     weight_cap: Annotated[int, Range(1, 2**31 - 1)] = 2**31 - 1
     same_work: bool = False
+    minimum_examples: Annotated[int, Range(1, 1e12)] = 1
     privacy: PrivacyFloor | None = None
     cards: Annotated[tuple[Bytes32, ...], Length(0, 1000)] = field(default_factory=tuple)
     largest_step: Annotated[float, Range(0.0, 1e6)] = 0.0
@@ -111,8 +117,16 @@ def _broken(plan: Plan, policy: Policy) -> list[str]:
         need(split.minimum_owners >= policy.minimum_owners, f"owners from {split.minimum_owners}")
         need(split.bucket == 0 or split.bucket >= split.minimum_cohort, f"buckets of {split.bucket}")
     if policy.same_work:
-        need(not plan.training_for, "other training for some devices")
-        need(plan.survey is None or not plan.survey.compare, "a comparison that only some devices can make")
+        need(not plan.training_for, f"training_for lets some devices train differently. {_SAME_WORK}")
+        need(not plan.training.keep_state, f"keep_state carries a device's earlier gradients over. {_SAME_WORK}")
+        need(not quantization.error_feedback, f"error_feedback carries a device's earlier updates over. {_SAME_WORK}")
+        need(plan.survey is None or not plan.survey.compare, f"only some devices can compare releases. {_SAME_WORK}")
+    if policy.same_work or floor is not None:
+        need(
+            plan.eligibility.minimum_examples <= policy.minimum_examples,
+            f"minimum_examples is {plan.eligibility.minimum_examples}, and the policy's minimum_examples allows "
+            f"{policy.minimum_examples}. A higher one lets the coordinator learn how many examples each device has",
+        )
     if floor is not None:
         if privacy is None:
             need(False, "no differential privacy")

@@ -1,7 +1,7 @@
 """Telemetry of a device, for people to look at (`Verb.TELEMETRY`): unsigned, at QoS 0, not retained.
 
-No decision depends on it, because anybody who controls a device's connection can forge it. It says nothing about the
-device's data: what would (how long it trained, what its program used) is 0 once the device has a privacy ledger.
+No decision depends on it, because anybody who controls a device's connection can forge it. A field is 0 where the
+policy or the privacy ledger forbids it (`fleetfed.device.disclosure`).
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ import pytest
 from fleetfed_testing.device_site import CARD, MODEL, Site, digest, next_version
 from fleetfed_testing.lone_gateway import manifest_of
 
+from fleetfed.cloud_coordinator.models import zoo
 from fleetfed.device.applications import choose
 from fleetfed.device.release import ReleaseFolder
 from fleetfed.device.store import DeviceStore
@@ -154,3 +155,35 @@ def test_a_larger_stage_keeps_its_devices(site_manifest: Manifest) -> None:
 @pytest.fixture
 def site_manifest() -> Manifest:
     return manifest_of(MODEL.data, CARD, version=1, sha256=digest(MODEL.data))[0]
+
+
+@pytest.mark.parametrize("accepted", [False, True])
+def test_downloads_need_not_show_which_release_was_held_back(tmp_path: Path, accepted: bool) -> None:
+    folder, store = ReleaseFolder(tmp_path / "release"), DeviceStore(tmp_path / "state")
+
+    def install(version: int) -> Release:
+        data = zoo.load("digits", seed=version).data
+        manifest, blobs = manifest_of(data, CARD, version=version, sha256=digest(data))
+        store.downloads.put(*(blob.data for blob in blobs))
+        store.install_card(manifest.card)
+        store.install(manifest)
+        return release_of(manifest, decided=version)
+
+    def is_fetched(release: Release) -> bool:
+        choice = choose((release,), store, folder, device="d", site="", labels={}, reuse=False)
+        assert choice is not None
+        if choice.card is not None:
+            store.keep_release(choice.model)
+        return choice.card is None
+
+    question = install(1)
+    assert not is_fetched(question)
+    if accepted:
+        about = {"version": 1, "sha256": question.sha256.hex(), "suffix": ".tflite", "decided": 1}
+        folder.put(store.model_path(store.models[0]), CARD.encode(), about)
+    later = [install(version) for version in (2, 3, 4)]
+    assert not is_fetched(question), "it stays while it is the release"
+    assert not is_fetched(later[-1])
+    install(5)
+    assert is_fetched(question)
+    store.close()

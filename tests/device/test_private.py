@@ -7,13 +7,14 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing import training_jobs
 from fleetfed_testing.cloud import small_model
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fleetfed.device.modes import SignedPlan
-from fleetfed.device.trainer import Trained
-from fleetfed.device.update import PreparedUpdate, prepare
+from fleetfed.device.trainer import Trained, TrainingDeclinedError
+from fleetfed.device.update import PreparedUpdate, make_update, prepare
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
@@ -22,7 +23,7 @@ from fleetfed.shared.privacy.clipping import squared_norm
 from fleetfed.shared.privacy.mechanism import device_sigma, ring_noise
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.masking import Split
-from fleetfed.shared.wire.messages import Mode, Plan, Quantization, Quorum, Weighting
+from fleetfed.shared.wire.messages import DeclineReason, Mode, Plan, Quantization, Quorum, Weighting
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 CARD = small_model()[1]
@@ -117,3 +118,13 @@ def test_what_was_carried_over_is_not_added() -> None:
     made = prepared(zero, plan, np.random.default_rng(1), residual)
     bare = prepared(zero, replace(plan), np.random.default_rng(1))
     assert made.body == bare.body
+
+
+@pytest.mark.parametrize("result", [TrainingDeclinedError(DeclineReason.DIVERGED, "loss nan"), "not finite"])
+def test_a_training_that_diverges_looks_like_any_other(result: Any) -> None:
+    if result == "not finite":
+        result = Trained(delta=np.full(sum(SIZES), np.nan, "f4"), examples=1, seen=1, steps=1, training_loss=0.0)
+    job = replace(training_jobs.job(), plan=training_jobs.signed(plan_of(Mechanism.CENTRAL)), card=CARD)
+    made = make_update(training_jobs.Fixed(result), job, lambda: False)
+    values, _ = decode_body(bytes(made.body), dimension=made.dimension, limit=127, meta_words=made.meta_words)
+    assert not values.any()

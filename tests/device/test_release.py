@@ -305,7 +305,7 @@ def test_with_a_privacy_ledger_only_the_devices_own_people_hear_of_it(site: Site
     site.gateway.publish_model(manifest, blobs, missing=frozenset())
     site.wait_status(lambda s: s["release"]["held_back"] == HeldBack.NOT_FINITE)
     assert site.gateway.presence["d-1"].held_back == ""
-    assert site.runtime._presence.held_back == ""
+    assert b"model_" not in site.runtime._presence.ready()
 
 
 def test_an_older_version_is_compared_in_a_stage_and_not_in_a_rollback(tmp_path: Path, trained: Any) -> None:

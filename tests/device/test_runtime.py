@@ -147,15 +147,18 @@ def test_who_declines_a_noisy_round_says_no_number_of_its_data(site: Site) -> No
     site.thread()
     site.publish_model()
     eligibility = Eligibility(minimum_examples=100_000)
-    for number, more in enumerate((noisy_plan(), {}), 1):
+    for number, more in enumerate(({}, noisy_plan()), 1):
         site.next_plan(eligibility=eligibility, **more)
         site.gateway.wait(lambda: len(site.gateway.declines) == number)  # noqa: B023
-    (_, noisy), (_, plain) = site.gateway.declines
+    (_, plain), (_, noisy) = site.gateway.declines
     assert noisy.reason is plain.reason is DeclineReason.TOO_FEW_EXAMPLES
     assert "of 100000" in plain.detail
     assert noisy.detail == ""
     # The device's own people may know.
-    assert "of 100000" in site.wait_status(lambda s: len(s["rounds"]) == 2)["rounds"][0]["detail"]
+    assert (
+        "of 100000"
+        in site.wait_status(lambda s: len(s["rounds"]) == 2 and "detail" in s["rounds"][1])["rounds"][1]["detail"]
+    )
 
 
 def test_the_budget_of_noisy_rounds_ends(site: Site) -> None:

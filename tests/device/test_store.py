@@ -131,7 +131,7 @@ def test_only_one_version_before_is_kept(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     one = with_version_one(store)
     for version in (2, 3):
-        file = MODEL.data[:-4] + version.to_bytes(4, "big")
+        file = zoo.load("digits", seed=10 + version).data
         fetched(store, publishable(file))
         store.install(manifest(version, file))
     assert not store.model_path(one).exists()

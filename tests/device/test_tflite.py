@@ -241,9 +241,11 @@ def test_a_plan_decides_whether_the_optimizers_state_outlives_the_round(files: P
     trainer, state = TfliteTrainer(settings(files)), files / "optimizer.bin"
     first = trainer.train(task(files, keep_state=True)).delta
     assert state.exists()
-    again = trainer.train(task(files, keep_state=True)).delta
+    again = trainer.train(replace(task(files, keep_state=True), round=2, counted=(0,))).delta
     assert np.abs(again - first).max() > 1e-4
-    anew = trainer.train(replace(task(files, keep_state=True), since=7)).delta
+    after_an_aborted_round = trainer.train(replace(task(files, keep_state=True), round=3, counted=(0,))).delta
+    np.testing.assert_array_equal(after_an_aborted_round, first)
+    anew = trainer.train(replace(task(files, keep_state=True), since=7, counted=(3,))).delta
     np.testing.assert_array_equal(anew, first)
     trainer.train(task(files))
     assert not state.exists()

@@ -36,7 +36,7 @@ def fresh() -> Model:
 def kept(path: Path, rule: Optimizer, *, since: int = 3) -> OptimizerState:
     model, state = fresh(), OptimizerState(path / "optimizer.bin")
     train(model, rule, 5)
-    state.store(model, rule, since=since)
+    state.store(model, rule, since=since, round_=1)
     return state
 
 
@@ -65,10 +65,10 @@ def test_training_goes_on_as_if_there_had_been_no_round_in_between(tmp_path: Pat
     train(through, rule, 5)
     train(first, rule, 5)
     state = OptimizerState(tmp_path / "optimizer.bin")
-    state.store(first, rule, since=3)
+    state.store(first, rule, since=3, round_=1)
     for later in (second, anew):
         later.set_weights(first.get_weights())
-    assert state.restore(second, rule, since=3)
+    assert state.restore(second, rule, since=3, counted=[1])
     for each in (through, second, anew):
         train(each, rule, 3, seed=2)
     np.testing.assert_allclose(second.get_weights(), through.get_weights(), atol=1e-6)
@@ -77,12 +77,12 @@ def test_training_goes_on_as_if_there_had_been_no_round_in_between(tmp_path: Pat
 
 def test_a_state_of_another_model_a_rollback_or_another_optimizer_is_not_used(tmp_path: Path) -> None:
     state, model = kept(tmp_path, RULES[0]), fresh()
-    assert not state.restore(model, RULES[0], since=4)
-    assert not state.restore(model, RULES[1], since=3)
+    assert not state.restore(model, RULES[0], since=4, counted=[1])
+    assert not state.restore(model, RULES[1], since=3, counted=[1])
     other = zoo.load("wrist")
-    assert not state.restore(Model(other.data, other.card), RULES[0], since=3)
+    assert not state.restore(Model(other.data, other.card), RULES[0], since=3, counted=[1])
     assert model.steps == 0
-    assert state.restore(model, replace(RULES[0], lr=0.01), since=3)
+    assert state.restore(model, replace(RULES[0], lr=0.01), since=3, counted=[1])
     assert model.steps == 5
 
 
@@ -91,7 +91,7 @@ def test_a_damaged_state_costs_no_round(tmp_path: Path, damage: Any, caplog: pyt
     state, model = kept(tmp_path, RULES[0]), fresh()
     path = tmp_path / "optimizer.bin"
     path.write_bytes(damage(path.read_bytes()))
-    assert not state.restore(model, RULES[0], since=3)
+    assert not state.restore(model, RULES[0], since=3, counted=[1])
     assert "starts without it" in caplog.text
 
 
@@ -103,7 +103,7 @@ def test_a_full_disk_leaves_the_state_before_and_nothing_else(tmp_path: Path, ca
 
     kept(tmp_path, RULES[0])
     before = (tmp_path / "optimizer.bin").read_bytes()
-    OptimizerState(tmp_path / "optimizer.bin", disk=Full()).store(fresh(), RULES[0], since=3)
+    OptimizerState(tmp_path / "optimizer.bin", disk=Full()).store(fresh(), RULES[0], since=3, round_=1)
     assert [path.name for path in tmp_path.iterdir()] == ["optimizer.bin"]
     assert (tmp_path / "optimizer.bin").read_bytes() == before
     assert "cannot be written" in caplog.text
@@ -112,5 +112,5 @@ def test_a_full_disk_leaves_the_state_before_and_nothing_else(tmp_path: Path, ca
 def test_a_state_that_diverged_is_not_kept(tmp_path: Path) -> None:
     state, model = kept(tmp_path, RULES[0]), fresh()
     train(model, Sgd(lr=1e30, momentum=0.9), 4)
-    state.store(model, RULES[0], since=3)
+    state.store(model, RULES[0], since=3, round_=1)
     assert not list(tmp_path.iterdir())

@@ -101,12 +101,8 @@ def test_rounds_and_reasons_are_counted() -> None:
     assert (told.sent, told.received, told.model_version) == (10, 20, 3)
 
 
-def test_with_a_privacy_ledger_nothing_of_its_work_is_told() -> None:
-    reporter = TelemetryReporter(started=NOW)
-    reporter.on_training_started(NOW)
-    reporter.on_training_ended(NOW + 1500)
-    told = tell(reporter, spending=PrivacySpending(participations=2, most=10))
-    assert (told.cpu, told.memory, told.memory_peak, told.trained) == (0, 0, 0, 0)
+def test_it_tells_the_state_of_its_privacy_ledger() -> None:
+    told = tell(TelemetryReporter(started=NOW), spending=PrivacySpending(participations=2, most=10))
     assert (told.participations, told.most) == (2, 10)
 
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fleetfed.cloud_coordinator.models import zoo
-from fleetfed.shared.errors import ConfigError, FleetFedError, RejectReason, RemoteProtocolError
+from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.metric import Metric
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.wire import limits
@@ -105,8 +105,14 @@ def test_damaged_bytes_decode_or_raise_the_documented_error(data):
             ModelCard.decode(candidate)
 
 
-def test_a_file_of_another_length_or_kind_is_not_the_cards():
+def test_a_card_pins_every_byte_of_its_file_but_the_weights():
+    data = zoo.load("digits", seed=7).data
+    CARD.check_file(data)
     with pytest.raises(ConfigError, match="bytes"):
-        CARD.check_file(b"\x1c\x00\x00\x00TFL3", CARD.file_bytes - 1)
-    with pytest.raises(FleetFedError, match=r"not a \.tflite"):
-        CARD.check_file(b"\x1c\x00\x00\x00ELF3", CARD.file_bytes)
+        CARD.check_file(data[:-1])
+    edges = {at for slot in CARD.tensors for at in (slot.offset - 1, slot.end)}
+    for at in {0, len(data) - 1, *edges}:
+        changed = bytearray(data)
+        changed[at] ^= 1
+        with pytest.raises(ConfigError, match="SHA-256 of the graph"):
+            CARD.check_file(changed)

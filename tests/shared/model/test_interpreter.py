@@ -1,3 +1,4 @@
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -216,9 +217,9 @@ def test_what_does_not_fit_the_card_is_refused_before_training(digits):
 
 
 def test_a_file_that_is_not_the_cards_is_refused(digits, tmp_path):
-    with pytest.raises(ConfigError, match="its card says"):
+    with pytest.raises(ConfigError, match="its card expects"):
         Model(digits.data[:-1], digits.card)
-    with pytest.raises(ConfigError, match=r"not a \.tflite"):
+    with pytest.raises(ConfigError, match="SHA-256 of the graph"):
         Model(bytes(len(digits.data)), digits.card)
     with pytest.raises(ConfigError, match="cannot be read"):
         Model(tmp_path / "missing.tflite", digits.card)
@@ -226,7 +227,7 @@ def test_a_file_that_is_not_the_cards_is_refused(digits, tmp_path):
         Model(digits.data, digits.card, num_threads=0)
     damaged = digits.data[:8] + bytes(len(digits.data) - 8)
     with pytest.raises(ConfigError, match="refuses the file"):
-        Model(damaged, digits.card)
+        Model(damaged, replace(digits.card, graph=digits.card.table.graph_hash(damaged)))
 
 
 def test_the_runtime_writes_nothing_to_stderr(digits, capfd):

@@ -224,6 +224,15 @@ def test_a_snapshot_of_another_version_than_the_timestamp_names() -> None:
     refused(trust, codec.encode(replace(parts, timestamp=owners.timestamp(parts.snapshot, [owners.timestamp_key]))))
 
 
+def test_targets_of_the_same_version_that_the_snapshot_does_not_name() -> None:
+    owners = Owners()
+    trust = member(owners)
+    owners.next("targets")
+    parts = owners.parts()
+    owners.days["targets"] += 1
+    refused(trust, codec.encode(replace(parts, targets=owners.parts().targets)))
+
+
 def test_a_snapshot_that_drops_a_file() -> None:
     owners = Owners(extra_meta={"more.json": 1})
     trust = member(owners)

@@ -11,7 +11,7 @@ from fleetfed_testing import training_jobs
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.policy import Policy, PrivacyFloor, check_plan
 from fleetfed.shared.wire.masking import Split
-from fleetfed.shared.wire.messages import Mode, Plan, Quantization, TrainingFor
+from fleetfed.shared.wire.messages import Eligibility, Mode, Plan, Quantization, Training, TrainingFor
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 from fleetfed.shared.wire.survey import Survey, VersionRef
 
@@ -108,10 +108,29 @@ def test_a_stronger_plan_is_good() -> None:
     check_plan(replace(PLAN, policy=4), POLICY)
 
 
-def test_the_same_work_for_all_forbids_plans_that_single_devices_out() -> None:
-    pair = (VersionRef(version=1, sha256=bytes(32)),) * 2
-    check_plan(training_jobs.plan(survey=Survey(classes=3)), Policy(same_work=True))
-    for changes in ({"training_for": (TrainingFor(labels={"ward": "3"}),)}, {"survey": Survey(compare=pair)}):
-        check_plan(training_jobs.plan(**changes), Policy())
-        with pytest.raises(RemoteProtocolError, match="some devices"):
-            check_plan(training_jobs.plan(**changes), Policy(same_work=True))
+SAME = training_jobs.plan(quantization=replace(training_jobs.plan().quantization, error_feedback=False))
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"training_for": (TrainingFor(labels={"ward": "3"}),)},
+        {"survey": Survey(compare=(VersionRef(version=1, sha256=bytes(32)),) * 2)},
+        {"training": Training(keep_state=True)},
+        {"quantization": replace(SAME.quantization, error_feedback=True)},
+    ],
+    ids=lambda changes: next(iter(changes)),
+)
+def test_the_same_work_for_all_forbids_plans_that_single_devices_out(changes: dict[str, Any]) -> None:
+    check_plan(replace(SAME, survey=Survey(classes=3)), Policy(same_work=True))
+    check_plan(replace(SAME, **changes), Policy())
+    with pytest.raises(RemoteProtocolError, match="same_work = false"):
+        check_plan(replace(SAME, **changes), Policy(same_work=True))
+
+
+@pytest.mark.parametrize(("plan", "policy"), [(SAME, Policy(same_work=True)), (PLAN, POLICY)], ids=["same", "floor"])
+def test_a_plan_cannot_ask_how_many_examples_a_device_has(plan: Plan, policy: Policy) -> None:
+    asking = replace(plan, eligibility=Eligibility(minimum_examples=2))
+    check_plan(asking, replace(policy, minimum_examples=2))
+    with pytest.raises(RemoteProtocolError, match="minimum_examples"):
+        check_plan(asking, policy)

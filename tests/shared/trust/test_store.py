@@ -20,7 +20,7 @@ from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.trust.store import TrustStore, warnings
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import MessageKind
-from fleetfed.shared.wire.messages import Manifest, Mode, Outcome, Plan, RoundEnd
+from fleetfed.shared.wire.messages import Manifest, Mode, Outcome, Plan, Release, RoundEnd
 from fleetfed.shared.wire.trust import Directory
 
 
@@ -148,6 +148,10 @@ def test_only_cards_that_the_policy_names(tmp_path: Path) -> None:
     owners.next("targets")
     store.take(owners.bundle(), now=NOW)
     verifier.check_manifest(manifest)
+    other = replace(manifest.card, digest=b"o" * 32)
+    release = Release(version=1, sha256=manifest.sha256, card=other, file=manifest.full, decided=1)
+    with pytest.raises(RemoteProtocolError, match="does not allow card"):
+        verifier.check_manifest(replace(manifest, releases=(release,)))
 
 
 def test_what_was_taken_is_there_after_a_restart(tmp_path: Path) -> None:

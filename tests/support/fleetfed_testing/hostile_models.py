@@ -1,0 +1,26 @@
+"""Model files that an attacker made."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from ai_edge_litert import schema_py_generated as schema
+
+from fleetfed.cloud_coordinator.models.zoo import ZooModel
+from fleetfed.shared.model.card import file_fields
+
+
+def crashing(model: ZooModel) -> ZooModel:
+    """The model with one word changed, and a card that fits. It infers and evaluates, and `train_adam` segfaults."""
+    data = bytearray(model.data)
+    root = schema.Model.GetRootAs(data, 0)
+    signatures = map(root.SignatureDefs, range(root.SignatureDefsLength()))
+    graph = root.Subgraphs(next(each for each in signatures if each.SignatureKey() == b"train_adam").SubgraphIndex())
+    *_, transpose = (
+        operator
+        for operator in map(graph.Operators, range(graph.OperatorsLength()))
+        if root.OperatorCodes(operator.OpcodeIndex()).BuiltinCode() == schema.BuiltinOperator.TRANSPOSE
+    )
+    # This marks an optional input as absent, and the kernel follows the null pointer.
+    transpose.InputsAsNumpy()[0] = -1
+    return ZooModel(data=bytes(data), card=replace(model.card, **file_fields(data, model.card.tensors)))
