@@ -8,6 +8,8 @@ from enum import StrEnum
 from typing import Final, Self
 
 _HOLDOUT: Final = "holdout_"
+UNCONFIRMED: Final = "holdout_unconfirmed"
+"""Name of a number that is 1 beside a held-out score which one device may have made up, and else missing."""
 
 
 class Metric(StrEnum):
@@ -37,11 +39,13 @@ class Score:
         metric: what was measured.
         value: of it.
         held_out: measured on the devices' held-out examples, not on the coordinator's validation set.
+        confirmed: whether decisions may rest on it; see `UNCONFIRMED`.
     """
 
     metric: Metric
     value: float
     held_out: bool = False
+    confirmed: bool = True
 
     @classmethod
     def of(cls, metrics: Mapping[str, object]) -> Self | None:
@@ -50,7 +54,7 @@ class Score:
             for metric in Metric:
                 value = metrics.get(metric.of_holdout if held_out else metric)
                 if isinstance(value, float | int):
-                    return cls(metric, float(value), held_out)
+                    return cls(metric, float(value), held_out, not (held_out and metrics.get(UNCONFIRMED)))
         return None
 
     @classmethod
@@ -65,8 +69,8 @@ class Score:
         return [each if each and (each.metric, each.held_out) == (metric, held_out) else None for each in scores]
 
     def reaches(self, target: float) -> bool:
-        """Return whether it is as good as a target, or better; a target of 0 is none."""
-        if not target:
+        """Return whether it is confirmed and at least as good as a target; a target of 0 is none."""
+        if not target or not self.confirmed:
             return False
         return self.value <= target if self.metric is Metric.ERROR else self.value >= target
 

@@ -128,6 +128,9 @@ class RoundSettings:
         minimum_owners: in split mode, fewest distinct owners among a site's contributors.
         bucket: in split mode, contributors to each of several sums per site, so that a garbage update costs its bucket
             alone; 0 reveals one sum.
+        minimum_sums: in split mode, fewest sums whose scores and statistics may decide about releases, the target, a
+            collapse or drift. One device can falsify its whole sum. There is one for each gateway of the coordinator,
+            or for each bucket; fewer only cause warnings. 1 trusts every device.
         seed_holders: in split mode, 2 seals a second mask seed to the helper, without which rounds then wait.
         suite: in split mode, how keys are sealed: 1 with X25519; 3 also with ML-KEM-768, so that recorded traffic
             stays closed to a quantum computer: every device then needs `cryptography` (the extra ``hybrid``).
@@ -171,6 +174,7 @@ class RoundSettings:
     minimum_cohort: Annotated[int, Range(2, limits.MAX_COHORT)] = 5
     minimum_owners: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
     bucket: Annotated[int, Range(0, limits.MAX_COHORT)] = 0
+    minimum_sums: Annotated[int, Range(1, 1000)] = 3
     seed_holders: Annotated[int, Range(1, 2)] = 1
     suite: Annotated[int, Range(1, 255)] = SEALED_BOX
     robust: Robust = Robust.NONE
@@ -207,6 +211,8 @@ class RoundSettings:
             )
         if self.drift is not None and self.privacy is not None:
             raise ConfigError("drift needs statistics of the data that the privacy budget does not cover: remove drift")
+        if self.minimum_sums == 2:
+            raise ConfigError("minimum_sums = 2 has no majority: set 3 or more, or 1 to trust every device")
         check_masked(self)
         check_private(self)
 

@@ -7,7 +7,7 @@ override it. The modules of these rounds also check their settings.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
@@ -16,6 +16,7 @@ from fleetfed.cloud_coordinator.coordinator.events import MessageReference, Prop
 from fleetfed.cloud_coordinator.coordinator.state import SiteRules
 from fleetfed.cloud_coordinator.coordinator.training.step import ClipState, ExactSums
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, decode_words, max_words_body
+from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.wire import limits
@@ -76,14 +77,16 @@ def updates_of(
     return MaskedUpdates(plan, plan_hash, ring, secret, coordinator)
 
 
-def sums_of(updates: PlainUpdates, settings: RoundSettings, budget: PrivacyBudget) -> ExactSums:
-    """Return what the sum of a plan's updates may be used for.
+def sums_of(
+    updates: PlainUpdates, settings: RoundSettings, budget: PrivacyBudget, votes: Sequence[MetaSum] = ()
+) -> ExactSums:
+    """Return what the sum of a plan's updates may be used for; ``votes`` are as for `ExactSums`.
 
     Raises:
         StorageError: the state of correlated noise is missing or damaged.
     """
     plan = updates.plan
-    return ExactSums() if plan.privacy is None else budget.sums(plan, updates.hash, updates.secret, settings)
+    return ExactSums(votes) if plan.privacy is None else budget.sums(plan, updates.hash, updates.secret, settings)
 
 
 class PlainUpdates:

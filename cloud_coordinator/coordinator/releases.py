@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Annotated, Final
@@ -73,7 +73,8 @@ class ReleaseRecord:
         judged: whether the reports of the devices were counted.
         compared: whether a round has asked devices to compare it with the release before, or none has to.
         comparison: the result of that; None for none.
-        outdated: whether its score is no measure for later versions, because the model or the data have changed.
+        outdated: whether its score is no measure for later versions, because the model or the data have changed, or
+            because it is unconfirmed.
         reason: why it was released or taken back.
     """
 
@@ -133,13 +134,20 @@ class ReleaseLog:
         """Return whether enough versions were made since the last release."""
         return not self.held and version >= max((each.release.version for each in self.records), default=0) + every
 
-    def is_worse(self, score: Score | None, tolerance: float) -> bool:
-        """Return whether a score is worse than that of the best release by more than ``tolerance``."""
-        if score is None:
+    def is_worse(self, score: Score | None, tolerance: float, *, since: int = 0) -> bool:
+        """Return whether a confirmed score is worse than that of the best release by more than ``tolerance``.
+
+        Scores on held-out examples count from version ``since`` on: one that a device has raised must not last forever.
+        """
+        if score is None or not score.confirmed:
             return False
         good = (ReleaseStage.IN_FORCE, ReleaseStage.REPLACED)
         valid = (each for each in self.records if each.stage in good and not each.outdated)
-        known = [each.score for each in valid if each.metric == _name(score)]
+        known = [
+            each.score
+            for each in valid
+            if each.metric == _name(score) and each.release.version >= since * score.held_out
+        ]
         if not known:
             return False
         best = min(known) if score.metric is Metric.ERROR else max(known)
@@ -170,6 +178,7 @@ class ReleaseLog:
             score=0.0 if score is None else score.value,
             metric="" if score is None else _name(score),
             compared=bool(reason),
+            outdated=score is not None and not score.confirmed,
             reason=reason,
         )
         if len(log.records) >= _MOST_ROWS:
@@ -180,6 +189,16 @@ class ReleaseLog:
     def add_published(self, release: Release, record: VersionRecord) -> ReleaseLog:
         """Release a version that an operator published or went back to: it is meant for applications."""
         return self.forget_scores().add(release, Score.of(record.metrics), now=record.created, reason="published")
+
+    def keep_allowed(self, allows_card: Callable[[bytes], bool]) -> ReleaseLog:
+        """Withdraw the earlier releases whose cards a new policy does not allow, so that no rollback leads to them."""
+        records = (
+            replace(each, stage=ReleaseStage.WITHDRAWN, reason="the policy no longer allows its card")
+            if each.stage is ReleaseStage.REPLACED and not allows_card(each.release.card.digest)
+            else each
+            for each in self.records
+        )
+        return replace(self, records=tuple(records))
 
     def promote(self, now: int) -> ReleaseLog:
         """Put the staged release in force."""
@@ -353,4 +372,21 @@ def candidate(
     # Rounds may be faster than stages: if each release ended the stage before it, none would ever be in force.
     if log.last(ReleaseStage.STAGED) is not None and not last:
         return None
-    return None if log.is_worse(Score.of(chosen.metrics), policy.tolerance) else chosen
+    since = chosen.version - 2 * _long_time(policy)
+    return None if log.is_worse(Score.of(chosen.metrics), policy.tolerance, since=since) else chosen
+
+
+def overdue(log: ReleaseLog, policy: ReleasePolicy, newest: int) -> str:
+    """Return a warning if applications use a version that is far older than ``newest``; else an empty string."""
+    used = log.last(ReleaseStage.IN_FORCE)
+    if used is None or log.held or not policy.every or newest - used.release.version <= _long_time(policy):
+        return ""
+    return (
+        f"applications still use version {used.release.version}, and the latest is {newest}: no later version passed "
+        f"its checks. See `fleetfed release list`, or release one with `fleetfed release promote {newest}`"
+    )
+
+
+def _long_time(policy: ReleasePolicy) -> int:
+    """Return after how many versions a release is overdue. After twice as many, its held-out score expires."""
+    return max(10, 3 * policy.every)

@@ -44,12 +44,13 @@ from fleetfed.cloud_coordinator.coordinator.training.quality import Judgement
 from fleetfed.cloud_coordinator.coordinator.training.robust import Robust, RobustRule
 from fleetfed.cloud_coordinator.coordinator.training.step import ClipState, ExactSums, StepError, ring_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersion
+from fleetfed.cloud_coordinator.coordinator.training.votes import consensus
 from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum, Ring
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
-from fleetfed.shared.aggregate.meta import MetaSum
+from fleetfed.shared.aggregate.meta import MetaSum, Report
 from fleetfed.shared.clock import ProcessorMeter
 from fleetfed.shared.errors import ConfigError, CorruptStateError, RejectReason, RemoteProtocolError
-from fleetfed.shared.metric import Metric, Score
+from fleetfed.shared.metric import UNCONFIRMED, Metric, Score
 from fleetfed.shared.model.card import INFERENCE, ModelCard
 from fleetfed.shared.monitoring.failures import of_decline, of_rejection
 from fleetfed.shared.secure.box import SealSecret
@@ -216,6 +217,8 @@ class Rounds:
         coordinator, verifier = self._coordinator, self._coordinator.verifier
         base = coordinator.versions.recent[0]
         card = coordinator.versions.card(base)
+        if not verifier.policy.allows_card(base.card_ref.digest):
+            raise RemoteProtocolError(RejectReason.BELOW_POLICY, f"cards lacks the card of version {base.version}")
         history = self._store.history(base.version)
         try:
             plan = make_plan(
@@ -417,7 +420,10 @@ class Rounds:
         except StepError as error:
             coordinator.handle(events.StepFailed(str(error)))
             return
+        made = replace(made, meta=consensus(made.meta, self._votes(), minimum=settings.minimum_sums))
         judgement = await coordinator.guard.judge(made, number=number, settings=settings, now=coordinator.clock())
+        if judgement.doubt:
+            coordinator.doubts.add(Report.HOLDOUT, judgement.doubt, round_=number)
         measured = holdout_metrics(made.meta, coordinator.versions.card(made.record).metric)
         release = None if judgement.collapse else await asyncio.to_thread(self._find_release, made, measured)
         with coordinator.transaction():
@@ -455,7 +461,12 @@ class Rounds:
     def sums(self) -> ExactSums:
         """Return what the sum of the open round may be used for."""
         assert self.current is not None
-        return sums_of(self.current, self._settings, self.privacy)
+        return sums_of(self.current, self._settings, self.privacy, self._votes())
+
+    def _votes(self) -> tuple[MetaSum, ...]:
+        """Return the reports of each masked sum of the open round."""
+        assert self.current is not None
+        return () if self._sum is None or self.current.plan.split is None else self._sum.metas()
 
     def _store_version(
         self, number: int, made: RoundVersion, release: tuple[Release, Score | None] | None, *, began: int
@@ -516,7 +527,7 @@ class Rounds:
         """Store what the devices measured in an evaluation round, and the end of the round."""
         coordinator = self._coordinator
         # Each partial sum was checked, and the bounds of the words add up as the words do.
-        meta = total.meta()
+        meta = consensus(total.meta(), self._votes(), minimum=self._settings.minimum_sums)
         exchanges, before = self._store.exchanges(plan.round), self.record(plan.round)
         newest, release = coordinator.versions.recent[0], None
         if coordinator.surveys.prefers_newest(plan, meta):
@@ -845,6 +856,7 @@ class RoundSum:
 
     def __init__(self, ring: Ring, *, capacity: int) -> None:
         self._total = Accumulator(ring, capacity=capacity)
+        self._metas: dict[str, list[MetaSum]] = {}
         self._parts: dict[str, tuple[PartialSum, ...]] = {}
 
     def add(self, gateway: str, parts: tuple[PartialSum, ...], *, apart: bool = False) -> None:
@@ -855,8 +867,13 @@ class RoundSum:
                 before = self._total.report().in_ring(wide)
                 self._total = Accumulator(wide, capacity=wide.capacity, words=before.words, count=before.count)
             self._total.merge(part.in_ring(self._total.ring))
+        self._metas[gateway] = [part.meta() for part in parts if part.ring.meta.private is None]
         if apart:
             self._parts[gateway] = parts
+
+    def metas(self) -> tuple[MetaSum, ...]:
+        """Return the meta words of each sum, ordered by gateway; none in a private round, where they lack noise."""
+        return tuple(meta for _, metas in sorted(self._metas.items()) for meta in metas)
 
     def report(self) -> tuple[PartialSum, tuple[PartialSum, ...]]:
         """Return the total and, if they are kept, its parts ordered by gateway, whatever order they arrived in."""
@@ -891,7 +908,8 @@ def holdout_metrics(meta: MetaSum, metric: Metric) -> dict[str, float]:
     """Return the metrics of a round's first version on the devices' held-out examples; empty if none were reported."""
     if meta.holdout_score is None or meta.holdout_loss is None:
         return {}
-    return {metric.of_holdout: meta.holdout_score, "holdout_loss": meta.holdout_loss}
+    doubt = {UNCONFIRMED: 1.0} if Report.HOLDOUT in meta.unconfirmed else {}
+    return {metric.of_holdout: meta.holdout_score, "holdout_loss": meta.holdout_loss} | doubt
 
 
 def _report(exchanges: Sequence[ExchangeRecord], meta: MetaSum | None, metrics: dict[str, float]) -> dict[str, Any]:

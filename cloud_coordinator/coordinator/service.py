@@ -22,6 +22,7 @@ from fleetfed.cloud_coordinator.audit import AuditEntry, AuditLog
 from fleetfed.cloud_coordinator.coordinator import events, releases
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.control import report
+from fleetfed.cloud_coordinator.coordinator.doubts import Doubts
 from fleetfed.cloud_coordinator.coordinator.events import DesiredState, RunRequest
 from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.modes import PlainUpdates
@@ -43,7 +44,7 @@ from fleetfed.shared.blobstore import BlobStore
 from fleetfed.shared.counters import Counters
 from fleetfed.shared.errors import RejectReason, StorageError
 from fleetfed.shared.machine import TimerFired
-from fleetfed.shared.metric import Score
+from fleetfed.shared.metric import UNCONFIRMED, Score
 from fleetfed.shared.on_demand import Workload
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.trust.identity import Identity
@@ -110,6 +111,7 @@ class Coordinator:
         self.store = store
         self.blobs = blobs
         self.audit = AuditLog(config.state, identity.key, identity.encoded_certificate)
+        self.doubts = Doubts()
         self.fleet = KnownFleet()
         self._cohorts = ShortSiteFinder()
         self.verifier = identity.verifier()
@@ -494,8 +496,9 @@ class Coordinator:
     def add_metrics(self, metrics: dict[str, float]) -> None:
         """Add the devices' measurements to the current version, in the surrounding transaction."""
         base = self.versions.recent[0]
-        self.versions.recent[0] = replace(base, metrics=base.metrics | metrics)
-        self.store.set_metrics(base.version, base.metrics | metrics)
+        merged = {name: value for name, value in base.metrics.items() if not metrics or name != UNCONFIRMED} | metrics
+        self.versions.recent[0] = replace(base, metrics=merged)
+        self.store.set_metrics(base.version, merged)
 
     def _publish_first_model(self) -> None:
         if self.config.model is not None and self.store.newest_version() is None:
@@ -603,7 +606,7 @@ class Coordinator:
             rounds=machine.run.settings.rounds,
             below_cohort=self.short_sites()[: limits.MAX_MISSING],
             pausing=machine.round is not None and machine.run.wish is DesiredState.PAUSE,
-            audit=self.audit.anchor,
+            audit=self.audit.anchor.decode(),
         )
 
     def short_sites(self) -> tuple[ShortSite, ...]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any, Final
 
@@ -11,9 +12,9 @@ from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
 from fleetfed.cloud_coordinator.coordinator.drift import DRIFT, DataProfile, DriftLog, profile_survey
 from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, ReleaseStage
 from fleetfed.cloud_coordinator.coordinator.state import State
-from fleetfed.shared.aggregate.meta import MetaSum
+from fleetfed.shared.aggregate.meta import MetaSum, Report
 from fleetfed.shared.aggregate.survey import Comparison
-from fleetfed.shared.wire import codec
+from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.messages import Plan
 from fleetfed.shared.wire.survey import Survey, VersionRef
 
@@ -32,6 +33,7 @@ class Surveys:
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._drift = coordinator.store.decoded_document(DRIFT, DriftLog, what="data profile") or DriftLog()
+        self._unconfirmed = DriftLog()
 
     @property
     def drift(self) -> DriftLog:
@@ -71,10 +73,13 @@ class Surveys:
         # An operator may have changed the releases during the round.
         if not compared or compared != [each.version for each in log.to_compare] or not self.is_of_fleet(plan):
             return log
-        tolerance = coordinator.config.release.tolerance
-        return releases.judge_scores(
-            log, _comparison(plan, meta), plan.metric, tolerance=tolerance, now=coordinator.clock()
-        )
+        tolerance, comparison = coordinator.config.release.tolerance, _comparison(plan, meta)
+        if comparison is not None and Report.COMPARISON in meta.unconfirmed:
+            if releases.sure_gain(comparison, plan.metric) < -tolerance:
+                what = f"release {compared[0]} is worse on devices than release {compared[1]}, and was not rolled back"
+                coordinator.doubts.add(Report.COMPARISON, what, round_=plan.round)
+            tolerance = math.inf
+        return releases.judge_scores(log, comparison, plan.metric, tolerance=tolerance, now=coordinator.clock())
 
     def prefers_newest(self, plan: Plan, meta: MetaSum) -> bool:
         """Return whether the watch for drift has found the newest version better on devices than the release.
@@ -85,7 +90,7 @@ class Surveys:
         asked, log = coordinator.machine.run.evaluation, coordinator.releases
         if comparison is None or asked is None or not asked.watch or not log.is_due(plan.model_version, 1):
             return False
-        of_newest = _compared_versions(plan)[0] == plan.model_version
+        of_newest = _compared_versions(plan)[0] == plan.model_version and Report.COMPARISON not in meta.unconfirmed
         return of_newest and releases.sure_gain(comparison, plan.metric) > coordinator.config.release.tolerance
 
     def record(self, plan: Plan, meta: MetaSum, *, version: int) -> dict[str, Any]:
@@ -102,16 +107,26 @@ class Surveys:
         if meta.profile is None or meta.profile.devices < plan.fewest_per_site or settings is None:
             return found
         before, newest = self.drift, coordinator.versions.recent[0]
+        # An unconfirmed profile must not become what confirmed ones are compared with.
+        if doubted := Report.PROFILE in meta.unconfirmed:
+            before = self._unconfirmed if self._unconfirmed.card == newest.card else DriftLog(card=newest.card)
+        # The consensus of buckets differs by chance even if every device takes part, as in a sample of a large fleet.
+        population = limits.MAX_COHORT if plan.split and plan.split.bucket else coordinator.machine.fleet.known
         after = before.observe(
-            DataProfile.of(meta.profile, version=version, population=coordinator.machine.fleet.known),
+            DataProfile.of(meta.profile, version=version, population=population),
             coordinator.versions.card(newest),
             settings,
             in_force=coordinator.released_version or newest.version,
             kept=[each.version for each in coordinator.releases.needed],
         )
-        if self.is_of_fleet(plan):
-            self._store_drift(after, retrain=settings.retrain)
         assert after.last is not None
+        if self.is_of_fleet(plan) and not doubted:
+            self._store_drift(after, retrain=settings.retrain)
+        elif self.is_of_fleet(plan):
+            self._unconfirmed = after
+            if after.alarm:
+                what = f"{'; '.join(after.last.changes)}, and no drift alarm was raised"
+                coordinator.doubts.add(Report.PROFILE, what, round_=plan.round)
         return found | {DRIFT: asdict(after.last) | {"changes": list(after.last.changes), "alarm": self.drift.alarm}}
 
     def is_of_fleet(self, plan: Plan) -> bool:

@@ -33,6 +33,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Final
 
 import numpy as np
@@ -83,6 +84,15 @@ class Contribution:
     profile: tuple[float, ...] = ()
 
 
+class Report(Enum):
+    """The parts of a `MetaSum` on which decisions rest."""
+
+    TRAINING = auto()
+    HOLDOUT = auto()
+    COMPARISON = auto()
+    PROFILE = auto()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MetaSum:
     """The meta of ``count`` contributions, as means and totals.
@@ -102,6 +112,7 @@ class MetaSum:
         beyond: under differential privacy with a clip that adapts: the noised fraction of the contributions that were
             longer than it, perhaps below 0 or above 1; None elsewhere.
         comparison, profile: answers to the plan's survey; None if no device gave one.
+        unconfirmed: the parts that come from so few masked sums that one device may have made them up.
     """
 
     count: int
@@ -117,6 +128,7 @@ class MetaSum:
     beyond: float | None = None
     comparison: Comparison | None = None
     profile: ProfileSum | None = None
+    unconfirmed: frozenset[Report] = frozenset()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -820,4 +820,4 @@ class Status:
     rounds: Tally = 0
     pausing: bool = False
     below_cohort: Annotated[tuple[ShortSite, ...], Length(0, limits.MAX_MISSING)] = ()
-    audit: Annotated[bytes, Length(0, 4096)] = b""
+    audit: Annotated[str, Length(0, 4096)] = ""

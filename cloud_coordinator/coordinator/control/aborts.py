@@ -127,8 +127,8 @@ def why_no_plan(error: RemoteProtocolError) -> str:
     match error.reason:
         case RejectReason.BELOW_POLICY:
             return (
-                f"the settings are below the fleet's pinned policy ({error.detail}), so every device would decline the "
-                "plan; raise them with `fleetfed round start`, or have the policy's owners sign another"
+                f"the settings are below the fleet's pinned policy, so every device would decline the plan: "
+                f"{error.detail}. Change them with `fleetfed round start`, or have the owners sign another policy"
             )
         case RejectReason.STALE_TRUST:
             return f"the trust metadata has expired ({error.detail}); sign and publish it again"

@@ -393,7 +393,13 @@ class CommandHandler:
             raise CommandError(
                 error.reason.value, f"the bundle is invalid ({error}); nothing has changed; see `fleetfed keys status`"
             ) from error
-        return lambda: status
+
+        def apply() -> dict[str, Any]:
+            coordinator = self._coordinator
+            coordinator.change_releases(coordinator.releases.keep_allowed(coordinator.verifier.policy.allows_card))
+            return status
+
+        return apply
 
     def _handled(self, event: Event) -> dict[str, Any]:
         self._coordinator.handle(event)
@@ -475,6 +481,8 @@ class CommandHandler:
             "warnings": [
                 *self._warnings(),
                 *filter(None, [self._coordinator.surveys.drift.warning, machine.evaluation_refused]),
+                *releases.warnings(self._coordinator),
+                *self._coordinator.doubts.warnings(machine.last_round),
             ],
             "next_round": status.next_round,
             "evaluating": bool(machine.run.evaluation),

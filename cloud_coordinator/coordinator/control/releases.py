@@ -6,8 +6,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict, replace
 from typing import Any
 
+from fleetfed.cloud_coordinator.coordinator import doubts
 from fleetfed.cloud_coordinator.coordinator.control.errors import CommandError
-from fleetfed.cloud_coordinator.coordinator.releases import ReleaseRecord, ReleaseStage, Verdict
+from fleetfed.cloud_coordinator.coordinator.releases import ReleaseRecord, ReleaseStage, Verdict, overdue
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
 from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
 from fleetfed.shared.metric import Score
@@ -24,6 +25,18 @@ def rows(coordinator: Coordinator) -> dict[str, Any]:
         "held": log.held,
         "every": coordinator.config.release.every,
     }
+
+
+def warnings(coordinator: Coordinator) -> list[str]:
+    """Return warnings about releases that are overdue, or that no score protects."""
+    newest, last = coordinator.newest(), next((each for each in reversed(coordinator.history) if each.version), None)
+    found = [overdue(coordinator.releases, coordinator.config.release, newest.version if newest else 0)]
+    if last is not None and (score := Score.of(last.report)) is not None and not score.confirmed:
+        found.append(
+            f"held-out scores decide neither releases nor the target nor a collapse. {doubts.WHY}. A [validation] set "
+            "needs neither"
+        )
+    return [each for each in found if each]
 
 
 def _row(coordinator: Coordinator, record: ReleaseRecord) -> dict[str, Any]:

@@ -144,7 +144,7 @@ class CatchUp:
         coordinator = self._coordinator
         match what:
             case Broadcast.STATUS if source == _BROKER:
-                coordinator.write_audit(anchor=self._own(payload, Status, MessageKind.STATUS).audit)
+                coordinator.write_audit(anchor=self._own(payload, Status, MessageKind.STATUS).audit.encode())
             case Broadcast.TRUST if coordinator.trust.catch_up(payload):
                 self._note("took the fleet's newer trust metadata")
             case Broadcast.REVOKED:

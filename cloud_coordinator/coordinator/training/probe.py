@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import signal
 import subprocess
 import sys
@@ -12,21 +13,28 @@ from typing import Final
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 
-SECONDS = 300.0
+SECONDS = 120.0
 """Time limit for two training steps and a few other calls."""
 _passed: Final[set[bytes]] = set()
 
 
-def check_runs(file: bytes, card: ModelCard) -> None:
-    """Run every signature of a file, unless that was done for its card. A file without signatures passes.
+def check_runs(file: bytes, card: ModelCard, *, scratch: Path) -> None:
+    """Run every signature of a file, unless that was done before. A file without signatures passes.
+
+    Args:
+        file, card: the model.
+        scratch: a directory with room for the file.
 
     Raises:
         ConfigError: the runtime reports an error, crashes, or takes more than `SECONDS`.
+        OSError: the disk is full, or no process can be started.
     """
     encoded = card.encode()
-    if not card.signatures or encoded in _passed:
+    # Not the graph's hash: the publisher's card may call any part of the graph a weight.
+    both = hashlib.sha256(file + encoded).digest()
+    if not card.signatures or both in _passed:
         return
-    with tempfile.TemporaryDirectory(prefix="fleetfed-") as directory:
+    with tempfile.TemporaryDirectory(prefix="probe-", dir=scratch) as directory:
         paths = Path(directory, "model.tflite"), Path(directory, "model.card")
         paths[0].write_bytes(file)
         paths[1].write_bytes(encoded)
@@ -37,7 +45,7 @@ def check_runs(file: bytes, card: ModelCard) -> None:
             problem = f"model {card.name} did not finish a test run within {SECONDS:g} s"
         else:
             if not done.returncode:
-                _passed.add(encoded)
+                _passed.add(both)
                 return
             problem = done.stderr.decode(errors="replace").strip().rpartition("\n")[2][:500]
             if done.returncode < 0:

@@ -3,7 +3,7 @@
 With a validation set a version is judged before it is published, and a collapsed one never is. Without one, devices
 measure the version that a round starts from on their held-out examples: a collapse shows one round later, and that
 round makes no version either. In both cases rounds pause, and the last good version is published again unless it is the
-newest one.
+newest one. Numbers from too few masked sums (`votes`) only cause a warning.
 
 In honest training on uneven data versions swing: by thirty points in the first rounds, and a round of few devices may
 forget most classes and learn them again in the next. Refusing such steps would all but stop learning. So the rule for a
@@ -44,6 +44,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord, V
 from fleetfed.cloud_coordinator.coordinator.training.own_evaluator import OwnEvaluator
 from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersion, Versions
 from fleetfed.shared import dataset
+from fleetfed.shared.aggregate.meta import Report
 from fleetfed.shared.dataset import Dataset
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.errors import ConfigError, DataError, RemoteProtocolError
@@ -326,12 +327,14 @@ class GuardState:
 
     Attributes:
         standing: the measured quality of the recent versions.
+        unconfirmed: the same by too few masked sums, which must not change what later decisions are measured against.
         good: settings of the last round whose version is known to be good.
         newest: settings of the round that made the newest version.
         stops: collapses since the last good version.
     """
 
     standing: Standing = field(default_factory=Standing)
+    unconfirmed: Standing = field(default_factory=Standing)
     good: Annotated[dict[str, str], Length(0, 300)] = field(default_factory=dict)
     newest: Annotated[dict[str, str], Length(0, 300)] = field(default_factory=dict)
     stops: Count = 0
@@ -346,9 +349,11 @@ class Judgement:
         collapse: what happened; empty for a good version.
         advice: after a collapse, the suspected cause and how to continue.
         restored: after a collapse, the older version to publish again; None if the newest one stays.
+        doubt: a collapse that too few masked sums report to act on; empty for none.
     """
 
     state: GuardState
+    doubt: str = ""
     collapse: str = ""
     advice: str = ""
     restored: VersionRecord | None = None
@@ -391,6 +396,12 @@ class CollapseGuard:
         quality = self._quality(made, base)
         if quality is None:
             return Judgement(state=replace(state, newest=used))
+        report = {MeasuredOn.HOLDOUT: Report.HOLDOUT, MeasuredOn.TRAINING: Report.TRAINING}.get(quality.on)
+        if report in made.meta.unconfirmed:
+            verdict = judge(state.unconfirmed, quality)
+            doubt = verdict.collapse and f"{verdict.collapse}, and rounds were not paused"
+            unconfirmed = Standing() if doubt else verdict.standing
+            return Judgement(state=replace(state, newest=used, unconfirmed=unconfirmed), doubt=doubt)
         verdict = judge(state.standing, quality)
         if verdict.collapse and not settings.stop_at_collapse and math.isfinite(quality.loss or 0.0):
             _log.warning("round %d: %s; rounds go on, since stop_at_collapse is off", number, verdict.collapse)

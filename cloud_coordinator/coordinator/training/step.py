@@ -15,6 +15,7 @@ import struct
 import sys
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from statistics import median_low
 from typing import Annotated, Any, Final, Protocol, assert_never
 
 import msgpack
@@ -24,6 +25,7 @@ from numpy.typing import NDArray
 from fleetfed.cloud_coordinator.coordinator.config import ClipConfig, CoordinatorConfig, OptimizerConfig, OptimizerName
 from fleetfed.cloud_coordinator.coordinator.privacy.matrix import MatrixState
 from fleetfed.cloud_coordinator.coordinator.training.own_optimizer import OwnOptimizer, StoredOptimizer, Strategy
+from fleetfed.cloud_coordinator.coordinator.training.votes import follow
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, check_partial
 from fleetfed.shared.aggregate.lanes import Values
 from fleetfed.shared.aggregate.meta import MetaSum
@@ -151,6 +153,8 @@ _CEILING: Final = 2.0**20
 _MOST_PER_ROUND: Final = 8.0
 _MOST_MULTIPLIER: Final = 8.0
 _GROW: Final = 1.5
+_UNCONFIRMED_MULTIPLIER: Final = 2.5
+"""Factor beyond which a multiplier grows only if most masked sums report clipping."""
 _OF_STATISTICS: Final = 8.0
 """A clip in units of the rms: statistics are few, with shorter tails than a large tensor's deltas."""
 _MOST_OF_STATISTICS: Final = 64.0
@@ -215,7 +219,13 @@ def first_clips(
 
 
 def next_clips(
-    state: ClipState, meta: MetaSum, config: ClipConfig, statistics: Collection[int] = (), *, frozen: bool = False
+    state: ClipState,
+    meta: MetaSum,
+    config: ClipConfig,
+    statistics: Collection[int] = (),
+    *,
+    frozen: bool = False,
+    votes: Sequence[MetaSum] = (),
 ) -> ClipState:
     """Return the clips of the plan after a round, which follow what the devices together report of each tensor.
 
@@ -224,7 +234,9 @@ def next_clips(
     - the multiplier of a tensor is steered by the fraction that was clipped there: above the target it grows, well
       below it shrinks back, never below what the configuration asks for nor above eight times it, because a
       heavy-tailed tensor needs a larger multiple of its rms than a smooth one;
-    - a clip moves by at most a factor of eight per round.
+    - a clip moves by at most a factor of eight per round;
+    - in a masked round it stays near what most sums report (`follow`). While two sums disagree, updates have the
+      bits of the first round, which resolve the deltas even with a clip that is far too large.
 
     Moving statistics of normalization layers move as far as the data want, and only in a model's first rounds: their
     clips follow faster, and stay while the statistics are frozen.
@@ -235,16 +247,19 @@ def next_clips(
         config: how; may have changed since the round before.
         statistics: indices of the tensors that are moving statistics.
         frozen: whether these were frozen in that round.
+        votes: the meta words of each masked sum; empty if every update was checked.
 
     Raises:
         ValueError: ``meta`` has another number of tensors.
     """
     if len(meta.clipped) != len(state.clips):
         raise ValueError(f"meta of {len(meta.clipped)} tensors for {len(state.clips)} clips")
-    clips, multipliers = [], []
+    clips, multipliers, bits = [], [], config.bits
     for i, (clip, multiplier, clipped, log2_rms) in enumerate(
         zip(state.clips, state.multipliers, meta.clipped, meta.log2_rms, strict=True)
     ):
+        before = math.log2(clip / (_OF_STATISTICS if i in statistics else multiplier))
+        log2_rms, disputed = follow(log2_rms, [each.log2_rms[i] for each in votes], before)
         if i in statistics:
             if not frozen:
                 wanted = _OF_STATISTICS * 2.0**log2_rms
@@ -252,6 +267,10 @@ def next_clips(
             clips.append(clip)
             multipliers.append(multiplier)
             continue
+        if disputed:
+            bits = max(config.bits, config.first_bits)
+        if votes and multiplier * _GROW > _UNCONFIRMED_MULTIPLIER * config.multiplier:
+            clipped = min(clipped, median_low(each.clipped[i] for each in votes))
         wanted = multiplier * 2.0**log2_rms
         # The fraction judges the multiplier only where the clip was close to what the multiplier asks for: after a
         # first round, or while the deltas shrink fast, it says something about the clip instead.
@@ -264,7 +283,11 @@ def next_clips(
         wanted = multiplier * 2.0**log2_rms
         clips.append(_bound(min(max(wanted, clip / _MOST_PER_ROUND), clip * _MOST_PER_ROUND)))
         multipliers.append(multiplier)
-    return ClipState(bits=config.bits, clips=tuple(clips), multipliers=tuple(multipliers), work=meta.work)
+    work = meta.work
+    if votes and state.work:
+        total = math.log2(work)
+        work *= 2.0 ** (follow(total, [math.log2(each.work) for each in votes], math.log2(state.work))[0] - total)
+    return ClipState(bits=bits, clips=tuple(clips), multipliers=tuple(multipliers), work=work)
 
 
 def _bound(clip: float) -> float:
@@ -332,7 +355,14 @@ class UsableSum:
 
 
 class ExactSums:
-    """The sums of rounds without differential privacy, which are used as they are."""
+    """The sums of rounds without differential privacy, which are used as they are.
+
+    Args:
+        votes: the meta words of each masked sum; empty if every update was checked.
+    """
+
+    def __init__(self, votes: Sequence[MetaSum] = ()) -> None:
+        self._votes = votes
 
     def read(self, total: PartialSum, plan: Plan) -> UsableSum:
         """Return what may be used of a round's sum.
@@ -359,7 +389,9 @@ class ExactSums:
             config: how they adapt.
             card: of the model.
         """
-        return next_clips(clips, meta, config, card.statistics, frozen=not plan.training.live_statistics)
+        return next_clips(
+            clips, meta, config, card.statistics, frozen=not plan.training.live_statistics, votes=self._votes
+        )
 
 
 _EXACT: Final = ExactSums()

@@ -176,7 +176,11 @@ class Versions:
 
     def _whole(self, source: SourceModel, parent: int, now: int) -> VersionRecord:
         source.card.check_file(source.file)
-        check_runs(source.file, source.card)
+        try:
+            # In a container, /tmp is smaller than a model may be.
+            check_runs(source.file, source.card, scratch=self._config.state)
+        except OSError as error:
+            raise StorageError(f"model {source.card.name} cannot be tried before it is published: {error}") from error
         metrics = {} if self.evaluator is None else self.evaluator.evaluate(source.file, source.card)
         if not all(math.isfinite(value) for value in metrics.values()):
             raise ConfigError(

@@ -14,7 +14,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import History, Origi
 from fleetfed.cloud_coordinator.coordinator.training.step import ClipState
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
-from fleetfed.shared.model.card import INFERENCE, TensorKind
+from fleetfed.shared.model.card import INFERENCE, SIGNATURES, TensorKind
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.messages import Optimizer, Plan, Training
 
@@ -63,8 +63,8 @@ def test_a_plan_says_which_tensors_are_statistics_and_since_when_the_model_is_tr
 def test_clipping_is_refused_where_the_models_file_cannot_clip() -> None:
     clipping = Training(clip_norm=1.0)
     with pytest.raises(ConfigError, match="cannot clip gradients; build it with `fleetfed model build --clip`"):
-        plan_of(training=clipping)
-    assert plan_of(card=replace(CARD, clips=True), training=clipping).training == clipping
+        plan_of(card=replace(CARD, signatures=SIGNATURES), training=clipping)
+    assert plan_of(card=replace(CARD, signatures=SIGNATURES, clips=True), training=clipping).training == clipping
 
 
 @pytest.mark.parametrize("training", [Training(keep_state=True), Training(optimizer=Optimizer.ADAMW)])

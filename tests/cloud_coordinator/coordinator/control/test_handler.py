@@ -219,7 +219,7 @@ async def test_a_model_is_published_from_a_file(world: World, tmp_path: Path) ->
     missing = await world.ask(Command.MODEL_PUBLISH, file=str(tmp_path / "nothing.tflite"))
     assert "nothing.tflite" in missing.detail
     other.write_bytes(other.read_bytes()[:-1])
-    assert "its card says" in (await world.ask(Command.MODEL_PUBLISH, file=str(other))).detail
+    assert "its card expects" in (await world.ask(Command.MODEL_PUBLISH, file=str(other))).detail
     assert world.manifest().version == 2
 
 

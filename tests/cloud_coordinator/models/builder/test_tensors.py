@@ -100,7 +100,7 @@ def test_a_published_model_is_read_back_from_its_files(tmp_path: Path, suffix: s
     (tmp_path / "net.card").write_bytes(card.encode())
     assert read_model(tmp_path / "net.safetensors", tmp_path / "net.card").card == ModelCard.decode(card.encode())
     (tmp_path / "net.safetensors").write_bytes(b"\x1c\0\0\0TFL3" + file[8:])
-    with pytest.raises(ConfigError, match=r"not a \.safetensors"):
+    with pytest.raises(ConfigError, match="SHA-256 of the graph"):
         read_model(tmp_path / "net.safetensors", tmp_path / "net.card")
 
 

@@ -1,0 +1,33 @@
+"""Warnings that take the place of decisions for which a masked round has too few sums (`training.votes`)."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from fleetfed.shared.aggregate.meta import Report
+
+_log = logging.getLogger(__name__)
+
+WHY: Final = (
+    "There are fewer masked sums than minimum_sums, and one device can falsify its sum. Set bucket to get more sums, "
+    "or minimum_sums = 1 to trust every device"
+)
+_SHOWN: Final = 20
+"""Rounds for which a warning stays in the status."""
+
+
+class Doubts:
+    """The last warning of each kind, in memory; the log has all of them."""
+
+    def __init__(self) -> None:
+        self._last: dict[Report, tuple[int, str]] = {}
+
+    def add(self, kind: Report, what: str, *, round_: int) -> None:
+        """Log what the devices report, and what was not done about it."""
+        self._last[kind] = round_, f"unconfirmed in round {round_}: {what}. {WHY}"
+        _log.warning("%s", self._last[kind][1])
+
+    def warnings(self, last_round: int) -> list[str]:
+        """Return the warnings of the recent rounds."""
+        return [text for round_, text in self._last.values() if last_round - round_ < _SHOWN]

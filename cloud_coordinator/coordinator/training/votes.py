@@ -1,0 +1,108 @@
+"""Make the devices' summed reports safe to decide on. Pure.
+
+A gateway checks each update of a plain round. Of a masked round only whole sums are checked, modulo 2**64, so one
+device can write any plausible numbers for all devices of its sum. Therefore each sum is one vote, however many devices
+or examples it claims. A number that too few sums report is *unconfirmed*: it is shown and warned of, and decides
+nothing.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from fleetfed.shared.aggregate.meta import MetaSum, Report
+from fleetfed.shared.aggregate.survey import Comparison, ProfileSum
+
+_MOST_HELD_OUT: Final = 4
+"""Times the median sum's held-out examples per device that another sum's count for."""
+_OCTAVES: Final = 1.5
+"""Most doublings by which a scale may differ from the median of the sums."""
+
+
+def consensus(total: MetaSum, votes: Sequence[MetaSum], *, minimum: int) -> MetaSum:
+    """Return a round's reports such that a third of the sums cannot move any number beyond those of the others.
+
+    Args:
+        total: the reports of all devices together.
+        votes: those of each masked sum; empty if every update was checked, or has no reports.
+        minimum: fewest sums that confirm a number.
+    """
+    if not votes or total.training_loss is None:
+        return total
+    held = [each for each in votes if each.holdout_examples]
+    comparisons = [each.comparison for each in votes if each.comparison is not None]
+    profiles = [each.profile for each in votes if each.profile is not None]
+    counts = zip(Report, map(len, (votes, held, comparisons, profiles)), strict=True)
+    return replace(
+        _holdout(total, held) if held else total,
+        training_loss=_trim(total.training_loss, [each.training_loss or 0.0 for each in votes]),
+        comparison=total.comparison and _comparison(total.comparison, comparisons),
+        profile=total.profile and _profile(total.profile, profiles),
+        unconfirmed=frozenset(report for report, count in counts if 0 < count < minimum),
+    )
+
+
+def follow(total: float, votes: Sequence[float], before: float) -> tuple[float, bool]:
+    """Return the value that a scale follows, and whether it is disputed; all values are logarithms to base 2.
+
+    Sums that roughly agree give the total, so that honest fleets make the same model however their sites are cut. If
+    two sums disagree, the value before is the third vote: a liar can then keep the scale where it is, but not move it.
+    A single sum cannot be checked.
+
+    Args:
+        total: the mean over all devices.
+        votes: the mean of each masked sum.
+        before: the value that the scale has followed so far.
+    """
+    if len(votes) < 2:
+        return total, False
+    if len(votes) == 2 and abs(votes[0] - votes[1]) > 2 * _OCTAVES:
+        return statistics.median([*votes, before]), True
+    middle = statistics.median(votes)
+    return min(max(total, middle - _OCTAVES), middle + _OCTAVES), False
+
+
+def _trim(total: float, votes: Sequence[float]) -> float:
+    """Limit a mean to the range of the votes without their lowest and highest third: for three, to their median."""
+    if len(votes) < 3:
+        return total
+    ordered, out = sorted(votes), len(votes) // 3
+    return min(max(total, ordered[out]), ordered[-1 - out])
+
+
+def _holdout(total: MetaSum, votes: Sequence[MetaSum]) -> MetaSum:
+    most = _MOST_HELD_OUT * statistics.median_low(each.holdout_examples / each.count for each in votes)
+    weights = [min(each.holdout_examples, round(most * each.count) or 1) for each in votes]
+
+    def mean(whole: float | None, values: Sequence[float]) -> float:
+        capped = whole is None or sum(weights) < total.holdout_examples
+        return _trim(statistics.fmean(values, weights) if capped else whole or 0.0, values)
+
+    return replace(
+        total,
+        holdout_examples=sum(weights),
+        holdout_score=mean(total.holdout_score, [each.holdout_score or 0.0 for each in votes]),
+        holdout_loss=mean(total.holdout_loss, [each.holdout_loss or 0.0 for each in votes]),
+    )
+
+
+def _comparison(total: Comparison, votes: Sequence[Comparison]) -> Comparison:
+    older = _trim(total.older, [each.older for each in votes])
+    gain = _trim(total.newer - total.older, [each.newer - each.older for each in votes])
+    better = _trim(total.better / total.devices, [each.better / each.devices for each in votes])
+    worse = _trim(total.worse / total.devices, [each.worse / each.devices for each in votes])
+    return replace(
+        total, older=older, newer=older + gain, better=round(better * total.devices), worse=round(worse * total.devices)
+    )
+
+
+def _profile(total: ProfileSum, votes: Sequence[ProfileSum]) -> ProfileSum:
+    means = [_trim(mean, [each.means[i] for each in votes]) for i, mean in enumerate(total.means)]
+    variances = [
+        _trim(variance, [each.variances[i] + (each.means[i] - means[i]) ** 2 for each in votes])
+        for i, variance in enumerate(total.variances)
+    ]
+    return replace(total, means=tuple(means), variances=tuple(variances))

@@ -1,0 +1,66 @@
+"""A model file is a program: the coordinator checks it and runs it elsewhere before it publishes it."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from fleetfed_testing.cloud import World, write_model
+from fleetfed_testing.hostile_models import crashing
+
+from fleetfed.cloud_coordinator.coordinator.training import probe
+from fleetfed.cloud_coordinator.models import zoo
+from fleetfed.shared.model.card import file_fields
+from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.wire.messages import Command
+
+GOOD = zoo.load("digits")
+BAD = crashing(GOOD)
+JUNK = bytes(len(GOOD.data))
+
+
+@pytest.mark.parametrize(
+    ("model", "seconds", "said"),
+    [
+        pytest.param(replace(BAD, card=GOOD.card), 300, "SHA-256 of the graph", id="under another file's card"),
+        pytest.param(BAD, 300, "crashed the TFLite runtime", id="under its own card"),
+        pytest.param(BAD, 0.001, "did not finish", id="too slow"),
+        pytest.param(
+            zoo.ZooModel(data=JUNK, card=replace(GOOD.card, **file_fields(JUNK, GOOD.card.tensors))),
+            300,
+            "runtime refuses the file",
+            id="not a model",
+        ),
+    ],
+)
+async def test_a_file_that_does_not_run_is_not_published(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model: zoo.ZooModel, seconds: float, said: str
+) -> None:
+    monkeypatch.setattr(probe, "SECONDS", seconds)
+    world, file = World(tmp_path, autostart=False), tmp_path / "new.tflite"
+    file.write_bytes(model.data)
+    file.with_suffix(".card").write_bytes(model.card.encode())
+    assert said in (await world.ask(Command.MODEL_PUBLISH, file=str(file))).detail
+    assert world.manifest().version == 1
+    await world.close()
+
+
+async def test_no_manifest_names_a_card_that_the_policy_does_not_allow(tmp_path: Path) -> None:
+    world = World(tmp_path, autostart=False)
+    await world.ask(Command.MODEL_PUBLISH, file=str(write_model(tmp_path, name="second")))
+    world.coordinator.verifier.policy = Policy(cards=(world.manifest().card.digest,))
+    for refused in (
+        await world.ask(Command.MODEL_PUBLISH, file=str(write_model(tmp_path, name="third"))),
+        await world.ask(Command.RELEASE_PROMOTE, version=1),
+    ):
+        assert "keys policy set" in refused.detail
+    coordinator = world.coordinator
+    assert (
+        coordinator.releases.keep_allowed(coordinator.verifier.policy.allows_card).needed == coordinator.releases.named
+    )
+    await world.ask(Command.RELEASE_ROLLBACK)
+    coordinator.verifier.check_manifest(world.manifest())
+    coordinator.verifier.policy = Policy(cards=(bytes(32),))
+    assert (await world.ask(Command.ROUND_START)).error == "below_policy"
+    await world.close()

@@ -1,0 +1,179 @@
+"""One device writes arbitrary meta words under its mask, in whole rounds of a coordinator with default settings."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+from fleetfed_testing.cloud import Update, World, contribution_of
+from fleetfed_testing.masked_cloud import MaskedGateway
+
+from fleetfed.cloud_coordinator.coordinator.config import DriftSettings, ReleasePolicy, RoundSettings
+from fleetfed.cloud_coordinator.coordinator.state import State
+from fleetfed.shared.aggregate.accumulator import Ring
+from fleetfed.shared.aggregate.meta import Contribution
+from fleetfed.shared.aggregate.survey import Comparison
+from fleetfed.shared.wire.envelope import Digest
+from fleetfed.shared.wire.messages import Command, Mode, Plan
+from tests.cloud_coordinator.coordinator.test_releases import named
+
+PROFILE = (0.2,) * 5 + (0.0,) * 12 + (1.0,) * 12
+HONEST = Contribution(
+    weight=10,
+    examples=10,
+    training_loss=1.0,
+    holdout_examples=10,
+    holdout_score=0.9,
+    holdout_loss=0.5,
+    clipped=(0, 0),
+    log2_rms=(-6.0, -6.0),
+    comparison=Comparison(examples=10, newer=0.9, older=0.9, better=0, worse=0),
+    profile=PROFILE,
+)
+WORSE = Comparison(examples=100, newer=0.0, older=1.0, better=0, worse=1)
+SHIFTED = (0.6, 0.1, 0.1, 0.1, 0.1, *[10.0] * 12, *PROFILE[-12:])
+SITES = pytest.mark.parametrize("count", [1, 2, 3])
+
+
+class Site(MaskedGateway):
+    """Five devices. The last one subtracts the others' words, so that the sum is that of five times ``claim``."""
+
+    claim = HONEST
+
+    def train(self, plan: Plan, plan_hash: Digest, ring: Ring, *, seed: int = 0) -> list[Update]:
+        honest, count = ring.meta.encode(HONEST), np.uint64(len(self.devices))
+        lie = count * ring.meta.encode(self.claim) - (count - np.uint64(1)) * honest
+        return [
+            self.update(
+                device,
+                plan,
+                plan_hash,
+                ring,
+                words=ring.layout.pack(contribution_of(device, ring)[0], lie if device == self.devices[-1] else honest),
+            )
+            for device in self.devices
+        ]
+
+
+class Fleet:
+    def __init__(self, directory: Path, count: int, *, every: int = 1, **rounds: Any) -> None:
+        settings = RoundSettings(mode=Mode.SPLIT, start_when=5 * count, **rounds)
+        self.world = World(directory, rounds=settings, release=ReleasePolicy(every=every))
+        self.sites = [Site(self.world.fleet, f"g{i}", [f"d{i}-{j}" for j in range(5)]) for i in range(count)]
+
+    async def rounds(self, count: int, *, liars: int = 1, **claim: Any) -> None:
+        """Run rounds in which the first ``liars`` sites make this claim."""
+        if self.world.coordinator.machine.round is None:
+            await self.world.join(*self.sites)
+        for number, site in enumerate(self.sites):
+            site.claim = replace(HONEST, **claim) if number < liars else HONEST
+        for _ in range(count):
+            await self.world.run_round(*self.sites)
+
+    async def warnings(self) -> str:
+        return "\n".join((await self.world.ask(Command.ROUND_STATUS)).result["warnings"])
+
+
+Make = Callable[..., Fleet]
+
+
+@pytest.fixture
+async def make(tmp_path: Path) -> AsyncIterator[Make]:
+    made: list[Fleet] = []
+
+    def make(count: int, **settings: Any) -> Fleet:
+        made.append(Fleet(tmp_path / str(len(made)), count, **settings))
+        return made[-1]
+
+    yield make
+    for fleet in made:
+        await fleet.world.close()
+
+
+@SITES
+async def test_a_perfect_score_neither_freezes_releases_nor_ends_the_run(make: Make, count: int) -> None:
+    fleet = make(count, target=0.99)
+    await fleet.rounds(1)
+    await fleet.rounds(1, holdout_examples=10**8, holdout_score=1.0)
+    await fleet.rounds(2)
+    assert named(fleet.world) == [4]
+    assert fleet.world.state() is State.COLLECTING
+    assert ("minimum_sums" in await fleet.warnings()) == (count < 3)
+
+
+@SITES
+@pytest.mark.parametrize("liars", [1, 2])
+async def test_a_score_of_zero_pauses_the_rounds_only_if_most_of_three_sums_say_so(
+    make: Make, count: int, liars: int
+) -> None:
+    fleet = make(count, every=5)
+    await fleet.rounds(3)
+    await fleet.rounds(1, liars=liars, holdout_examples=10**8, holdout_score=0.0)
+    assert (fleet.world.state() is State.PAUSED) == (count == 3 and liars == 2)
+    assert ("rounds were not paused" in await fleet.warnings()) == (count < 3)
+
+
+@SITES
+@pytest.mark.parametrize("liars", [1, 2])
+async def test_a_release_is_rolled_back_only_if_most_of_three_sums_say_so(make: Make, count: int, liars: int) -> None:
+    fleet = make(count, every=2)
+    await fleet.rounds(3)
+    assert named(fleet.world) == [3]
+    await fleet.rounds(1, liars=liars, comparison=WORSE)
+    assert named(fleet.world) == [1 if count == 3 and liars == 2 else 3]
+    assert ("was not rolled back" in await fleet.warnings()) == (count < 3)
+
+
+@SITES
+@pytest.mark.parametrize("liars", [1, 2])
+async def test_the_drift_alarm_is_raised_only_if_most_of_three_sums_say_so(make: Make, count: int, liars: int) -> None:
+    fleet = make(count, every=100, drift=DriftSettings())
+    await fleet.rounds(1)
+    await fleet.rounds(3, liars=liars, profile=SHIFTED)
+    assert fleet.world.coordinator.surveys.drift.alarm == (count == 3 and liars == 2)
+    assert ("no drift alarm was raised" in await fleet.warnings()) == (count < 3)
+
+
+async def test_a_fleet_may_trust_a_single_sum(make: Make) -> None:
+    fleet = make(1, minimum_sums=1, target=0.8)
+    await fleet.rounds(1)
+    assert (fleet.world.state(), await fleet.warnings()) == (State.FINISHED, "")
+
+
+@pytest.mark.parametrize("count", [2, 3])
+@pytest.mark.parametrize(
+    "claim",
+    [{"log2_rms": (8.0, 8.0)}, {"log2_rms": (-24.0, -24.0)}, {"clipped": (60, 5)}, {"examples": 2**45}],
+    ids=["large", "small", "clipped", "work"],
+)
+async def test_one_sum_cannot_spoil_the_quantization(make: Make, count: int, claim: dict[str, Any]) -> None:
+    fleet = make(count)
+    await fleet.rounds(3)
+    before = fleet.world.plan()[0].quantization
+    await fleet.rounds(6, **claim)
+    after = fleet.world.plan()[0].quantization
+    for ratio in (*np.divide(after.clips, before.clips), after.usual_work / before.usual_work):
+        assert 1 / 3 < ratio < 3
+
+
+async def test_updates_keep_their_first_bits_while_two_sums_disagree(make: Make) -> None:
+    fleet = make(2)
+    await fleet.rounds(2, log2_rms=(8.0, 8.0))
+    assert fleet.world.plan()[0].quantization.bits == 8
+    await fleet.rounds(1)
+    assert fleet.world.plan()[0].quantization.bits == 4
+
+
+async def test_an_overdue_release_is_reported_and_a_held_out_score_expires(make: Make) -> None:
+    fleet = make(3)
+    await fleet.rounds(1)
+    await fleet.rounds(1, liars=3, holdout_score=1.0)
+    await fleet.rounds(10)
+    assert named(fleet.world) == [2]
+    assert "applications still use version 2" in await fleet.warnings()
+    await fleet.rounds(11)
+    assert (named(fleet.world), await fleet.warnings()) == ([23], "")
