@@ -40,7 +40,7 @@ def read_logs(
     Raises:
         ConfigError: a log cannot be read.
     """
-    report = read_log(path, key=identity and identity.key.public, wanted=wanted)
+    report = read_log(path, key=identity.key.public if identity else None, wanted=wanted)
     earlier = {each.name: each for each in path.parent.glob(f"{path.stem}-*{path.suffix}")}
     reports: dict[Path, AuditReport] = {}
     while True:
