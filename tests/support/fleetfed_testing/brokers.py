@@ -207,8 +207,13 @@ class Mosquitto:
             if how is not signal.SIGKILL:
                 # A frozen process gets this one only once it goes on, and must not go on before it is killed.
                 self._process.send_signal(signal.SIGCONT)
-            self._process.send_signal(how)
-            self._process.wait(PATIENCE)
+            # Mosquitto can miss a signal that arrives while it starts.
+            deadline = time.monotonic() + PATIENCE
+            while self._process.poll() is None and time.monotonic() < deadline:
+                self._process.send_signal(how)
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    self._process.wait(2)
+            self._process.wait(0)
             self._process = None
 
 

@@ -24,7 +24,8 @@ JUNK = bytes(len(GOOD.data))
     ("model", "seconds", "said"),
     [
         pytest.param(replace(BAD, card=GOOD.card), 300, "SHA-256 of the graph", id="under another file's card"),
-        pytest.param(BAD, 300, "crashed the TFLite runtime", id="under its own card"),
+        # An access out of bounds usually ends in a segfault, and sometimes in an exception.
+        pytest.param(BAD, 300, "It was not published", id="under its own card"),
         pytest.param(BAD, 0.001, "did not finish", id="too slow"),
         pytest.param(
             zoo.ZooModel(data=JUNK, card=replace(GOOD.card, **file_fields(JUNK, GOOD.card.tensors))),
