@@ -43,7 +43,7 @@ CATCH_UP: Final = "coordinator.catch_up"
 """Entries that mark a gap: a restored log lacks what was done between its backup and the restore."""
 BEGIN: Final = "log.begin"
 BROKEN: Final = "log.broken"
-"""Entry that says that the program found its log corrupt, or shorter than an anchor."""
+"""This entry records that the program found its log corrupt, or shorter than an anchor."""
 MAX_LINE: Final = 8192
 """Most bytes of an entry."""
 _MAX_ABOUT: Final = 2000
@@ -240,7 +240,7 @@ class AuditLog:
 
 
 def missing_entries(path: Path, head: Head, earlier: Head) -> str:
-    """Return what a log with this ``head`` lacks of an ``earlier`` one; empty if nothing.
+    """Describe what a log with this ``head`` has lost since an ``earlier`` head; empty if it lost nothing.
 
     Raises:
         OSError: the log cannot be read.

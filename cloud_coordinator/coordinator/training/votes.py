@@ -17,7 +17,7 @@ from fleetfed.shared.aggregate.meta import MetaSum, Report
 from fleetfed.shared.aggregate.survey import Comparison, ProfileSum
 
 _MOST_HELD_OUT: Final = 4
-"""Times the median sum's held-out examples per device that another sum's count for."""
+"""Limit on a sum's held-out examples per device, as a multiple of the median over all sums."""
 _OCTAVES: Final = 1.5
 """Most doublings by which a scale may differ from the median of the sums."""
 
