@@ -43,6 +43,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.mqtt.session import Session
 from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.devices import DeviceList, DeviceOutcome, DeviceSummary
@@ -175,7 +176,7 @@ async def measure(devices: int, looks: int, directory: Path) -> dict[str, float]
     folder.prepare()
     fleet = FleetProcesses(folder, tree, broker="mosquitto")
     async with stop_on_exit(fleet):
-        port = await fleet.start_broker(layout.make_keys(folder, tree, now=unix_ms()))
+        port = await fleet.start_broker(layout.make_keys(folder, tree, now=unix_ms(), policy=UNRESTRICTED))
         overhead.write_model(folder.path / "model.tflite", 100_000)
         settings = Settings(
             model=folder.path / "model.tflite", validation=None, data={}, rounds={}, tables={"autostart": False}

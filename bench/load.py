@@ -53,6 +53,7 @@ from fleetfed.cloud_coordinator.operator.client import ControlClient
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.blobstore import BlobStore
 from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.topics import SiteTopics
 
 GOAL_RATIO = 0.6
@@ -203,7 +204,7 @@ async def measure(options: argparse.Namespace, directory: Path) -> dict[str, Any
     folder.prepare()
     try:
         began = time.monotonic()
-        keyring = layout.make_keys(folder, tree, now=unix_ms())
+        keyring = layout.make_keys(folder, tree, now=unix_ms(), policy=UNRESTRICTED)
         issued = time.monotonic() - began
         layout.write_broker(folder, keyring)
         brokers = Brokers(

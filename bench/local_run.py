@@ -17,6 +17,7 @@ from fleetfed.cloud_coordinator.demo.run import write_data
 from fleetfed.cloud_coordinator.models import zoo
 from fleetfed.cloud_coordinator.operator.client import ControlClient
 from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.trust.policy import UNRESTRICTED
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,7 +66,7 @@ async def lay_out(wanted: LocalRun, fleet: FleetProcesses) -> int:
     folder, tree = fleet.folder, fleet.topology
     model = zoo.load("digits", wanted.seed)
     deal = sources.Deal(devices=wanted.devices, split=wanted.split, alpha=wanted.alpha, seed=wanted.seed, per_device=0)
-    keyring = layout.make_keys(folder, tree, now=unix_ms())
+    keyring = layout.make_keys(folder, tree, now=unix_ms(), policy=UNRESTRICTED)
     port = await fleet.start_broker(keyring)
     first = folder.role(COORDINATOR) / "model.tflite"
     first.parent.mkdir()
@@ -80,7 +81,7 @@ async def lay_out(wanted: LocalRun, fleet: FleetProcesses) -> int:
         model=first,
         validation=folder.role(COORDINATOR) / "validation.npz",
         data={place.id: {"path": "data.npz", "holdout": 0.1} for place in tree.devices},
-        rounds={"start_when": wanted.devices} | dict(wanted.rounds),
+        rounds={"mode": "plain", "start_when": wanted.devices} | dict(wanted.rounds),
         tables=dict(wanted.tables),
         device=wanted.device,
     )

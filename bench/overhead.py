@@ -33,6 +33,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.metric import Metric
 from fleetfed.shared.model.card import Input, ModelCard, file_fields
 from fleetfed.shared.model.table import FLOAT32, TensorSlot
+from fleetfed.shared.trust.policy import UNRESTRICTED
 
 _ENGINE = "Flower 1.42, deployment engine"
 _LEGACY = "its legacy gRPC stream (no TLS, no signature, no disk)"
@@ -78,14 +79,19 @@ async def measure(
     try:
         fleet = FleetProcesses(folder, tree, broker=broker)
         async with stop_on_exit(fleet):
-            keyring = layout.make_keys(folder, tree, now=unix_ms())
+            keyring = layout.make_keys(folder, tree, now=unix_ms(), policy=UNRESTRICTED)
             port = await fleet.start_broker(keyring)
             write_model(folder.path / "model.tflite", parameters)
             settings = Settings(
                 model=folder.path / "model.tflite",
                 validation=None,
                 data={place.id: {} for place in tree.devices},
-                rounds={"rounds": rounds + WARM_UP + 1, "start_when": devices, "quorum_minimum": devices},
+                rounds={
+                    "mode": "plain",
+                    "rounds": rounds + WARM_UP + 1,
+                    "start_when": devices,
+                    "quorum_minimum": devices,
+                },
                 device={"trainer": "noop_device:factory"},
             )
             layout.write_roles(folder, tree, settings, port=port)

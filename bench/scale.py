@@ -43,6 +43,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust import certificates
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.wire import codec
@@ -54,7 +55,7 @@ from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
 
 PARAMETERS = 6090
 MODES: dict[str, dict[str, Any]] = {
-    "plain": {},
+    "plain": {"mode": "plain"},
     "masked": {"mode": "split"},
     "private": {"mode": "split", "weighting": "uniform", "privacy": {"noise_multiplier": 3.0}},
 }
@@ -204,7 +205,7 @@ async def measure(options: argparse.Namespace, mode: str, directory: Path) -> bo
     tree = dataclasses.replace(tree, devices=())
     folder = layout.Folder(directory)
     folder.prepare()
-    keyring, serials = layout.make_keys(folder, tree, now=unix_ms()), itertools.count(10**6)
+    keyring, serials = layout.make_keys(folder, tree, now=unix_ms(), policy=UNRESTRICTED), itertools.count(10**6)
     leaves = [gateway.site for gateway in tree.gateways if gateway.level == 0]
     sites = {name: Site(name, options.devices // len(leaves), keyring, folder, serials) for name in leaves}
 

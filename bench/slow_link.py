@@ -32,6 +32,7 @@ from fleetfed.cloud_coordinator.demo.fleet import FleetProcesses
 from fleetfed.cloud_coordinator.operator.client import DEFAULT_TIMEOUT, ControlClient
 from fleetfed.cloud_coordinator.operator.model_client import fetch_model, upload_model
 from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.messages import Command
 
@@ -78,7 +79,7 @@ class Measurement:
 
     async def start(self) -> int:
         """Start the brokers, the link and the coordinator; return the port of the coordinator's broker."""
-        keyring = layout.make_keys(self.folder, self.tree, now=unix_ms())
+        keyring = layout.make_keys(self.folder, self.tree, now=unix_ms(), policy=UNRESTRICTED)
         port = near = await self.cloud.start_broker(keyring)
         behind = {"host": layout.HOST, "port": await self.link.open(port)}
         gateway = {}
@@ -91,7 +92,7 @@ class Measurement:
             model=self.model,
             validation=None,
             data={self.device: {}},
-            rounds={"rounds": 1},
+            rounds={"mode": "plain", "rounds": 1},
             tables={"autostart": False, "clips": {"first_bits": 16}},
             gateway=gateway,
             device={"trainer": "noop_device:factory", "broker": own},

@@ -26,6 +26,7 @@ from fleetfed.cloud_coordinator.demo.layout import Folder, Settings
 from fleetfed.cloud_coordinator.models import zoo
 from fleetfed.cloud_coordinator.operator.client import ControlClient
 from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.trust.policy import UNRESTRICTED
 
 _YEAR = 8_760
 _MEMORY = 7e6 / _YEAR
@@ -101,7 +102,7 @@ async def run(*, devices: int, rounds: int, mode: str, directory: Path) -> dict[
     try:
         fleet = FleetProcesses(folder, tree, broker="embedded")
         async with stop_on_exit(fleet):
-            keyring = layout.make_keys(folder, tree, now=unix_ms())
+            keyring = layout.make_keys(folder, tree, now=unix_ms(), policy=UNRESTRICTED)
             port = await fleet.start_broker(keyring)
             ready = zoo.load("digits", 1)
             (folder.path / "model.tflite").write_bytes(ready.data)

@@ -55,7 +55,7 @@ from fleetfed.shared.model.tensors import read_tensors
 from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.envelope import MessageId, digest
-from fleetfed.shared.wire.messages import Plan, Training
+from fleetfed.shared.wire.messages import Mode, Plan, Training
 from fleetfed.shared.wire.selection import is_selected
 from fleetfed.shared.wire.topics import MemberKind
 
@@ -68,7 +68,9 @@ START: Final = 6.0
 PAUSE: Final = 5_000
 """Milliseconds from the close of the last site to the next plan."""
 CONFIG: Final = CoordinatorConfig(identity=Path(), state=Path(), broker=Endpoint(host="localhost"))
-ROUNDS: Final = RoundSettings(fraction=0.3, training=Training(epochs=3, max_steps=20, learning_rate=0.2))
+ROUNDS: Final = RoundSettings(
+    mode=Mode.PLAIN, fraction=0.3, training=Training(epochs=3, max_steps=20, learning_rate=0.2)
+)
 
 Examples = tuple[Floats, NDArray[np.int64]]
 

@@ -283,7 +283,7 @@ def _status_lines(status: dict[str, Any]) -> list[str]:
     ]
     if status.get("clock"):
         lines.append(f"clock      {status['clock']}")
-    lines += [f"warning    {text}" for text in status.get("certificates", [])]
+    lines += [f"warning    {text}" for text in (*status.get("certificates", []), *status.get("policy_gaps", []))]
     for row in status["rounds"][-10:]:
         seconds = max(row["train_ended"] - row["train_started"], 0) / 1000
         lines.append(

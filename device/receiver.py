@@ -19,6 +19,7 @@ from fleetfed.device.modes import SignedPlan
 from fleetfed.device.sync import ChunkArrived, ManifestArrived
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Certificate, Role
+from fleetfed.shared.trust.policy import policy_gaps
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.trust.waiting import RETRYABLE, PendingBroadcasts
 from fleetfed.shared.wire import limits
@@ -77,6 +78,7 @@ class DeviceReceiver:
         self._on_trust_bundle = on_trust_bundle
         self._told_revoked: tuple[int, int] | None = None
         self._waiting = PendingBroadcasts()
+        self._last_plan: Plan | None = None
         self._trust_received = False
 
     def receive(self, topic: str, payload: bytes, now: int, *, retained: bool = False) -> Message | None:
@@ -221,6 +223,13 @@ class DeviceReceiver:
             round=head.header.round, plan=cosign.plan, seal_key=cosign.seal_key, expires=head.header.expires_at
         )
 
+    def policy_gaps(self) -> list[str]:
+        """Return the ways in which the policy allows less privacy than the last accepted plan uses."""
+        plan = self._last_plan
+        if plan is None:
+            return []
+        return policy_gaps(self._verifier.policy, plan.split, plan.privacy.epsilon if plan.privacy else None)
+
     def check_plan(self, signed: SignedPlan, now: int) -> PlanVerdict:
         """Check a verified plan against the pinned policy, and the keys that it names."""
         floor = self._verifier.policy.privacy
@@ -230,6 +239,7 @@ class DeviceReceiver:
                 raise RemoteProtocolError(RejectReason.REVOKED, detail)
             self._verifier.check_plan(signed.plan, now=now)
             signed.mode.privacy.check()
+            self._last_plan = signed.plan
             return PlanVerdict(helper_key=signed.mode.secrecy.check_keys(self._verifier, now), floor=floor)
         except RemoteProtocolError as error:
             undecided = error.reason in RETRYABLE and self._verifier.has_metadata and not self._trust_received

@@ -46,7 +46,6 @@ from fleetfed.shared.fatal import disk_remedy
 from fleetfed.shared.fleet_clock import FleetClock
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.memory import peak_mb, resident_bytes
-from fleetfed.shared.model.step import step_bound
 from fleetfed.shared.mqtt.diagnosis import not_connected
 from fleetfed.shared.mqtt.packets import WillMessage
 from fleetfed.shared.on_demand import POLL, WAIT, IdleWatch, Workload
@@ -175,7 +174,7 @@ class DeviceRuntime:
             store,
             self._sender,
             largest=settings.run.max_model_mib << 20,
-            bound=lambda: step_bound(verifier.policy),
+            policy=lambda: verifier.policy,
             on_rejection=self._count_rejection,
             on_progress=partial(self._report_transfer, "download"),
         )
@@ -790,6 +789,7 @@ class DeviceRuntime:
             "refused_by_broker": self._sender.refused,
             "privacy": privacy(self._machine.spending),
             "trust": self._trust.status(self._clock()),
+            "policy_gaps": self._receiver.policy_gaps(),
             "clock": self._clock.describe(),
             "certificates": self._session.certificates.check(self._certificate),
         }

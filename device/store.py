@@ -42,10 +42,11 @@ from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason
 from fleetfed.shared.files import Disk, add_checksum, lock_directory, strip_checksum, write_atomic
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.patch import apply_patch
-from fleetfed.shared.model.step import StepBound, VersionPath, step_rms
+from fleetfed.shared.model.step import VersionPath, step_bound, step_rms
 from fleetfed.shared.model.tensors import map_file
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.state_directory import check_format
+from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.envelope import KeyId, digest
 from fleetfed.shared.wire.fields import Bytes32, Count, Id
@@ -71,7 +72,6 @@ _LEDGER_LOST: Final = (
     "with an empty state folder"
 )
 _RESTART: Final = "restart the device, which then discards the file"
-_NO_BOUND: Final = StepBound()
 _REPLACEABLE: Final = ("record", "models", "cards", "parts", "answers", "revoked", "revoked-own", "optimizer.bin")
 """What is discarded of a state directory of another format. The ledger stays, and so does the applications' model."""
 
@@ -252,7 +252,7 @@ class DeviceStore:
         *,
         base: HeldModel | None = None,
         patches: tuple[PatchRef, ...] = (),
-        bound: StepBound = _NO_BOUND,
+        policy: Policy = UNRESTRICTED,
     ) -> HeldModel:
         """Apply patches, and make the result the current model.
 
@@ -260,10 +260,10 @@ class DeviceStore:
             manifest: of the version that results.
             base: a model on disk that the patches begin at; None for the downloaded full file.
             patches: the downloaded patches, in order; without any, ``base`` becomes the current model.
-            bound: the policy's limit on the step from one version to the next.
+            policy: limits the step from one version to the next, and changes of the architecture.
 
         Raises:
-            RemoteProtocolError: as `shared.model.patch.apply_patch`; `LARGE_STEP` where ``bound`` is exceeded; or a
+            RemoteProtocolError: as `shared.model.patch.apply_patch`; `LARGE_STEP` where ``policy`` forbids it; or a
                 file does not have the hash that the manifest names.
         """
         if base is None:
@@ -276,8 +276,14 @@ class DeviceStore:
             data, start, card = self.model_path(base).read_bytes(), base.sha256, base.card
         else:
             return self._commit_model(manifest)
-        held = self.models[0].version if self.models else None
-        walk = VersionPath(bound, held=held, files=frozenset(model.sha256 for model in self.models), start=start)
+        held = self._compared_with(card, policy)
+        walk = VersionPath(
+            step_bound(policy),
+            held=held and held.version,
+            files=frozenset(model.sha256 for model in self.models),
+            start=start,
+            statistics=self._card(card).statistics,
+        )
         for patch in patches:
             table = self._card(card).table
             after = apply_patch(data, table, self.downloads.unpack(patch.blob))
@@ -285,6 +291,18 @@ class DeviceStore:
             walk.step(data, after, table, **versions, sha256=patch.target_sha256)
             data = after
         return self._install(data, manifest, walk)
+
+    def _compared_with(self, card: bytes, policy: Policy) -> HeldModel | None:
+        """Return the model from which the step to a file with this card is measured; None for a new architecture.
+
+        Raises:
+            RemoteProtocolError: `LARGE_STEP`: the policy does not allow the change of architecture.
+        """
+        if self.models and self.models[0].card == card:
+            return self.models[0]
+        if self.models and not policy.allows_change_to(card):
+            raise RemoteProtocolError(RejectReason.LARGE_STEP, f"the policy allows no change to card {card.hex()}")
+        return None
 
     def _install(self, data: bytes | bytearray, manifest: Manifest, walk: VersionPath) -> HeldModel:
         if hashlib.sha256(data).digest() != manifest.sha256:
@@ -313,16 +331,16 @@ class DeviceStore:
         self._remove_old_models()
         return model
 
-    def install_release(self, release: Release, *, bound: StepBound = _NO_BOUND) -> None:
+    def install_release(self, release: Release, *, policy: Policy = UNRESTRICTED) -> None:
         """Make a model file of a downloaded release, for `model_path`; call `keep_release` to keep it.
 
         Args:
             release: whose card is on disk.
-            bound: the policy's limit on the step from one version to the next.
+            policy: limits the step from one version to the next, and changes of the architecture.
 
         Raises:
             RemoteProtocolError: the file is corrupt, does not match its card, or is further from the model held than
-                ``bound`` allows.
+                ``policy`` allows.
         """
         data = self.downloads.unpack(release.file)
         what = f"released version {release.version}"
@@ -330,9 +348,10 @@ class DeviceStore:
             raise RemoteProtocolError(RejectReason.BODY_MISMATCH, f"{what}: another SHA-256")
         model = HeldModel(version=release.version, sha256=release.sha256, card=release.card.digest)
         self._check_file(model, data)
-        if bound.largest and self.models and release.sha256 not in bound.models:
-            held = self.models[0]
-            moved = step_rms(map_file(self.model_path(held)), data, self.card(held).table)
+        bound, held = step_bound(policy), self._compared_with(model.card, policy)
+        if bound.largest and held and release.sha256 not in bound.models:
+            card = self.card(held)
+            moved = step_rms(map_file(self.model_path(held)), data, card.table, card.statistics)
             bound.check(moved, versions=abs(held.version - release.version), what=what)
         self._disk.write(self.model_path(model), data)
 

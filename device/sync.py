@@ -26,7 +26,7 @@ from fleetfed.device.mqtt import Sender
 from fleetfed.device.state import HeldModel
 from fleetfed.device.store import DeviceStore
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.model.step import StepBound
+from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.blobs import check_ref
 from fleetfed.shared.wire.download import (
     Action,
@@ -47,7 +47,7 @@ _FIRST_PAUSE: Final = 60_000
 _LONGEST_PAUSE: Final = 3_600_000
 _LARGE_STEP: Final = (
     "the new version is too far from the one held, which stays in use: if the coordinator is to be trusted in this, "
-    "have the policy's owners name the version's file (`fleetfed keys policy set --model`) or raise largest_step"
+    "have the policy's owners run `fleetfed keys policy allow-model` on the version's file"
 )
 
 
@@ -77,7 +77,7 @@ class ModelSync:
         store: holds models, cards and the chunks of a download.
         sender: subscribes to chunks.
         largest: bytes of the largest model file that this device accepts.
-        bound: returns the policy's limit on the step from one version to the next.
+        policy: returns the current policy.
         on_rejection: counts a message or an object that cannot be used.
         on_progress: called while a download takes long; with None at its end.
 
@@ -91,7 +91,7 @@ class ModelSync:
         sender: Sender,
         *,
         largest: int,
-        bound: Callable[[], StepBound],
+        policy: Callable[[], Policy],
         on_rejection: Callable[[RejectReason, str], None],
         on_progress: Callable[[Progress | None], None],
     ) -> None:
@@ -99,7 +99,7 @@ class ModelSync:
         self._store = store
         self._sender = sender
         self._largest = largest
-        self._bound = bound
+        self._policy = policy
         self._on_rejection = on_rejection
         self.releases: tuple[Release, ...] | None = None
         self._release: Release | None = None
@@ -268,7 +268,7 @@ class ModelSync:
                     return None
                 if ref is release.card:
                     self._store.install_card(ref)
-            self._store.install_release(release, bound=self._bound())
+            self._store.install_release(release, policy=self._policy())
         except RemoteProtocolError as error:
             self._on_rejection(error.reason, error.detail)
             self._fetched.clear()
@@ -309,7 +309,7 @@ class ModelSync:
             RemoteProtocolError: an object cannot be used, or the policy forbids the step.
         """
         size = _size(self._chain) + (manifest.full.size if self._base is None else 0)
-        model = self._store.install(manifest, base=self._base, patches=self._chain, bound=self._bound())
+        model = self._store.install(manifest, base=self._base, patches=self._chain, policy=self._policy())
         _log.info("model version %d, %s, from %d bytes", model.version, model.sha256.hex()[:12], size)
 
     def _on_unusable(

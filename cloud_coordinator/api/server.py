@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import warnings
 from collections import defaultdict
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -12,6 +13,7 @@ from fleetfed.cloud_coordinator.api.run import Run
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
 from fleetfed.cloud_coordinator.coordinator.rounds import default_training_time, make_plan
+from fleetfed.cloud_coordinator.coordinator.secure.masked import split_of
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History
 from fleetfed.cloud_coordinator.coordinator.training.own_optimizer import Strategy
@@ -21,14 +23,16 @@ from fleetfed.cloud_coordinator.coordinator.training.step import (
     MeanRule,
     Step,
     first_clips,
+    scaled_down,
     take_step,
 )
 from fleetfed.device.modes import PrivacySpending, SignedPlan
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.blobstore import BlobStore
-from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.secure.box import SealSecret
+from fleetfed.shared.trust.policy import Policy, check_plan
 from fleetfed.shared.wire.defence import Defence, Rule
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import Mode, Outcome, Plan
@@ -49,6 +53,7 @@ class SimulatedServer:
         config: the settings; ``state`` is a temporary folder.
         store, blobs: empty; they hold the privacy account and the noise state.
         strategy: an own server optimizer; None for that of the settings.
+        policy: the limits on plans and steps.
 
     Attributes:
         run: with the newest version; the caller adds the rows of its history.
@@ -56,7 +61,13 @@ class SimulatedServer:
     """
 
     def __init__(
-        self, run: Run, config: CoordinatorConfig, store: CoordinatorStore, blobs: BlobStore, strategy: Strategy | None
+        self,
+        run: Run,
+        config: CoordinatorConfig,
+        store: CoordinatorStore,
+        blobs: BlobStore,
+        strategy: Strategy | None,
+        policy: Policy,
     ) -> None:
         card = run.card
         sizes = [slot.size for slot in card.tensors]
@@ -66,6 +77,7 @@ class SimulatedServer:
         self.run = replace(run, history=list(run.history))
         self.epsilon: float | None = None
         self._config, self._blobs, self._strategy = config, blobs, strategy
+        self._policy, self._has_warned = policy, False
         self._budget = PrivacyBudget(store, blobs, signer=b"")
         self._spending: defaultdict[str, PrivacySpending] = defaultdict(PrivacySpending)
 
@@ -76,7 +88,7 @@ class SimulatedServer:
             seed: of the simulation.
 
         Raises:
-            ConfigError: the settings do not fit the model.
+            ConfigError: the settings do not fit the model, or the policy forbids them.
             PrivacyBudgetError: one more round would exceed the budget.
         """
         settings, history, times = self._config.rounds, self.run.history, self.run.times
@@ -99,6 +111,11 @@ class SimulatedServer:
             plan = self._budget.make_private(plan, settings.privacy, self._clips)
             assert plan.privacy is not None
             self.epsilon = self._budget.spend(plan, plan.privacy)["epsilon"]
+        split = split_of(settings, seal_key=b"", helper=b"\0") if settings.mode is Mode.SPLIT else None
+        try:
+            check_plan(replace(plan, mode=settings.mode, split=split, policy=self._policy.version), self._policy)
+        except RemoteProtocolError as error:
+            raise ConfigError(f"{error.detail}. The argument `policy` changes the policy") from None
         return SignedPlan(plan, drawn)
 
     def debit(self, device: str, signed: SignedPlan) -> str:
@@ -131,7 +148,11 @@ class SimulatedServer:
             robust=rule,
             sums=sums,
             strategy=self._strategy,
+            largest=self._policy.largest_step,
         )
+        if step.scale < 1 and not self._has_warned:
+            self._has_warned = True
+            warnings.warn(f"round {signed.plan.round}: {scaled_down(step.scale)}", stacklevel=6)
         sums.keep_state(None if step.noise is None else self._blobs.put(step.noise.encode())[0])
         sums.forget_state()
         self._clips = step.clips

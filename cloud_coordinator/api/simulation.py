@@ -35,6 +35,7 @@ from fleetfed.shared.dataset import name_columns
 from fleetfed.shared.datasource import DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.metric import Score
+from fleetfed.shared.trust.files import build_policy
 from fleetfed.shared.wire.messages import Mode
 from fleetfed.shared.wire.privacy import Mechanism
 
@@ -55,6 +56,7 @@ def simulate(
     server: str | Mapping[str, Any] | Strategy = "fedavg",
     clips: Mapping[str, Any] | None = None,
     patch: Mapping[str, Any] | None = None,
+    policy: Mapping[str, Any] | None = None,
     combine: Combine | None = None,
     scaffold: bool = False,
     trainer: TrainerFactory | None = None,
@@ -81,6 +83,8 @@ def simulate(
         server: the server optimizer: a name, ``module:factory``, the ``[optimizer]`` table, or an object with
             ``step(mean)``. It sees only the mean, so that a masked fleet can run it too.
         clips, patch: these tables of ``coordinator.toml``.
+        policy: changes to the default policy, such as ``{"same_work": False}``. The policy rejects settings and bounds
+            steps as in a real fleet. ``mode`` and ``minimum_cohort`` count as the owners' choice.
         combine: makes the mean of single updates, ``{id: (weight, delta)}``. Only a simulation can do that, since a
             coordinator never has them. It takes 8 bytes per weight and device.
         scaffold: whether devices correct their gradients by SCAFFOLD's control variates. A real fleet cannot do
@@ -123,6 +127,8 @@ def simulate(
     tables = as_toml({"rounds": table, "optimizer": optimizer, "clips": clips, "patch": patch})
     unused = {"identity": ".", "state": ".", "broker": {"host": "none"}}
     configured = config.build(CoordinatorConfig, unused | tables, where="simulate")
+    chosen = {"modes": [configured.rounds.mode.value], "minimum_cohort": configured.rounds.minimum_cohort}
+    limits = build_policy(chosen | as_toml(policy or {}), where="simulate: policy")
     start, evaluator, sources = as_run(model, seed=seed), None, [device.data for device in devices]
     # All tables are read in the order of the first one.
     start = replace(start, card=name_columns(start.card, sources[0].settings, arrays=sources[0].arrays))
@@ -143,7 +149,7 @@ def simulate(
         call = {
             "first model": fingerprint([start.sha256, len(start.history)]),
             "data": fingerprint([(device.id, device.labels) for device in devices], sources),
-            "settings": fingerprint([tables | {"rounds": table | {"rounds": 0}}, seed, scaffold, functions]),
+            "settings": fingerprint([tables | {"rounds": table | {"rounds": 0}}, seed, scaffold, functions, policy]),
         }
         kept = Checkpoint(Path(checkpoint).expanduser(), call, rounds)
         run, finished = kept.load(start)
@@ -159,7 +165,7 @@ def simulate(
             executor = executor or stack.enter_context(ThreadPoolExecutor(workers))
             executor = dict.fromkeys((device.id for device in devices), executor)
         simulated = SimulatedRounds(
-            server=SimulatedServer(run, configured, store, blobs, strategy),
+            server=SimulatedServer(run, configured, store, blobs, strategy, limits),
             settings=configured.rounds,
             devices=devices,
             executors=executor,
@@ -219,7 +225,8 @@ def _check_enough(settings: RoundSettings, devices: int) -> None:
         ("the minimum of defence", settings.defence.minimum if settings.defence else 0),
     ):
         if devices < needed:
-            raise ConfigError(f"{name} is {needed}, and there are only {devices} devices; lower it, or add devices")
+            plain = ', or set mode="plain"' * (name == "minimum_cohort")
+            raise ConfigError(f"{name} is {needed}, and there are only {devices} devices; add devices, lower it{plain}")
 
 
 def _check_executors(

@@ -51,6 +51,7 @@ from fleetfed.shared.model.patch import DEFAULT_CLIP
 from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.mqtt.config import ConnectionConfig, Endpoint
 from fleetfed.shared.schema import Length, Range
+from fleetfed.shared.trust.policy import MINIMUM_COHORT
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.defence import Defence
 from fleetfed.shared.wire.fields import Fraction, Id
@@ -123,7 +124,8 @@ class RoundSettings:
         statistics_rounds: rounds after its publication in which a model with batch normalization learns the statistics
             of its layers; then they are frozen. More only harm a fleet whose sensors differ. 0 keeps those that the
             model came with, as differential privacy and update_bytes always do.
-        mode: ``plain``, or ``split``: masked updates, which neither gateway nor coordinator can read (docs/privacy.md).
+        mode: ``split`` masks updates, so that neither gateway nor coordinator can read one (docs/privacy.md).
+            ``plain`` needs a policy that allows it.
         minimum_cohort: in split mode, fewest contributors to any sum that is revealed.
         minimum_owners: in split mode, fewest distinct owners among a site's contributors.
         bucket: in split mode, contributors to each of several sums per site, so that a garbage update costs its bucket
@@ -170,8 +172,8 @@ class RoundSettings:
     training: Training = field(default_factory=Training)
     training_for: Annotated[tuple[TrainingFor, ...], Length(0, 32)] = ()
     statistics_rounds: Annotated[int, Range(0, 1000)] = 2
-    mode: Mode = Mode.PLAIN
-    minimum_cohort: Annotated[int, Range(2, limits.MAX_COHORT)] = 5
+    mode: Mode = Mode.SPLIT
+    minimum_cohort: Annotated[int, Range(2, limits.MAX_COHORT)] = MINIMUM_COHORT
     minimum_owners: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
     bucket: Annotated[int, Range(0, limits.MAX_COHORT)] = 0
     minimum_sums: Annotated[int, Range(1, 1000)] = 3

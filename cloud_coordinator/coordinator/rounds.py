@@ -30,6 +30,7 @@ from fleetfed.cloud_coordinator.coordinator.modes import PlainUpdates, add_mode,
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget, PrivacyBudgetError
 from fleetfed.cloud_coordinator.coordinator.publish import PLAN, PLAN_QUARANTINE, RESULTS
 from fleetfed.cloud_coordinator.coordinator.quarantine import QUARANTINE, Quarantine
+from fleetfed.cloud_coordinator.coordinator.secure.masked import split_of
 from fleetfed.cloud_coordinator.coordinator.state import Exchange, Round
 from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import (
@@ -55,6 +56,7 @@ from fleetfed.shared.model.card import INFERENCE, ModelCard
 from fleetfed.shared.monitoring.failures import of_decline, of_rejection
 from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.secure.kdf import KEY_SIZE
+from fleetfed.shared.trust.policy import policy_gaps
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.envelope import Digest, KeyId, MessageKind, parse_head
@@ -62,6 +64,7 @@ from fleetfed.shared.wire.messages import (
     TRAINING_MARGIN,
     Commit,
     Eligibility,
+    Mode,
     Outcome,
     Plan,
     Proposal,
@@ -137,6 +140,13 @@ class Rounds:
         """
         number = self._coordinator.machine.last_round + 1
         self._plan(settings, number=number, now=now, secret=self._new_secret(settings), evaluation=evaluation)
+
+    def policy_gaps(self, settings: RoundSettings) -> list[str]:
+        """Return the ways in which the policy allows less privacy than rounds with these settings use."""
+        split = split_of(settings, seal_key=b"", helper=_ANY_HELPER) if settings.mode is Mode.SPLIT else None
+        # The epsilon that plans state is known only once there is a plan.
+        privacy = self.current.plan.privacy if self.current and settings.privacy else None
+        return policy_gaps(self._coordinator.verifier.policy, split, privacy.epsilon if privacy else None)
 
     def open(self, instruction: events.OpenRound, now: int) -> events.RoundOpened | events.OpenRefused:
         """Sign and store a round's plan, and its secret if it needs one."""

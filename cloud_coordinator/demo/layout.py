@@ -35,6 +35,7 @@ from fleetfed.cloud_coordinator.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.keys.provision import make_trust
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.files import write_atomic
+from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.masking import SEALED_BOX
 
 FLEET: Final = "demo"
@@ -155,13 +156,16 @@ class Folder:
         return value if isinstance(value, dict) else {}
 
 
-def make_keys(folder: Folder, topology: Topology, *, now: int, helper: bool = False, host: str = "") -> Keyring:
+def make_keys(
+    folder: Folder, topology: Topology, *, now: int, policy: Policy | None = None, helper: bool = False, host: str = ""
+) -> Keyring:
     """Create the authority, all identities and the trust metadata of a fleet.
 
     Args:
         folder: folder of the fleet.
         topology: sites, gateways and devices.
         now: unix milliseconds.
+        policy: the first policy; `Policy`'s defaults if None.
         helper: whether the fleet has a helper.
         host: name or address of the broker for other machines; empty if there are none.
     """
@@ -179,7 +183,7 @@ def make_keys(folder: Folder, topology: Topology, *, now: int, helper: bool = Fa
         *(NewMember(id=place.id, role=MemberRole.DEVICE, site=place.site) for place in topology.devices),
     ]
     keyring.issue(members, now=now)
-    make_trust(keyring, now=now)
+    make_trust(keyring, now=now, policy=policy)
     return keyring
 
 

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
+from pathlib import Path
 from typing import Any
 
 from fleetfed.cloud_coordinator.demo.topology import Topology
+from fleetfed.cloud_coordinator.keys.policy import first_policy
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.trust.policy import MINIMUM_COHORT, Policy
 
 
 class Level(StrEnum):
@@ -30,7 +33,7 @@ class DemoPrivacy:
     Attributes:
         level: the chosen level.
         minimum_cohort: smallest number of devices in a revealed sum; 0 in plain mode.
-        note: reason for not using the default mode; empty if it is used.
+        note: warning about small cohorts; empty for none.
     """
 
     level: Level
@@ -42,10 +45,16 @@ class DemoPrivacy:
         """Whether a helper runs."""
         return self.level is Level.HELPER
 
+    def policy(self, model: Path) -> Policy:
+        """Return the policy that enforces the mode and pins the architecture of the .tflite ``model``."""
+        cohort = self.minimum_cohort or MINIMUM_COHORT
+        first = first_policy(model=model, minimum_cohort=cohort, allow_plain=self.level is Level.PLAIN)
+        return replace(first, seed_holders=2 if self.helper else 1)
+
     def rounds(self, tree: Topology) -> Mapping[str, Any]:
         """Return the mode's entries for the coordinator's ``[rounds]``."""
         if self.level is Level.PLAIN:
-            return {}
+            return {"mode": "plain"}
         return {
             "mode": "split",
             "minimum_cohort": self.minimum_cohort,
@@ -76,7 +85,7 @@ def choose(asked: str, tree: Topology, *, fraction: float) -> DemoPrivacy:
     """Choose the mode for a tree.
 
     Args:
-        asked: a `Level`, or empty for masked rounds if they are possible.
+        asked: a `Level`, or empty for masked rounds.
         tree: sites, gateways and devices.
         fraction: share of the devices that a round selects.
 
@@ -88,10 +97,13 @@ def choose(asked: str, tree: Topology, *, fraction: float) -> DemoPrivacy:
     if asked == Level.PLAIN:
         return DemoPrivacy(level=Level.PLAIN)
     if smallest < 2:
-        alone = f"the site {site} has one device, whose sum would be its update"
-        if not asked:
-            return DemoPrivacy(level=Level.PLAIN, note=f"Updates are not masked: {alone}; give more --devices")
-        raise ConfigError(f"--privacy {asked}: {alone}; give at least {2 * len(sites)} devices, or fewer --gateways")
+        raise ConfigError(
+            f"the site {site} has one device, whose sum would be its update. Use at least {2 * len(sites)} devices or "
+            "fewer --gateways, or let gateways read the updates with --privacy plain"
+        )
     # Devices are selected independently: half of the expected number leaves room for chance.
-    minimum = max(2, int(smallest * fraction) if fraction == 1 else int(smallest * fraction / 2))
-    return DemoPrivacy(level=Level(asked or Level.SPLIT), minimum_cohort=minimum)
+    minimum = min(max(2, smallest if fraction == 1 else int(smallest * fraction / 2)), MINIMUM_COHORT)
+    note = f"Warning: the policy allows sums of only {minimum} devices; with larger sites it demands {MINIMUM_COHORT}"
+    return DemoPrivacy(
+        level=Level(asked or Level.SPLIT), minimum_cohort=minimum, note=note * (minimum < MINIMUM_COHORT)
+    )

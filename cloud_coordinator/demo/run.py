@@ -218,16 +218,22 @@ async def _set_up(
 ) -> int:
     """Write every file and start the broker; return its port."""
     folder, tree = fleet.folder, fleet.topology
-    keyring = await asyncio.to_thread(
-        layout.make_keys, folder, tree, helper=private.helper, now=unix_ms(), host=options.host
-    )
-    starting = asyncio.create_task(fleet.start_broker(keyring, host=_EVERYWHERE if options.host else layout.HOST))
-    # The broker starts while the other files are written, so it needs a chance to run.
-    await asyncio.sleep(0)
     card = model.card
     first = folder.role(COORDINATOR) / "model.tflite"
     write_atomic(first, model.data)
     write_atomic(first.with_suffix(".card"), card.encode())
+    keyring = await asyncio.to_thread(
+        layout.make_keys,
+        folder,
+        tree,
+        policy=private.policy(first),
+        helper=private.helper,
+        now=unix_ms(),
+        host=options.host,
+    )
+    starting = asyncio.create_task(fleet.start_broker(keyring, host=_EVERYWHERE if options.host else layout.HOST))
+    # The broker starts while the other files are written, so it needs a chance to run.
+    await asyncio.sleep(0)
     sizes = write_data(split, folder, tree)
     settings = replace(_settings(options, recipe, folder, tree, private), listens=fleet.listens)
     port = await starting

@@ -152,6 +152,11 @@ class Owners:
         return files.parse_policy(self._read(files.POLICY).decode(), where=str(self.directory / files.POLICY))
 
     @property
+    def next_policy(self) -> Policy:
+        """Return the staged policy, or else the one in force."""
+        return files.parse_policy(self._staged_or(files.POLICY).decode())
+
+    @property
     def online_keys(self) -> list[Path]:
         """Return the key files for the coordinator."""
         return sorted((self.directory / "online").glob("*.key"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 
 from fleetfed.cloud_coordinator.keys.keyring import IssuedIdentity, Keyring
@@ -51,13 +52,13 @@ def make_trust(
     Args:
         keyring: key folder of the fleet.
         now: unix milliseconds.
-        policy: the first policy; its version becomes at least 1.
+        policy: the first policy, which becomes version 1; `Policy`'s defaults if None.
         root, targets: required signatures and number of keys.
 
     Raises:
         ConfigError: the fleet has trust metadata already, or a threshold cannot be met.
     """
-    first = policy or Policy(version=1)
+    first = replace(policy or Policy(), version=1)
     owners = Owners.create(trust_folder(keyring), online_of(keyring), now=now, policy=first, root=root, targets=targets)
     provision_identities(keyring, owners, keyring.members)
     return owners

@@ -1,17 +1,19 @@
 """The distance between two versions' weights, and the policy's limit on it (`largest_step`).
 
-The bound is a root mean square over all trainable values. It holds for every step of a chain of patches, and for the
+The bound is a root mean square over all values. The moving statistics of normalization layers count as unmoved,
+because the data alone decide their size. The bound holds for every step of a chain of patches, and for the
 whole way from the version held: over n versions at most n times the bound, which is the triangle inequality. Versions
 count as steps up to `MOST_STEPS`: the signer of manifests chooses their numbers, and one number far ahead must
 not buy a model without relation to the one before.
 
-What the owners vouch for by name (`Policy.models`) is a start of its own: a rollback, another architecture, a model
-that was trained elsewhere. Without a bound (0), or on a device that holds nothing yet, every version is taken.
+A rollback skips as many version numbers as its distance needs. The bound does not apply to a file that the owners name
+(`Policy.models`), to another architecture that they allow, or on a device that has no model yet.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from dataclasses import dataclass
 from typing import Final
 
@@ -44,6 +46,10 @@ class StepBound:
     largest: float = 0.0
     models: frozenset[bytes] = frozenset()
 
+    def versions_for(self, moved: float) -> int:
+        """Return the fewest version numbers, up to `MOST_STEPS`, that a step of this root mean square must span."""
+        return next((n for n in range(1, MOST_STEPS) if not self.largest or moved <= self.largest * n), MOST_STEPS)
+
     def check(self, moved: float, *, versions: int, what: str) -> None:
         """Refuse a step that is too large.
 
@@ -71,12 +77,13 @@ def step_bound(policy: Policy) -> StepBound:
     return StepBound(policy.largest_step, frozenset(policy.models))
 
 
-def step_rms(before: Data, after: Data, table: WeightTable) -> float:
+def step_rms(before: Data, after: Data, table: WeightTable, statistics: Collection[int] = ()) -> float:
     """Measure how far the weights moved between two files.
 
     Args:
         before, after: whole model files.
         table: where the weights are, in both.
+        statistics: indices of the tensors that are moving statistics.
 
     Returns:
         Root mean square over all values, in float64; NaN where a value of either file is not finite.
@@ -90,12 +97,13 @@ def step_rms(before: Data, after: Data, table: WeightTable) -> float:
         raise RemoteProtocolError(RejectReason.LARGE_STEP, "more than its weights differs from the model before")
     total = 0.0
     with np.errstate(over="ignore", invalid="ignore"):
-        for slot in table.tensors:
+        for index, slot in enumerate(table.tensors):
             old, new = _values(before, slot.offset, slot.size), _values(after, slot.offset, slot.size)
             for at in range(0, slot.size, _AT_ONCE):
                 change = new[at : at + _AT_ONCE].astype(np.float64)
                 change -= old[at : at + _AT_ONCE]
-                total += float(np.dot(change, change))
+                # Unlike a skip, the factor 0 keeps NaN and infinity.
+                total += float(np.dot(change, change)) * (index not in statistics)
     return math.sqrt(total / table.parameters) if math.isfinite(total) else math.nan
 
 
@@ -107,9 +115,19 @@ class VersionPath:
         held: newest version that the member has; None for none, which bounds nothing.
         files: SHA-256 of the files that it has.
         start: SHA-256 of the file that the way begins at.
+        statistics: as for `step_rms`.
     """
 
-    def __init__(self, bound: StepBound, *, held: int | None, files: frozenset[bytes], start: bytes) -> None:
+    def __init__(
+        self,
+        bound: StepBound,
+        *,
+        held: int | None,
+        files: frozenset[bytes],
+        start: bytes,
+        statistics: Collection[int] = (),
+    ) -> None:
+        self._statistics = statistics
         self._bound = bound
         self._held = held if bound.largest else None
         self._good = files | bound.models
@@ -133,7 +151,7 @@ class VersionPath:
         if sha256 in self._good:
             self._anchored = True
         elif self._anchored or base >= self._held:
-            moved = step_rms(before, after, table)
+            moved = step_rms(before, after, table, self._statistics)
             self._bound.check(moved, versions=target - base, what=f"version {target}")
 
     def needs_whole(self, version: int, sha256: bytes) -> bool:
@@ -162,7 +180,7 @@ class VersionPath:
         assert self._held is not None
         if before_layout != table.layout_hash():
             raise RemoteProtocolError(RejectReason.LARGE_STEP, "its tensors are not those of the model before")
-        moved = step_rms(before, after, table)
+        moved = step_rms(before, after, table, self._statistics)
         self._bound.check(moved, versions=version - self._held, what=f"version {version}")
 
 

@@ -48,9 +48,14 @@ def parse_policy(text: str, *, where: str = POLICY) -> Policy:
     Raises:
         ConfigError: with the file, the key and what to do.
     """
-    table = _table(text, where)
-    cards = _hashes(table.pop("cards", []), f"{where}: cards", "--card")
-    models = _hashes(table.pop("models", []), f"{where}: models", "--model")
+    return build_policy(_table(text, where), where=where)
+
+
+def build_policy(table: dict[str, Any], *, where: str) -> Policy:
+    """Build a policy from parsed TOML, as `parse_policy` does."""
+    table = dict(table)
+    cards = _hashes(table.pop("cards", []), f"{where}: cards")
+    models = _hashes(table.pop("models", []), f"{where}: models")
     return dataclasses.replace(config.build(Policy, table, where=where), cards=cards, models=models)
 
 
@@ -89,9 +94,9 @@ def render_authorities(listed: dict[str, Authority]) -> str:
     return "\n".join(lines)
 
 
-def _hashes(found: Any, where: str, option: str) -> tuple[bytes, ...]:
+def _hashes(found: Any, where: str) -> tuple[bytes, ...]:
     if not isinstance(found, list) or not all(isinstance(each, str) and len(each) == 64 for each in found):
-        raise ConfigError(f"{where}: expected hashes of 64 hex digits; `fleetfed keys policy set {option}` adds one")
+        raise ConfigError(f"{where}: expected hashes of 64 hex digits; `fleetfed keys policy allow-model` adds one")
     if len(found) > _MOST_HASHES:
         raise ConfigError(f"{where}: at most {_MOST_HASHES}; leave out what no device needs any more")
     try:

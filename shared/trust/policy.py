@@ -6,18 +6,30 @@ coordinator can stop the fleet, but cannot tell its devices "this round: plain",
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import Annotated, Final
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.fields import Bytes32, Count
-from fleetfed.shared.wire.masking import HYBRID, SEALED_BOX
+from fleetfed.shared.wire.masking import HYBRID, SEALED_BOX, Split
 from fleetfed.shared.wire.messages import Mode, Plan
 from fleetfed.shared.wire.privacy import Mechanism
 
-_SAME_WORK: Final = "The policy allows it with same_work = false, which lets the coordinator isolate one update"
+MINIMUM_COHORT: Final = 5
+"""Default of the fewest devices in a masked sum, for the policy and for the rounds."""
+
+
+class OtherCards(StrEnum):
+    """Which architectures may run in addition to those in `Policy.cards`."""
+
+    NONE = "none"
+    FIRST = "first"
+    """The one that a coordinator or device gets while it has no model: trust on first use."""
+    ANY = "any"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -42,7 +54,7 @@ class PrivacyFloor:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
-    """The owners' limits on every plan. The defaults allow everything that the software can do.
+    """The owners' limits on every plan. The defaults enforce secure aggregation.
 
     Attributes:
         version: grows with every policy; a plan names the one it was made under.
@@ -59,85 +71,141 @@ class Policy:
         minimum_examples: with ``same_work`` or ``privacy``, the largest ``minimum_examples`` of a plan. Whether a
             device takes part reveals that it has so many.
         privacy: what a plan must promise; None for nothing.
-        cards: BLAKE2b-256 of the model cards (architectures) that devices may run; empty for any.
+        cards: BLAKE2b-256 of the model cards (architectures) that devices may run.
+        other_cards: which other architectures they may run.
         largest_step: largest root mean square by which one version's weights may differ from the one before, which
-            bounds what a coordinator can plant in a model to read devices ("trap weights"); 0 for no bound. How it is
-            judged is in `shared.model.step`.
+            bounds what a coordinator can plant in a model to read devices ("trap weights"); 0 for no bound. The
+            coordinator scales a larger step of a round down. `shared.model.step` has the details.
         models: SHA-256 of model files that the owners vouch for: ``largest_step`` does not bind the step to them.
     """
 
     version: Count = 0
-    modes: Annotated[tuple[Mode, ...], Length(1, 8)] = tuple(Mode)
+    modes: Annotated[tuple[Mode, ...], Length(1, 8)] = (Mode.SPLIT,)
     suites: Annotated[tuple[int, ...], Length(1, 8)] = (SEALED_BOX, HYBRID)
     seed_holders: Annotated[int, Range(1, 2)] = 1
-    minimum_cohort: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
+    minimum_cohort: Annotated[int, Range(1, limits.MAX_COHORT)] = MINIMUM_COHORT
     minimum_owners: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
     minimum_lane_bits: Annotated[int, Range(4, 64)] = 4
     maximum_bits: Annotated[int, Range(2, 16)] = 16
     weight_cap: Annotated[int, Range(1, 2**31 - 1)] = 2**31 - 1
-    same_work: bool = False
+    same_work: bool = True
     minimum_examples: Annotated[int, Range(1, 1e12)] = 1
     privacy: PrivacyFloor | None = None
     cards: Annotated[tuple[Bytes32, ...], Length(0, 1000)] = field(default_factory=tuple)
-    largest_step: Annotated[float, Range(0.0, 1e6)] = 0.0
+    other_cards: OtherCards = OtherCards.FIRST
+    largest_step: Annotated[float, Range(0.0, 1e6)] = 0.25
     models: Annotated[tuple[Bytes32, ...], Length(0, 1000)] = field(default_factory=tuple)
 
     def allows_card(self, digest: bytes) -> bool:
-        """Return whether devices may run models whose published card has this digest."""
-        return not self.cards or digest in self.cards
+        """Return whether the card with this digest may run as a member's first or current architecture."""
+        return digest in self.cards or self.other_cards is not OtherCards.NONE
+
+    def allows_change_to(self, digest: bytes) -> bool:
+        """Return whether the card with this digest may replace another architecture."""
+        return digest in self.cards or self.other_cards is OtherCards.ANY
+
+
+UNRESTRICTED: Final = Policy(
+    modes=tuple(Mode), minimum_cohort=1, same_work=False, other_cards=OtherCards.ANY, largest_step=0.0
+)
+"""The policy that allows every plan and model. It applies to a member without trust metadata."""
+
+_ISOLATES: Final = "the coordinator can isolate one device's update"
+_READS: Final = "gateways can read every update"
+_SMALL_SUMS: Final = "sums hide each update among fewer others"
+_COLLUDES: Final = "a gateway and the coordinator together can read updates"
+_QUANTUM: Final = "a quantum computer could open recorded traffic"
+_DOMINATES: Final = "one device can dominate or overflow a sum"
+_WEAKER_DP: Final = "the model can reveal more about each device"
 
 
 def check_plan(plan: Plan, policy: Policy) -> None:
-    """Refuse a plan that is weaker than the policy.
+    """Reject a plan that is weaker than the policy.
 
     Raises:
-        RemoteProtocolError: `BELOW_POLICY`, naming the first rule that it breaks.
+        RemoteProtocolError: `BELOW_POLICY`. It names the first violation, the setting of the policy that would allow
+            it, and what that gives up.
     """
-    for broken in _broken(plan, policy):
-        raise RemoteProtocolError(RejectReason.BELOW_POLICY, broken)
-
-
-def _broken(plan: Plan, policy: Policy) -> list[str]:
-    found = []
-
-    def need(holds: bool, what: str) -> None:
+    if plan.policy < policy.version:
+        detail = f"made under policy {plan.policy}, in force is {policy.version}"
+        raise RemoteProtocolError(RejectReason.BELOW_POLICY, detail)
+    for holds, found, setting, cost in _rules(plan, policy):
         if not holds:
-            found.append(what)
+            detail = f"{found}. The policy allows it with {setting}, but then {cost}"
+            raise RemoteProtocolError(RejectReason.BELOW_POLICY, detail)
 
-    need(plan.policy >= policy.version, f"made under policy {plan.policy}, in force is {policy.version}")
-    need(plan.mode in policy.modes, f"mode {plan.mode} is not allowed")
+
+def _rules(plan: Plan, policy: Policy) -> Iterator[tuple[bool, str, str, str]]:
+    """Yield for each rule whether it holds, what the plan has, the setting that allows that, and its cost."""
     quantization, split, privacy, floor = plan.quantization, plan.split, plan.privacy, policy.privacy
-    need(quantization.lane_bits >= policy.minimum_lane_bits, f"lanes of {quantization.lane_bits} bits")
-    need(quantization.bits <= policy.maximum_bits, f"symbols of {quantization.bits} bits")
-    need(quantization.weight_cap <= policy.weight_cap, f"weights up to {quantization.weight_cap}")
+
+    def least(name: str, found: float, bound: float, cost: str) -> tuple[bool, str, str, str]:
+        return found >= bound, f"{name} is {found}, expected at least {bound}", f"{name}={found}", cost
+
+    def most(name: str, found: float, bound: float, cost: str) -> tuple[bool, str, str, str]:
+        return found <= bound, f"{name} is {found}, expected at most {bound}", f"{name}={found}", cost
+
+    cost = _READS if plan.mode is Mode.PLAIN else "gateways cannot check single updates"
+    yield plan.mode in policy.modes, f"mode {plan.mode} is not allowed", "modes=plain,split", cost
+    yield least("minimum_lane_bits", quantization.lane_bits, policy.minimum_lane_bits, _DOMINATES)
+    yield most("maximum_bits", quantization.bits, policy.maximum_bits, _DOMINATES)
+    yield most("weight_cap", quantization.weight_cap, policy.weight_cap, _DOMINATES)
     if plan.mode is Mode.SPLIT and split is not None:
-        need(split.suite in policy.suites, f"suite {split.suite}")
-        need(bool(split.helper) or policy.seed_holders == 1, "one seed holder where two are due")
-        need(split.minimum_cohort >= policy.minimum_cohort, f"cohorts from {split.minimum_cohort}")
-        need(split.minimum_owners >= policy.minimum_owners, f"owners from {split.minimum_owners}")
-        need(split.bucket == 0 or split.bucket >= split.minimum_cohort, f"buckets of {split.bucket}")
+        yield split.suite in policy.suites, f"suite {split.suite} is not allowed", "suites=1,3", _QUANTUM
+        yield least("seed_holders", 2 if split.helper else 1, policy.seed_holders, _COLLUDES)
+        yield least("minimum_cohort", split.minimum_cohort, policy.minimum_cohort, _SMALL_SUMS)
+        yield least("minimum_owners", split.minimum_owners, policy.minimum_owners, _SMALL_SUMS)
+        if 0 < split.bucket < split.minimum_cohort:
+            raise RemoteProtocolError(RejectReason.BELOW_POLICY, f"buckets of {split.bucket} are below minimum_cohort")
     if policy.same_work:
-        need(not plan.training_for, f"training_for lets some devices train differently. {_SAME_WORK}")
-        need(not plan.training.keep_state, f"keep_state carries a device's earlier gradients over. {_SAME_WORK}")
-        need(not quantization.error_feedback, f"error_feedback carries a device's earlier updates over. {_SAME_WORK}")
-        need(plan.survey is None or not plan.survey.compare, f"only some devices can compare releases. {_SAME_WORK}")
+        for differs, found in (
+            (plan.training_for, "training_for lets some devices train differently"),
+            (plan.training.keep_state, "keep_state carries a device's earlier gradients over"),
+            (quantization.error_feedback, "error_feedback carries a device's earlier updates over"),
+            (plan.survey is not None and plan.survey.compare, "only some devices can compare releases"),
+        ):
+            yield not differs, found, "same_work=false", _ISOLATES
     if policy.same_work or floor is not None:
-        need(
-            plan.eligibility.minimum_examples <= policy.minimum_examples,
-            f"minimum_examples is {plan.eligibility.minimum_examples}, and the policy's minimum_examples allows "
-            f"{policy.minimum_examples}. A higher one lets the coordinator learn how many examples each device has",
-        )
+        counts = "the coordinator can learn how many examples each device has"
+        yield most("minimum_examples", plan.eligibility.minimum_examples, policy.minimum_examples, counts)
     if floor is not None:
-        if privacy is None:
-            need(False, "no differential privacy")
-        else:
-            need(privacy.mechanism in floor.mechanisms, f"mechanism {privacy.mechanism}")
-            need(privacy.noise_multiplier >= floor.noise_multiplier, f"noise multiplier {privacy.noise_multiplier:g}")
-            need(
-                privacy.max_participations <= floor.max_participations,
-                f"{privacy.max_participations} participations",
-            )
-            need(privacy.min_separation >= floor.min_separation, f"separation {privacy.min_separation}")
-            need(privacy.epsilon <= floor.max_epsilon, f"epsilon {privacy.epsilon:g}")
-            need(privacy.delta <= floor.max_delta, f"delta {privacy.delta:g}")
-    return found
+        yield privacy is not None, "no differential privacy", "privacy=none", _WEAKER_DP
+    if floor is not None and privacy is not None:
+        listed = f"privacy.mechanisms={','.join((*floor.mechanisms, privacy.mechanism))}"
+        yield privacy.mechanism in floor.mechanisms, f"mechanism {privacy.mechanism} is not allowed", listed, _WEAKER_DP
+        yield least("privacy.noise_multiplier", privacy.noise_multiplier, floor.noise_multiplier, _WEAKER_DP)
+        yield most("privacy.max_participations", privacy.max_participations, floor.max_participations, _WEAKER_DP)
+        yield least("privacy.min_separation", privacy.min_separation, floor.min_separation, _WEAKER_DP)
+        yield most("privacy.max_epsilon", privacy.epsilon, floor.max_epsilon, _WEAKER_DP)
+        yield most("privacy.max_delta", privacy.delta, floor.max_delta, _WEAKER_DP)
+
+
+def policy_gaps(policy: Policy, split: Split | None, epsilon: float | None) -> list[str]:
+    """Return one warning for each way in which the policy allows less privacy than the rounds use.
+
+    Args:
+        policy: the current policy.
+        split: the masking of the rounds; None for plain rounds.
+        epsilon: the differential privacy that they promise; None for none.
+    """
+    found: list[tuple[bool, str, str]] = []
+    if split is not None:
+        cohort, owners = split.minimum_cohort, split.minimum_owners
+        found += [
+            (Mode.PLAIN in policy.modes, "plain rounds", "modes=split"),
+            (policy.minimum_cohort < cohort, "smaller cohorts", f"minimum_cohort={cohort}"),
+            (policy.minimum_owners < owners, "cohorts of fewer owners", f"minimum_owners={owners}"),
+            (bool(split.helper) and policy.seed_holders == 1, "rounds without the helper", "seed_holders=2"),
+            (split.suite == HYBRID and SEALED_BOX in policy.suites, "keys without ML-KEM", f"suites={HYBRID}"),
+            (not policy.same_work, "plans that single a device out", "same_work=true"),
+            (policy.other_cards is OtherCards.ANY, "any architecture", "other_cards=first"),
+            (not policy.largest_step, "any weights", f"largest_step={Policy().largest_step}"),
+        ]
+    if epsilon is not None:
+        weaker = policy.privacy is None or policy.privacy.max_epsilon > epsilon
+        found.append((weaker, "less differential privacy", f"privacy.max_epsilon={epsilon}"))
+    return [
+        f"the policy allows {what}; `fleetfed keys policy set {setting}` forbids that"
+        for is_gap, what, setting in found
+        if is_gap
+    ]

@@ -20,7 +20,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import certificates
 from fleetfed.shared.trust.certificates import Certificate, Role
 from fleetfed.shared.trust.keys import signature_is_good
-from fleetfed.shared.trust.policy import Policy, check_plan
+from fleetfed.shared.trust.policy import UNRESTRICTED, Policy, check_plan
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import (
     MAX_EXTENSION,
@@ -91,7 +91,7 @@ class Trust:
         issued: when the timestamp was signed.
     """
 
-    policy: Policy = field(default_factory=Policy)
+    policy: Policy = UNRESTRICTED
     authorities: tuple[Authority, ...] = ()
     coordinators: frozenset[KeyId] = frozenset()
     directory: Directory | None = None
@@ -135,7 +135,7 @@ class Verifier:
         self._revocations = Revocations(version=1)
         self._revoked: frozenset[int] = frozenset()
         self._have_list = False
-        self.policy = Policy()
+        self.policy = UNRESTRICTED
         self._trust: Trust | None = None
         self.expiry_lead: Callable[[], int] = lambda: 0
 

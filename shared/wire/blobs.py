@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from fleetfed.shared.errors import LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.compression import compress, decompress
+from fleetfed.shared.wire.compression import compress, decompress, store
 from fleetfed.shared.wire.envelope import digest
 from fleetfed.shared.wire.messages import BlobRef
 
@@ -64,6 +64,11 @@ def make_publishable(raw: bytes, *, level: int = 9, chunk: int = limits.CHUNK_DA
     if not 0 < len(raw) <= limits.MAX_BLOB:
         raise LocalProtocolError(f"an object of {len(raw)} bytes; 1 to {limits.MAX_BLOB} are allowed")
     return wrap(compress(raw, level=level), raw_size=len(raw), chunk=chunk)
+
+
+def publishable_card(raw: bytes) -> Publishable:
+    """Cut a model card without compressing it: policies name its digest, which must not depend on zstd's version."""
+    return wrap(store(raw), raw_size=len(raw))
 
 
 def wrap(data: bytes, *, raw_size: int, chunk: int = limits.CHUNK_DATA) -> Publishable:

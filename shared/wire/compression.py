@@ -51,6 +51,16 @@ def max_compressed(size: int) -> int:
     return size + (size >> 8) + 64
 
 
+def store(raw: bytes) -> bytes:
+    """Return a zstd frame of raw blocks (RFC 8878, section 3.1.1): equal data always give equal bytes."""
+    # The descriptor says: one segment, and a content size of four bytes.
+    frame, most = [zstandard.FRAME_HEADER, b"\xa0", len(raw).to_bytes(4, "little")], zstandard.BLOCKSIZE_MAX
+    for at in range(0, len(raw), most):
+        block = raw[at : at + most]
+        frame += [(len(block) << 3 | (at + most >= len(raw))).to_bytes(3, "little"), block]
+    return b"".join(frame)
+
+
 def decompress(frame: bytes | bytearray | memoryview, *, size: int) -> bytes:
     """Return the ``size`` bytes that the frame holds, using memory of O(size) for any claim of the frame.
 

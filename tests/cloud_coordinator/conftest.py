@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleetfed_testing.cloud import Fleet, ScriptedGateway, World
+from fleetfed_testing.cloud import Fleet, ScriptedGateway, World, plain_rounds
 from fleetfed_testing.masked_cloud import MaskedGateway, ScriptedHelper
 from fleetfed_testing.open_round import NORTH, SOUTH, Open
 
@@ -18,7 +18,7 @@ from fleetfed.shared.wire.messages import Mode
 @pytest.fixture
 def round_settings() -> RoundSettings:
     """The settings of `world`; a test file may have its own."""
-    return RoundSettings(weight_cap=50, start_when=3)
+    return plain_rounds(weight_cap=50, start_when=3)
 
 
 @pytest.fixture
@@ -46,7 +46,7 @@ async def opened(tmp_path: Path) -> AsyncIterator[Callable[..., Any]]:
         settings: dict[str, Any] = {"mode": Mode.SPLIT, "minimum_cohort": 3, "weight_cap": 50, "start_when": 14}
         fleet = Fleet()
         fleet.owners |= owners or {}
-        world = World(tmp_path / str(len(made)), fleet=fleet, rounds=RoundSettings(**{**settings, **changes}))
+        world = World(tmp_path / str(len(made)), fleet=fleet, rounds=plain_rounds(**{**settings, **changes}))
         made.append(world)
         north, south = MaskedGateway(fleet, "north", NORTH), MaskedGateway(fleet, "south", SOUTH)
         helper = ScriptedHelper(fleet)

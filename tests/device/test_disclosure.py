@@ -18,7 +18,7 @@ from fleetfed.device.modes import PrivacySpending
 from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.model.table import write_weights
-from fleetfed.shared.trust.policy import Policy, PrivacyFloor
+from fleetfed.shared.trust.policy import UNRESTRICTED, Policy, PrivacyFloor
 from fleetfed.shared.wire.messages import Decline, DeclineReason, Life, Plan, Presence, Release
 from fleetfed.shared.wire.telemetry import Telemetry
 from fleetfed.shared.wire.topics import Broadcast, Direction, MemberKind, Verb, verbs
@@ -62,11 +62,11 @@ def test_every_field_that_can_treat_devices_differently_is_classified() -> None:
 @pytest.mark.parametrize(
     ("policy", "spending", "allowed"),
     [
-        (Policy(), PrivacySpending(), Disclosure.CONTENT),
-        (Policy(same_work=True), PrivacySpending(), Disclosure.AMOUNT),
-        (Policy(privacy=PrivacyFloor()), PrivacySpending(), Disclosure.PARTICIPATION),
-        (Policy(), PrivacySpending(most=10), Disclosure.PARTICIPATION),
-        (Policy(), PrivacySpending(participations=1), Disclosure.PARTICIPATION),
+        (UNRESTRICTED, PrivacySpending(), Disclosure.CONTENT),
+        (replace(UNRESTRICTED, same_work=True), PrivacySpending(), Disclosure.AMOUNT),
+        (replace(UNRESTRICTED, privacy=PrivacyFloor()), PrivacySpending(), Disclosure.PARTICIPATION),
+        (UNRESTRICTED, PrivacySpending(most=10), Disclosure.PARTICIPATION),
+        (UNRESTRICTED, PrivacySpending(participations=1), Disclosure.PARTICIPATION),
     ],
 )
 def test_policy_and_ledger_decide_what_is_said(policy: Policy, spending: PrivacySpending, allowed: Disclosure) -> None:
@@ -84,7 +84,11 @@ def test_policy_and_ledger_decide_what_is_said(policy: Policy, spending: Privacy
 
 @pytest.mark.parametrize(
     ("policy", "told"),
-    [(Policy(), "model_worse"), (Policy(same_work=True), ""), (Policy(privacy=PrivacyFloor()), "")],
+    [
+        (UNRESTRICTED, "model_worse"),
+        (replace(UNRESTRICTED, same_work=True), ""),
+        (replace(UNRESTRICTED, privacy=PrivacyFloor()), ""),
+    ],
     ids=["no limits", "same work", "privacy floor"],
 )
 def test_published_models_ask_a_device_nothing_about_its_labels(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import os
+from dataclasses import replace
 from typing import Any
 from unittest import mock
 
@@ -28,7 +29,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure import hybrid, split
 from fleetfed.shared.secure.box import Recipient
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.policy import Policy, PrivacyFloor
+from fleetfed.shared.trust.policy import UNRESTRICTED, Policy, PrivacyFloor
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.envelope import Digest, MessageKind
 from fleetfed.shared.wire.masking import HYBRID, Cosign
@@ -87,11 +88,11 @@ def test_a_good_split_plan_brings_the_helpers_key() -> None:
 @pytest.mark.parametrize(
     ("policy", "changes", "rule"),
     [
-        (Policy(modes=(Mode.SPLIT,)), {"mode": Mode.PLAIN, "split": None}, "mode plain is not allowed"),
-        (Policy(minimum_cohort=5), {}, "cohorts from 2"),
-        (Policy(minimum_owners=2), {}, "owners from 1"),
-        (Policy(seed_holders=2), {}, "one seed holder where two are due"),
-        (Policy(version=3), {"policy": 2}, "made under policy 2, in force is 3"),
+        (replace(UNRESTRICTED, modes=(Mode.SPLIT,)), {"mode": Mode.PLAIN, "split": None}, "mode plain is not allowed"),
+        (replace(UNRESTRICTED, minimum_cohort=5), {}, "cohorts from 2"),
+        (replace(UNRESTRICTED, minimum_owners=2), {}, "owners from 1"),
+        (replace(UNRESTRICTED, seed_holders=2), {}, "one seed holder where two are due"),
+        (replace(UNRESTRICTED, version=3), {"policy": 2}, "made under policy 2, in force is 3"),
     ],
 )
 def test_a_plan_below_the_policy_says_which_rule_it_breaks(policy: Policy, changes: dict[str, Any], rule: str) -> None:
@@ -101,7 +102,7 @@ def test_a_plan_below_the_policy_says_which_rule_it_breaks(policy: Policy, chang
 
 def test_the_policys_privacy_floor_comes_with_the_verdict() -> None:
     floor = PrivacyFloor(max_participations=4)
-    assert judged(plan(), Policy(privacy=floor)).floor == floor
+    assert judged(plan(), replace(UNRESTRICTED, privacy=floor)).floor == floor
 
 
 @pytest.mark.parametrize("changes", [{"split": None}, {"mode": Mode.PLAIN}])
@@ -121,12 +122,12 @@ def test_a_promise_of_privacy_that_cannot_be_kept() -> None:
 def test_a_suite_that_nobody_here_knows() -> None:
     asked = plan(split=SITE.block(suite=9))
     assert judged(asked).reason is RejectReason.BELOW_POLICY
-    assert judged(asked, Policy(suites=(1, 9))).reason is RejectReason.UNKNOWN_SUITE
+    assert judged(asked, replace(UNRESTRICTED, suites=(1, 9))).reason is RejectReason.UNKNOWN_SUITE
 
 
 def test_a_plan_that_falls_back_to_a_suite_which_the_owners_forbid() -> None:
     """A thief of the coordinator's key orders seals that a quantum computer could open later."""
-    only_hybrid = Policy(suites=(HYBRID,))
+    only_hybrid = replace(UNRESTRICTED, suites=(HYBRID,))
     verdict = judged(plan(), only_hybrid)
     assert (verdict.reason, verdict.detail) == (RejectReason.BELOW_POLICY, "suite 1")
     assert judged(plan(HELPED_HYBRID), only_hybrid) == PlanVerdict(helper_key=HELPED_HYBRID.helper_secret.public)

@@ -27,7 +27,7 @@ from fleetfed.device.trainer import make_trainer
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.messages import DeclineReason, Mode
 from fleetfed.shared.wire.topics import Broadcast
 
@@ -193,7 +193,7 @@ def test_it_believes_coordinators_once_the_owners_name_them_and_heeds_a_new_poli
     site.publish_plan(1)
     site.gateway.wait(lambda: len(site.gateway.updates) == 1)
     # A policy that comes while it runs: the same plan would be too weak now.
-    site.owners.policy = Policy(version=2, modes=(Mode.SPLIT,))
+    site.owners.policy = replace(UNRESTRICTED, version=2, modes=(Mode.SPLIT,))
     site.owners.next("targets")
     site.publish_trust()
     site.wait_status(lambda status: status["trust"]["policy"] == 2)
@@ -238,13 +238,13 @@ def test_a_plan_that_comes_before_the_trust_metadata_waits_for_it(site: Site) ->
 
 
 def test_a_plan_that_only_an_older_policy_forbids_waits_for_the_newer_one(site: Site) -> None:
-    site.owners.policy = Policy(version=1, modes=(Mode.SPLIT,))
+    site.owners.policy = replace(UNRESTRICTED, version=1, modes=(Mode.SPLIT,))
     site.device = replace(site.device, bundle=site.owners.bundle())
     site.start()
     site.publish_model()
     site.wait_status(lambda status: status["model_version"] == 1)
     site.publish_plan(1, policy=2)
-    site.owners.policy = Policy(version=2)
+    site.owners.policy = replace(UNRESTRICTED, version=2)
     site.owners.next("targets")
     site.publish_trust()
     site.gateway.wait(lambda: len(site.gateway.updates) == 1)

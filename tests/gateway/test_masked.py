@@ -23,7 +23,7 @@ from fleetfed.gateway.state import GatewayMachine
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.errors import RejectReason, StorageError
 from fleetfed.shared.secure.split import body_size
-from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.envelope import MessageKind, parse_head
 from fleetfed.shared.wire.masking import HYBRID, SEALED_BOX, Cosign
 from fleetfed.shared.wire.messages import Life, Mode, Reveal
@@ -431,7 +431,7 @@ async def test_large_rounds_are_opened_and_revealed_off_the_loop(fleet: SignedFl
 
 
 async def test_a_plan_below_the_policy_is_not_passed_on(gateway: GatewayHarness) -> None:
-    gateway.verifier.policy = Policy(modes=(Mode.SPLIT,), minimum_cohort=5)
+    gateway.verifier.policy = replace(UNRESTRICTED, modes=(Mode.SPLIT,), minimum_cohort=5)
     before = gateway.facts()
     gateway.open_round(1)
     gateway.open_round(2, split=gateway.fleet.split(minimum_cohort=4))

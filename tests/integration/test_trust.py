@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ from fleetfed_testing.waiting import PATIENCE
 from fleetfed.cloud_coordinator.coordinator.control.errors import RefusedError
 from fleetfed.cloud_coordinator.keys.owners import Owners
 from fleetfed.shared.clock import unix_ms
-from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
 from fleetfed.shared.wire.messages import Command, Mode
 
 
@@ -42,7 +43,7 @@ async def test_a_policy_reaches_every_tier_and_outlives_whoever_is_killed(tmp_pa
         assert (await fleet.finished())["outcome"] == "committed"
         await under(fleet, 1, (*gateways, *fleet.devices))
 
-        await publish(fleet, Policy(minimum_lane_bits=8))
+        await publish(fleet, replace(UNRESTRICTED, minimum_lane_bits=8))
         await under(fleet, 2, fleet.devices)
         for name in (*gateways, fleet.devices[0], "coordinator"):
             await fleet.kill(name)
@@ -53,7 +54,7 @@ async def test_a_policy_reaches_every_tier_and_outlives_whoever_is_killed(tmp_pa
         await under(fleet, 2, (*gateways, *fleet.devices))
 
         # A policy that the coordinator's settings do not keep: it says so itself, and nobody is asked for an update.
-        await publish(fleet, Policy(modes=(Mode.SPLIT,)))
+        await publish(fleet, replace(UNRESTRICTED, modes=(Mode.SPLIT,)))
         await under(fleet, 3, fleet.devices)
         with pytest.raises(RefusedError, match="policy"):
             await fleet.begin()

@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import pytest
 from fleetfed_testing.brokers import Embedded
-from fleetfed_testing.cloud import Fleet, ScriptedGateway, World, write_model
+from fleetfed_testing.cloud import Fleet, ScriptedGateway, World, plain_rounds, write_model
 from fleetfed_testing.masked_cloud import MaskedGateway
 from fleetfed_testing.private_cloud import PrivateGateway
 from fleetfed_testing.scraping import complete, get, parsed, scrape
@@ -75,7 +75,7 @@ async def told(world: World, gateway: ScriptedGateway, **census: Any) -> None:
 
 
 async def test_a_round_that_made_a_version(worlds: Callable[..., World]) -> None:
-    world = worlds(rounds=RoundSettings(rounds=2, weight_cap=50, target=0.01, interval=5.0))
+    world = worlds(rounds=plain_rounds(rounds=2, weight_cap=50, target=0.01, interval=5.0))
     north = ScriptedGateway(world.fleet, "north", ["d0", "d1", "d2"])
     south = ScriptedGateway(world.fleet, "south", ["d3", "d4"])
     await world.join(north, south)
@@ -125,7 +125,7 @@ async def test_sites_beyond_the_bound_are_one(worlds: Callable[..., World], monk
 
 
 async def test_rounds_that_came_to_nothing(worlds: Callable[..., World]) -> None:
-    world = worlds(rounds=RoundSettings(quorum_minimum=3, weight_cap=50))
+    world = worlds(rounds=plain_rounds(quorum_minimum=3, weight_cap=50))
     gateway = ScriptedGateway(world.fleet, "north", ["d0", "d1", "d2"])
     await world.join(gateway)
     plan, plan_hash, ring = world.plan()
@@ -185,7 +185,7 @@ async def test_masked_sums_that_were_revealed_and_that_failed(worlds: Callable[.
 async def test_what_privacy_has_cost(worlds: Callable[..., World]) -> None:
     pytest.importorskip("dp_accounting")
     privacy = PrivacySettings(noise_multiplier=20.0, participations=10, clip=1.0, epsilon=8.0)
-    world = worlds(rounds=RoundSettings(weighting=Weighting.UNIFORM, cohort_cap=20, privacy=privacy, interval=5.0))
+    world = worlds(rounds=plain_rounds(weighting=Weighting.UNIFORM, cohort_cap=20, privacy=privacy, interval=5.0))
     assert look(world).value("fleetfed_privacy_epsilon") == 0
     assert look(world).value("fleetfed_privacy_epsilon_limit") == 8.0
     gateway = PrivateGateway(world.fleet, "north", [f"d{number}" for number in range(8)])
@@ -199,7 +199,7 @@ async def test_what_privacy_has_cost(worlds: Callable[..., World]) -> None:
 
 
 async def test_everything_in_the_catalog_is_shown(worlds: Callable[..., World]) -> None:
-    world = worlds(rounds=RoundSettings(rounds=1, weight_cap=50, target=0.01))
+    world = worlds(rounds=plain_rounds(rounds=1, weight_cap=50, target=0.01))
     gateway = ScriptedGateway(world.fleet, "north", ["d0", "d1"])
     await world.join(gateway)
     await told(world, gateway, round=1, expected=2, answered=2)

@@ -54,10 +54,10 @@ from typing import Any
 from unittest import mock
 
 import numpy.random  # noqa: F401 - it binds a function of `secrets` as it is imported, which must not be a world's
-from fleetfed_testing.cloud import write_model
+from fleetfed_testing.cloud import plain_rounds, write_model
 from fleetfed_testing.signed_fleet import SignedFleet
 
-from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, ModelConfig, RoundSettings
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, ModelConfig
 from fleetfed.cloud_coordinator.coordinator.state import State
 from fleetfed.cloud_coordinator.helper.config import HelperConfig
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint, RunConfig
@@ -172,7 +172,7 @@ class World:
         fleet, root, loop = self.fleet, self.root, self.loop
         cloud, west = (Endpoint(host="localhost", port=port, tls=False) for port in (CLOUD, WEST))
         fleet.identity("c-main", Role.COORDINATOR, "_").save(root / "c-main")
-        rounds = RoundSettings(deadline=DEADLINE / 1000, expires=EXPIRES / 1000, weight_cap=50, **self.setting.rounds)
+        rounds = plain_rounds(deadline=DEADLINE / 1000, expires=EXPIRES / 1000, weight_cap=50, **self.setting.rounds)
         config = CoordinatorConfig(
             identity=root / "c-main",
             state=root / "c-main" / "state",

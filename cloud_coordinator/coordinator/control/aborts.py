@@ -128,7 +128,8 @@ def why_no_plan(error: RemoteProtocolError) -> str:
         case RejectReason.BELOW_POLICY:
             return (
                 f"the settings are below the fleet's pinned policy, so every device would decline the plan: "
-                f"{error.detail}. Change them with `fleetfed round start`, or have the owners sign another policy"
+                f"{error.detail}. Change the settings with `fleetfed round start`, or the policy with "
+                "`fleetfed keys policy set`"
             )
         case RejectReason.STALE_TRUST:
             return f"the trust metadata has expired ({error.detail}); sign and publish it again"

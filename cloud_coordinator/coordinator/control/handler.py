@@ -43,6 +43,7 @@ from fleetfed.cloud_coordinator.coordinator.publish import Outgoing
 from fleetfed.cloud_coordinator.coordinator.service import READING, Coordinator
 from fleetfed.cloud_coordinator.coordinator.state import State
 from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY, Origin, VersionRecord
+from fleetfed.cloud_coordinator.coordinator.training.step import scaled_down
 from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 from fleetfed.shared import config
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
@@ -463,7 +464,7 @@ class CommandHandler:
         }
 
     def _status(self) -> dict[str, Any]:
-        status = self._coordinator.status()
+        status, newest = self._coordinator.status(), self._coordinator.newest()
         fleet, machine = self._coordinator.fleet.summary(), self._coordinator.machine
         return {
             **self._summary(),
@@ -483,7 +484,9 @@ class CommandHandler:
                 *filter(None, [self._coordinator.surveys.drift.warning, machine.evaluation_refused]),
                 *releases.warnings(self._coordinator),
                 *self._coordinator.doubts.warnings(machine.last_round),
+                *([scaled_down(scale)] if (scale := newest and newest.metrics.get("step_scale")) else []),
             ],
+            "policy_gaps": self._coordinator.rounds.policy_gaps(machine.run.settings),
             "next_round": status.next_round,
             "evaluating": bool(machine.run.evaluation),
             "settings": _plain(machine.run.settings),
@@ -658,8 +661,8 @@ async def _in_thread(make: Callable[[], T]) -> T:
     except RemoteProtocolError as error:
         raise CommandError(
             error.reason.value,
-            f"{error.detail}: devices would reject it; have the policy's owners name its file first "
-            "(`fleetfed keys policy set --model`), or raise largest_step",
+            f"{error.detail}: devices would reject it; the owners allow it with "
+            "`fleetfed keys policy allow-model FILE --config operator.toml`",
         ) from error
     except StorageError as error:
         # Nothing was acknowledged yet, so the coordinator can go on. If it ended, every repeated request would end it

@@ -67,15 +67,19 @@ def mask_plan(plan: Plan, settings: RoundSettings, secret: SealSecret, helper: b
         secret: of the round.
         helper: a helper's signed key, for rounds that need one.
     """
-    split = Split(
-        suite=secret.suite,
-        seal_key=secret.public,
+    return replace(plan, mode=Mode.SPLIT, split=split_of(settings, seal_key=secret.public, helper=helper))
+
+
+def split_of(settings: RoundSettings, *, seal_key: bytes, helper: bytes) -> Split:
+    """Return the masking that the settings ask for, with the coordinator's public key and a helper's signed key."""
+    return Split(
+        suite=settings.suite,
+        seal_key=seal_key,
         helper=helper if settings.seed_holders > 1 else b"",
         minimum_cohort=settings.minimum_cohort,
         minimum_owners=settings.minimum_owners,
         bucket=settings.bucket,
     )
-    return replace(plan, mode=Mode.SPLIT, split=split)
 
 
 @dataclass(slots=True, kw_only=True)

@@ -15,6 +15,7 @@ import struct
 import sys
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from functools import partial
 from statistics import median_low
 from typing import Annotated, Any, Final, Protocol, assert_never
 
@@ -34,6 +35,7 @@ from fleetfed.shared.aggregate.scheme import Scheme, derive_scheme
 from fleetfed.shared.errors import FleetFedError, StorageError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.patch import PatchResult, Weights, make_patch
+from fleetfed.shared.model.step import step_rms
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.messages import Plan
@@ -395,6 +397,7 @@ class ExactSums:
 
 
 _EXACT: Final = ExactSums()
+_MARGIN: Final = 0.95
 _TINY: Final = 1024
 _TINY_BITS: Final = 8
 """Fewest bits in the patches of a model with up to `_TINY` weights. At 4 bits a single weight moves by twice its step
@@ -410,6 +413,8 @@ class Step:
         state: the server's state after it.
         clips: of the next plan.
         meta: the devices' summed reports.
+        moved: root mean square of the change of the weights (`step_rms`).
+        scale: factor by which the step was scaled down to the policy's ``largest_step``; 1 if it was not.
         noise: the noise state for the next round; None unless its noise is correlated.
     """
 
@@ -417,6 +422,8 @@ class Step:
     state: ServerState
     clips: ClipState
     meta: MetaSum
+    moved: float
+    scale: float
     noise: MatrixState | None = None
 
 
@@ -453,6 +460,7 @@ def take_step(
     robust: MeanRule | None = None,
     sums: ExactSums = _EXACT,
     strategy: Strategy | None = None,
+    largest: float = 0.0,
 ) -> Step:
     """Make the next version.
 
@@ -467,6 +475,7 @@ def take_step(
         robust: combines the sums that ``total`` was made of; None for their plain mean.
         sums: what may be used of the total.
         strategy: a server optimizer in place of that of the settings.
+        largest: the policy's ``largest_step``, to which a larger step is scaled down; 0 for no bound.
 
     Raises:
         StepError: the sum is impossible, or the optimizer leaves the finite numbers.
@@ -486,17 +495,22 @@ def take_step(
             optimizer.restore(state.optimizer)
         step = _step(vector, optimizer, card)
         moments = optimizer.state()
-        patched = make_patch(
-            base,
-            step,
-            card.table,
-            residual=state.residual,
+        patch = partial(
+            make_patch,
             bits=max(config.patch.bits, _TINY_BITS) if plan.dimension <= _TINY else config.patch.bits,
             clip=config.patch.clip,
             level=config.patch.level or None,
             kinds=card.kinds,
             frozen=not plan.training.live_statistics,
         )
+        patched, scale = patch(base, step, card.table, residual=state.residual), 1.0
+        # The bound applies to the patched file, so rounding may need another pass.
+        while (moved := step_rms(base, patched.file, card.table, card.statistics)) > largest > 0:
+            scale *= _MARGIN * largest / moved
+            factors = [1.0 if i in card.statistics else scale for i in range(len(card.tensors))]
+            patched = patch(base, step * np.repeat(factors, [slot.size for slot in card.tensors]), card.table)
+        if not math.isfinite(moved):
+            raise ValueError("the new weights would not be finite: lower the learning rate")
         after = sums.next_clips(clips, meta, plan, config.clips, card)
     except StorageError:
         raise
@@ -507,7 +521,17 @@ def take_step(
         state=ServerState(name=name, optimizer=moments, residual=patched.residual),
         clips=after,
         meta=meta,
+        moved=moved,
+        scale=scale,
         noise=usable.state,
+    )
+
+
+def scaled_down(scale: float) -> str:
+    """Return the warning for a step that was scaled down."""
+    return (
+        f"the step was scaled by {scale:.2g} to fit the policy's largest_step. If that goes on, lower the learning "
+        "rate, standardize the data, or raise largest_step"
     )
 
 

@@ -18,8 +18,8 @@ from fleetfed.cloud_coordinator.coordinator.training.robust import RobustRule
 from fleetfed.cloud_coordinator.coordinator.training.step import (
     ExactSums,
     ServerState,
-    StepError,
     first_clips,
+    scaled_down,
     take_step,
 )
 from fleetfed.shared.aggregate.accumulator import PartialSum
@@ -31,9 +31,9 @@ from fleetfed.shared.model.file_patch import make_file_patch
 from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.model.step import step_bound, step_rms
 from fleetfed.shared.model.table import WeightTable, read_weights
-from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED, OtherCards, Policy
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.blobs import make_publishable
+from fleetfed.shared.wire.blobs import make_publishable, publishable_card
 from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Plan, Release
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class Versions:
         recent: Sequence[VersionRecord] = (),
         *,
         evaluator: AnyEvaluator | None = None,
-        policy: Callable[[], Policy] = Policy,
+        policy: Callable[[], Policy] = lambda: UNRESTRICTED,
     ) -> None:
         if config.optimizer.factory:
             # A wrong name is reported at the start, and not after the fleet has trained.
@@ -145,7 +145,7 @@ class Versions:
                 the policy does not allow its card.
             RemoteProtocolError: `LARGE_STEP`: devices would reject it because of the policy's ``largest_step``.
         """
-        self.check_card(make_publishable(source.encoded_card).ref, source.card.name)
+        self.check_card(publishable_card(source.encoded_card).ref, source.card.name)
         return self._with_patch(self._whole(source, self.recent[0].version if self.recent else 0, now), source.patch)
 
     def check_card(self, card: BlobRef, name: str) -> None:
@@ -154,10 +154,11 @@ class Versions:
         Raises:
             ConfigError: it does not.
         """
-        if not self._policy().allows_card(card.digest):
+        policy, changes = self._policy(), bool(self.recent) and self.recent[0].card_ref.digest != card.digest
+        if not (policy.allows_change_to if changes else policy.allows_card)(card.digest):
             raise ConfigError(
-                f"the fleet's policy does not allow the architecture of model {name}, so devices would reject it. Have "
-                f"the owners allow it: `fleetfed keys policy set policy.toml --card {card.digest.hex()}`"
+                f"the fleet's policy does not allow the architecture of model {name}, so devices would reject it. The "
+                "owners allow it with `fleetfed keys policy allow-model FILE --config operator.toml`"
             )
 
     def of_fleet(self, source: SourceModel, parent: int, now: int) -> VersionRecord:
@@ -191,7 +192,7 @@ class Versions:
             weights = read_weights(source.file, source.card.table)
             clips = first_clips(weights, sizes, self._config.clips, source.card.statistics)
             full = make_publishable(source.file, level=_FILE_LEVEL)
-            card = make_publishable(source.encoded_card)
+            card = publishable_card(source.encoded_card)
         except (ValueError, LocalProtocolError) as error:
             raise ConfigError(f"model {source.card.name}: {error}") from error
         file, card_name, *_ = self._blobs.put(source.file, source.encoded_card, full.data, card.data)
@@ -222,7 +223,7 @@ class Versions:
             raise ConfigError(f"the file of version {source.version} is no longer kept; see storage.keep_versions")
         full = make_publishable(self._blobs.get(source.file), level=_FILE_LEVEL)
         # The card as it was published is gone if another architecture came in between.
-        card = make_publishable(self._blobs.get(source.card))
+        card = publishable_card(self._blobs.get(source.card))
         self.check_card(card.ref, source.name)
         self._blobs.put(full.data, card.data)
         parent = self.recent[0].version
@@ -248,19 +249,23 @@ class Versions:
         newest = self.recent[0] if self.recent else None
         if newest is None or newest.file is None or record.file is None:
             return record
-        bound, what = step_bound(self._policy()), f"version {record.version}"
-        bounded = bound.largest and record.sha256 != newest.sha256 and record.sha256 not in bound.models
-        if bounded and self.card(newest).layout != self.card(record).layout:
-            raise RemoteProtocolError(RejectReason.LARGE_STEP, f"{what}: its tensors are not those of the model before")
+        policy, what = self._policy(), f"version {record.version}"
+        bound, is_rollback = step_bound(policy), record.origin is Origin.ROLLBACK
+        bounded = bound.largest and record.sha256 not in bound.models
         # Devices can apply patches only while the model card stays the same.
-        if not bounded and record.card != newest.card:
+        if record.card != newest.card:
+            # Otherwise a detour over another architecture would lead to any weights.
+            if bounded and not is_rollback and policy.other_cards is not OtherCards.ANY:
+                raise RemoteProtocolError(RejectReason.LARGE_STEP, f"{what}: the policy does not name its weights")
             return record
-        before, after, table = self._blobs.get(newest.file), self._blobs.get(record.file), self.card(record).table
+        before, after, card = self._blobs.get(newest.file), self._blobs.get(record.file), self.card(record)
         if bounded:
-            bound.check(step_rms(before, after, table), versions=record.version - newest.version, what=what)
-        if record.card != newest.card or record.full_ref is None:
-            return record
-        if not _leads(patch, before, after, table):
+            moved = step_rms(before, after, card.table, card.statistics)
+            if is_rollback:
+                record = replace(record, version=newest.version + bound.versions_for(moved))
+            bound.check(moved, versions=record.version - newest.version, what=what)
+        assert record.full_ref is not None
+        if not _leads(patch, before, after, card.table):
             patch = make_file_patch(before, after)
         made = make_publishable(patch, level=_PATCH_LEVEL)
         if made.ref.size > _WORTHWHILE * record.full_ref.size:
@@ -282,7 +287,7 @@ class Versions:
             self._blobs.put(whole.data)
             file = whole.ref
         if not self._blobs.has(card.digest):
-            published = make_publishable(self._blobs.get(record.card))
+            published = publishable_card(self._blobs.get(record.card))
             self._blobs.put(published.data)
             card = published.ref
         return Release(version=record.version, sha256=record.sha256, card=card, file=file, decided=0)
@@ -301,8 +306,7 @@ class Versions:
             sums: what may be used of the total.
 
         Raises:
-            StepError: no version can be made of the sum, or devices would reject it because of the policy's
-                ``largest_step``.
+            StepError: no version can be made of the sum.
             StorageError: an object is missing or damaged, or cannot be written.
         """
         base, blobs = self.recent[0], self._blobs
@@ -318,17 +322,8 @@ class Versions:
             config=self._config,
             robust=robust,
             sums=sums,
+            largest=self._policy().largest_step,
         )
-        moved = step_rms(file, step.patched.file, card.table)
-        if not math.isfinite(moved):
-            raise StepError("the new weights would not be finite: lower the learning rate")
-        try:
-            step_bound(self._policy()).check(moved, versions=1, what=f"version {number}")
-        except RemoteProtocolError as error:
-            raise StepError(
-                f"{error}: devices would reject it. Lower the learning rate, or have the policy's owners raise "
-                "largest_step"
-            ) from error
         metrics: dict[str, float] = {}
         if self.evaluator is not None:
             try:
@@ -336,7 +331,10 @@ class Versions:
             except ConfigError as error:
                 # A problem with the validation set must not discard the fleet's training.
                 _log.error("version %d was not evaluated: %s", number, error)
-        metrics["step"] = moved
+        metrics["step"] = step.moved
+        if step.scale < 1:
+            metrics["step_scale"] = step.scale
+            _log.warning("version %d: %s", number, scaled_down(step.scale))
         if step.meta.training_loss is not None:
             metrics["training_loss"] = step.meta.training_loss
         patch = make_publishable(step.patched.patch, level=_PATCH_LEVEL)

@@ -37,17 +37,16 @@ file = "{model}"               # its card is beside it with the suffix .card
 rounds = 20                    # versions to make; 0 for no limit
 # target = 0.95                # stop at this accuracy
 # interval = 0.0               # seconds between two rounds
-start_when = 1                 # devices that must be ready before a round opens
+start_when = {cohort:<17} # devices that must be ready before a round opens
 # fraction = 1.0               # share of the devices in each round
-# minimum_examples = 1
 # labels = {{ ward = "3" }}      # only devices with these labels
 # quorum_fraction = 0.8        # share of the expected devices that closes a gateway's round
 # quorum_minimum = 1           # fewest devices for a new version
 deadline = 600.0               # seconds until gateways close a round
 expires = 900.0                # seconds until the coordinator closes it
 # weighting = "examples"       # or "uniform"
-# mode = "split"               # masked: no gateway can read an update; default "plain"
-# minimum_cohort = 5           # fewest devices in such a sum
+mode = "split"                 # secure aggregation; "plain" needs a policy that allows it
+minimum_cohort = {cohort:<13} # fewest devices of a site in a masked sum; at least the policy's
 # update_bytes = 100_000       # largest masked update; needs few bits in [clips] and momentum in [optimizer]
 
 [rounds.training]
@@ -56,7 +55,7 @@ optimizer = "sgd"              # or "adam", "adamw", "nadam"
 learning_rate = 0.05
 # momentum = 0.9
 # proximal = 0.0               # FedProx
-# keep_state = true            # let devices keep their optimizer's state between rounds
+# keep_state = true            # devices keep their optimizer's state; needs same_work = false in the policy
 
 # [optimizer]
 # name = "momentum"            # of the mean update, on the server; default "fedavg", which applies it unchanged
@@ -98,8 +97,9 @@ def init(config: Path, identity: str, host: str, port: int, model: str, as_json:
     operator = config.with_name("operator.toml")
     if config.exists():
         raise CommandFailedError(f"{config} exists; it is not overwritten")
+    cohort = _minimum_cohort(config.parent / identity)
     config.parent.mkdir(parents=True, exist_ok=True)
-    config.write_text(TEMPLATE.format(identity=identity, host=host, port=port, model=model))
+    config.write_text(TEMPLATE.format(identity=identity, host=host, port=port, model=model, cohort=cohort))
     CoordinatorConfig.load(config)
     files = [config]
     if not operator.exists():
@@ -115,6 +115,19 @@ def init(config: Path, identity: str, host: str, port: int, model: str, as_json:
     for path in files:
         print(path)
     print(f"\nNext: edit {config}, then: fleetfed coordinator run --config {config}")
+
+
+def _minimum_cohort(identity: Path) -> int:
+    """Return the smallest cohort that the policy in an identity folder allows; the default if there is none yet."""
+    from fleetfed.shared.trust import files, policy
+    from fleetfed.shared.trust.identity import Identity
+    from fleetfed.shared.wire import codec
+    from fleetfed.shared.wire.trust import MAX_BUNDLE, TrustBundle
+
+    if not identity.is_dir() or not (bundle := Identity.load(identity).bundle):
+        return policy.MINIMUM_COHORT
+    text = codec.decode(TrustBundle, bundle, limit=MAX_BUNDLE).files[files.POLICY].decode()
+    return max(2, files.parse_policy(text).minimum_cohort)
 
 
 @coordinator.command(epilog=output.example("fleetfed coordinator run --config coordinator.toml"))

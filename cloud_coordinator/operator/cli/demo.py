@@ -82,7 +82,7 @@ from fleetfed.shared.metric import Score
     "--privacy",
     type=click.Choice([level.value for level in Level]),
     help="plain: gateways read updates; split: neither they nor the coordinator can; helper: not even both together.  "
-    "[default: split where every gateway has two devices]",
+    "[default: split]",
 )
 @click.option(
     "--metrics", is_flag=True, help="Open metrics endpoints for Prometheus, except on devices, and list them."

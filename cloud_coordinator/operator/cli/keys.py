@@ -12,6 +12,7 @@ from fleetfed.cloud_coordinator.keys.keyring import DEFAULT_DAYS, IssuedIdentity
 from fleetfed.cloud_coordinator.keys.memberlist import COLUMNS, read_members
 from fleetfed.cloud_coordinator.keys.owners import MissingSignatures
 from fleetfed.cloud_coordinator.keys.pki import CRL_DAYS, BrokerPort, MemberRole
+from fleetfed.cloud_coordinator.keys.policy import first_policy
 from fleetfed.cloud_coordinator.keys.provision import make_trust, update_trust
 from fleetfed.cloud_coordinator.operator.cli import keys_policy, keys_trust, output
 from fleetfed.cloud_coordinator.operator.cli.keys_trust import dir_option
@@ -19,6 +20,8 @@ from fleetfed.cloud_coordinator.operator.cli.options import operator_option
 from fleetfed.shared import config
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.trust.policy import MINIMUM_COHORT
+from fleetfed.shared.wire import limits
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -53,14 +56,46 @@ def _keys_option(name: str, text: str) -> Callable[[F], F]:
     return click.option(name, callback=_threshold, default="2/3", metavar="K/N", show_default=True, help=text)
 
 
-@keys.command(epilog=output.example("fleetfed keys init --fleet demo --dir keys"))
+@keys.command(
+    epilog=output.example(
+        "fleetfed keys init --fleet demo --dir keys", "fleetfed keys init --fleet lab --minimum-cohort 3"
+    )
+)
 @click.option("--fleet", required=True, help="Name of the fleet; part of every topic.")
+@click.option(
+    "--model",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="The .tflite whose architecture is pinned.  [default: the first one that is published]",
+)
+@click.option(
+    "--minimum-cohort",
+    type=click.IntRange(2, limits.MAX_COHORT),
+    default=MINIMUM_COHORT,
+    show_default=True,
+    help="Fewest devices in a masked sum. Every site needs at least this many.",
+)
+@click.option(
+    "--allow-plain", is_flag=True, help="Allow rounds without secure aggregation: gateways can then read updates."
+)
 @_keys_option("--root-keys", "Required signatures and number of root keys.")
 @_keys_option("--targets-keys", "Required signatures and number of targets keys.")
 @dir_option
 @output.json_option
-def init(fleet: str, root_keys: tuple[int, int], targets_keys: tuple[int, int], directory: Path, as_json: bool) -> None:
-    """Create the fleet's authority, its trust metadata, its TLS authority, a coordinator and a first operator."""
+def init(
+    fleet: str,
+    model: Path | None,
+    minimum_cohort: int,
+    allow_plain: bool,
+    root_keys: tuple[int, int],
+    targets_keys: tuple[int, int],
+    directory: Path,
+    as_json: bool,
+) -> None:
+    """Create the fleet's authority, its trust metadata, its TLS authority, a coordinator and a first operator.
+
+    The first policy enforces secure aggregation. `fleetfed keys policy` shows and changes it.
+    """
+    first = first_policy(model=model, minimum_cohort=minimum_cohort, allow_plain=allow_plain)
     keyring = Keyring.create(directory, fleet, now=unix_ms())
     members = keyring.issue(
         [
@@ -69,7 +104,7 @@ def init(fleet: str, root_keys: tuple[int, int], targets_keys: tuple[int, int], 
         ],
         now=unix_ms(),
     )
-    owners = make_trust(keyring, now=unix_ms(), root=root_keys, targets=targets_keys)
+    owners = make_trust(keyring, now=unix_ms(), policy=first, root=root_keys, targets=targets_keys)
     if as_json:
         output.print_json(
             {
@@ -82,6 +117,8 @@ def init(fleet: str, root_keys: tuple[int, int], targets_keys: tuple[int, int], 
         return
     print(f"Fleet {fleet}: its authority is in {directory}. Back it up, and keep it off every device.")
     _table(members)
+    rounds = "plain rounds, in which gateways read updates, and" if allow_plain else "only"
+    print(f"\nThe policy allows {rounds} masked sums of {minimum_cohort} or more devices of one site.")
     print(f"\n{len(owners.offline_keys)} offline keys are in {owners.offline_keys[0].parent}, without passphrases.")
     print(
         "Move each to a medium of its own, kept by another person, and leave none on this machine:\n"

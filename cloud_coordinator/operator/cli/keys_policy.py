@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
 
+from fleetfed.cloud_coordinator.keys.keyring import Keyring
+from fleetfed.cloud_coordinator.keys.owners import Owners
+from fleetfed.cloud_coordinator.keys.policy import with_model, with_settings
+from fleetfed.cloud_coordinator.keys.provision import provision_identities
 from fleetfed.cloud_coordinator.operator.cli import output
 from fleetfed.cloud_coordinator.operator.cli.keys_trust import dir_option, finish, key_option, open_owners
+from fleetfed.cloud_coordinator.operator.cli.options import operator_option
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust import files
@@ -16,7 +23,7 @@ from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.policy import Policy
 
 
-@click.group(epilog=output.example("fleetfed keys policy show > policy.toml", "fleetfed keys policy set policy.toml"))
+@click.group(epilog=output.example("fleetfed keys policy show", "fleetfed keys policy set minimum_cohort=20"))
 def policy() -> None:
     """Show or change the limits on every plan."""
 
@@ -33,72 +40,73 @@ def show(directory: Path, as_json: bool) -> None:
         print(files.render_policy(owners.policy), end="")
 
 
+_publish_option = operator_option("the policy is published as soon as it has enough signatures")
+
+
 @policy.command(
     name="set",
     epilog=output.example(
-        "fleetfed keys policy set policy.toml", "fleetfed keys policy set policy.toml --key targets-1.key"
+        "fleetfed keys policy set minimum_cohort=20 privacy.max_epsilon=8",
+        "fleetfed keys policy set modes=plain,split --key targets-1.key --config operator.toml",
+        "fleetfed keys policy set policy.toml",
     ),
 )
-@click.argument("file", type=click.Path(path_type=Path, dir_okay=False, exists=True))
-@click.option(
-    "--card",
-    "cards",
-    multiple=True,
-    help="Digest (hex) of a model card to allow beside those in the file; `fleetfed model show` names it.",
-)
-@click.option(
-    "--model",
-    "models",
-    multiple=True,
-    help="SHA-256 (hex) of a model to allow beside those in the file, without the limit of largest_step.",
-)
+@click.argument("changes", nargs=-1, required=True, metavar="NAME=VALUE... | FILE")
 @key_option
+@_publish_option
 @dir_option
 @output.json_option
 def set_(
-    file: Path,
-    cards: tuple[str, ...],
-    models: tuple[str, ...],
-    keys: tuple[Path, ...],
-    directory: Path,
-    as_json: bool,
+    changes: tuple[str, ...], keys: tuple[Path, ...], operator: Path | None, directory: Path, as_json: bool
 ) -> None:
-    """Make FILE the next policy, with the next version number, and sign it with the targets keys at hand.
+    """Change settings of the policy, or replace it with FILE, and sign it with the available keys.
 
-    Before you ask for more than before, see to it that the coordinator's settings keep it: devices refuse weaker plans.
-
-    largest_step bounds, as a root mean square over all weights, how far one version may be from the one before; 0 for
-    no bound. To choose it, let rounds run and take three times the largest `step` that `fleetfed model list --json`
-    shows: too low, and the coordinator pauses before a step that devices would refuse; too high, and a stolen
-    coordinator key can plant more. A model that was not made by a round (published, or rolled back further than the
-    bound) needs its SHA-256 in `models` first.
+    `fleetfed keys policy show` lists the settings, and docs/trust.md says what each protects. Devices reject plans that
+    are weaker than the policy, so raise the coordinator's settings first.
     """
     keyring, owners = open_owners(directory)
-    try:
-        wanted = files.parse_policy(file.read_text("utf-8-sig"), where=str(file))
-        wanted = dataclasses.replace(
-            wanted,
-            cards=(*wanted.cards, *(_hash(each, "--card") for each in cards)),
-            models=(*wanted.models, *(_hash(each, "--model") for each in models)),
-        )
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{file}: {error}") from error
-    if _same(wanted, owners.policy):
-        raise ConfigError(f"{file}: this is the policy in force already")
-    owners.stage_targets(now=unix_ms(), policy=wanted)
-    missing = owners.sign([SigningKey.load(path) for path in keys])
-    finish(keyring, owners, missing, as_json, policy=owners.policy.version + (1 if missing else 0))
+    if len(changes) == 1 and "=" not in changes[0]:
+        try:
+            wanted = files.parse_policy(Path(changes[0]).read_text("utf-8-sig"), where=changes[0])
+        except (OSError, UnicodeDecodeError) as error:
+            raise ConfigError(f"cannot read {changes[0]}: {error}. Give a policy file, or NAME=VALUE") from error
+    else:
+        wanted = with_settings(owners.next_policy, changes)
+    _sign(keyring, owners, wanted, keys, operator, as_json)
 
 
-def _same(one: Policy, other: Policy) -> bool:
-    return dataclasses.replace(one, version=0) == dataclasses.replace(other, version=0)
+@policy.command(epilog=output.example("fleetfed keys policy allow-model cnn.tflite --config operator.toml"))
+@click.argument("models", nargs=-1, required=True, metavar="FILE...", type=click.Path(path_type=Path, dir_okay=False))
+@key_option
+@_publish_option
+@dir_option
+@output.json_option
+def allow_model(
+    models: tuple[Path, ...], keys: tuple[Path, ...], operator: Path | None, directory: Path, as_json: bool
+) -> None:
+    """Allow a new architecture, or weights that were trained elsewhere, and sign that with the available keys.
+
+    FILE is a .tflite with its .card next to it. A model file is a program that runs on every device: allow only files
+    that you built. The command names the keys that must still sign.
+    """
+    keyring, owners = open_owners(directory)
+    _sign(keyring, owners, functools.reduce(with_model, models, owners.next_policy), keys, operator, as_json)
 
 
-def _hash(text: str, option: str) -> bytes:
-    try:
-        digest = bytes.fromhex(text)
-    except ValueError:
-        digest = b""
-    if len(digest) != 32:
-        raise ConfigError(f"{option} {text}: expected 64 hex digits")
-    return digest
+def _sign(
+    keyring: Keyring, owners: Owners, wanted: Policy, keys: Sequence[Path], operator: Path | None, as_json: bool
+) -> None:
+    """Stage and sign a policy, and publish it once it is complete; repeating this changes nothing."""
+    from fleetfed.cloud_coordinator.operator.delivery import deliver_bundle
+
+    signers, staged = [SigningKey.load(path) for path in keys], owners.next_policy
+    changed = dataclasses.replace(wanted, version=staged.version) != staged
+    if changed:
+        owners.stage_targets(now=unix_ms(), policy=wanted)
+    missing = owners.sign(signers)
+    if operator is not None and not missing:
+        # If the coordinator cannot be reached, it finds the policy in its identity folder.
+        provision_identities(keyring, owners, keyring.members)
+        deliver_bundle(operator, owners.bundle())
+    published = operator is not None and not missing
+    finish(keyring, owners, missing, as_json, published=published, policy=owners.next_policy.version, changed=changed)

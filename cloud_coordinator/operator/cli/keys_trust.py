@@ -57,12 +57,12 @@ def finish(keyring: Keyring, owners: Owners, missing: Sequence[MissingSignatures
         output.print_json({"in_force": not missing, "missing": list(missing), **more})
         return
     for name, value in more.items():
-        print(f"{name.replace('_', ' ')}: {value}")
+        print(f"{name.replace('_', ' ')}: {('no', 'yes')[value] if isinstance(value, bool) else value}")
     if missing:
         for each in missing:
             print(f"{each.role}: {each.needs} more of: {', '.join(each.by)}")
         print("Next: fleetfed keys sign --key FILE, or --export FILE for keys that are elsewhere.")
-    else:
+    elif not more.get("published"):
         print("In force here. Next: fleetfed keys publish --config operator.toml")
 
 

@@ -9,6 +9,7 @@ from typing import Final
 
 import click
 
+from fleetfed.cloud_coordinator.demo.privacy import Level
 from fleetfed.cloud_coordinator.demo.report import Report
 from fleetfed.cloud_coordinator.operator.cli import output
 from fleetfed.cloud_coordinator.operator.cli.model import source_options
@@ -59,6 +60,13 @@ _DIRECTORY: Final = Path("fleet")
     help="Folder of the fleet. Existing files are not replaced.",
 )
 @click.option("--host", default="", help="Name or address of this machine, if devices on other machines will join.")
+@click.option(
+    "--privacy",
+    type=click.Choice([level.value for level in Level]),
+    default="split",
+    show_default=True,
+    help="split: secure aggregation; helper: with a third party; plain: gateways can read the updates.",
+)
 @click.option("--keep", is_flag=True, help="Leave the fleet running until Ctrl-C, to try other commands on it.")
 @output.json_option
 def quickstart(
@@ -77,6 +85,7 @@ def quickstart(
     optimizer: str,
     directory: Path,
     host: str,
+    privacy: str,
     keep: bool,
     as_json: bool,
 ) -> int:
@@ -130,6 +139,7 @@ def quickstart(
             optimizer=optimizer,
             directory=directory,
             host=host,
+            privacy=privacy,
         )
         asyncio.run(run_demo(options, shown, show, keep=keep))
     except (asyncio.CancelledError, KeyboardInterrupt):

@@ -348,6 +348,7 @@ _HIDDEN = frozenset({"history", "settings", "trust", "warnings", "accepted", "ex
     "absent",
     "next_round",
     "below_cohort",
+    "policy_gaps",
 }
 """Parts of the answer that are printed separately, or with --json only."""
 
@@ -364,7 +365,7 @@ def _show(result: dict[str, Any], as_json: bool) -> None:
     if trust:
         shown["trust"] = f"policy {trust['policy']}, current until {output.when(trust['expires'])}"
     output.pairs(shown, first=_FIRST)
-    for warning in (*result.get("warnings", ()), *trust.get("warnings", ())):
+    for warning in (*result.get("warnings", ()), *trust.get("warnings", ()), *result.get("policy_gaps", ())):
         click.secho(f"  {console.printable(warning)}", fg="red" if trust.get("stale") else "yellow", err=True)
     rounds = result.get("history", [])[-_HISTORY:]
     if rounds:

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleetfed_testing.cloud import Fleet, ScriptedGateway, World
+from fleetfed_testing.cloud import Fleet, ScriptedGateway, World, plain_rounds
 from fleetfed_testing.coordinator_deaths import Crash, Fuse, fused, round_is_open
 from fleetfed_testing.masked_cloud import MaskedGateway, ScriptedHelper
 
-from fleetfed.cloud_coordinator.coordinator.config import OptimizerConfig, OptimizerName, RoundSettings, StorageConfig
+from fleetfed.cloud_coordinator.coordinator.config import OptimizerConfig, OptimizerName, StorageConfig
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.messages import Mode
 from fleetfed.shared.wire.topics import Verb
@@ -66,7 +66,7 @@ async def drive(directory: Path, fuse: Fuse, settings: dict[str, Any]) -> tuple[
         start=False,
         store=store,
         blobs=blobs,
-        rounds=RoundSettings(weight_cap=50, start_when=6, **settings),
+        rounds=plain_rounds(weight_cap=50, start_when=6, **settings),
         optimizer=OptimizerConfig(name=OptimizerName.ADAM, learning_rate=0.01),
         storage=StorageConfig(full_every=2, keep_versions=3),
     )

@@ -8,12 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleetfed_testing.cloud import ScriptedGateway, World
+from fleetfed_testing.cloud import ScriptedGateway, World, plain_rounds
 from fleetfed_testing.masked_cloud import MaskedGateway
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.messages import Mode, Weighting
 from fleetfed.shared.wire.topics import Verb
@@ -25,7 +24,7 @@ async def version_of(
     directory: Path, parts: Sequence[Sequence[str]], rounds: int = 1, weighting: Weighting = Weighting.EXAMPLES
 ) -> list[bytes]:
     world = World(
-        directory, rounds=RoundSettings(weight_cap=50, start_when=len(DEVICES), rounds=rounds, weighting=weighting)
+        directory, rounds=plain_rounds(weight_cap=50, start_when=len(DEVICES), rounds=rounds, weighting=weighting)
     )
     gateways = [ScriptedGateway(world.fleet, f"g{i}", devices) for i, devices in enumerate(parts)]
     await world.join(*gateways)
@@ -65,7 +64,7 @@ async def test_any_order_and_repetition_gives_the_same_version(data: st.DataObje
     parts = [DEVICES[a:b] for a, b in zip([0, *split], [*split, len(DEVICES)], strict=True)]
     with tempfile.TemporaryDirectory() as name:
         expected = await version_of(Path(name) / "flat", [DEVICES])
-        rounds = RoundSettings(weight_cap=50, start_when=len(DEVICES), rounds=1, **mode)
+        rounds = plain_rounds(weight_cap=50, start_when=len(DEVICES), rounds=1, **mode)
         world = World(Path(name) / "any", rounds=rounds)
         gateways = {f"g{i}": kind(world.fleet, f"g{i}", devices) for i, devices in enumerate(parts)}
         await world.join(*gateways.values())

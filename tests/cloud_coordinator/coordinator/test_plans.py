@@ -6,9 +6,8 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from fleetfed_testing.cloud import small_model
+from fleetfed_testing.cloud import plain_rounds, small_model
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
 from fleetfed.cloud_coordinator.coordinator.rounds import make_plan
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History, Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.step import ClipState
@@ -36,7 +35,7 @@ BASE = VersionRecord(
 
 def plan_of(rounds: int = 0, *, card: Any = CARD, devices: int = 0, **settings: Any) -> Plan:
     return make_plan(
-        RoundSettings(**settings),
+        plain_rounds(**settings),
         number=1,
         base=BASE,
         card=card,
@@ -70,7 +69,7 @@ def test_clipping_is_refused_where_the_models_file_cannot_clip() -> None:
 @pytest.mark.parametrize("training", [Training(keep_state=True), Training(optimizer=Optimizer.ADAMW)])
 def test_small_updates_go_with_no_state_and_no_decay(training: Training) -> None:
     with pytest.raises(ConfigError, match="another subspace in every round"):
-        RoundSettings(update_bytes=100_000, training=training)
+        plain_rounds(update_bytes=100_000, training=training)
 
 
 @pytest.mark.parametrize("statistics", [(2,), (0, 1)])

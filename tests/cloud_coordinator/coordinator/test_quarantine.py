@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from fleetfed_testing.cloud import ScriptedGateway, World
+from fleetfed_testing.cloud import ScriptedGateway, World, plain_rounds
 
 from fleetfed.cloud_coordinator.coordinator.config import QuarantineConfig, RoundSettings
 from fleetfed.cloud_coordinator.coordinator.quarantine import Quarantine, QuarantinedDevice
@@ -66,7 +66,7 @@ def test_it_survives_the_database() -> None:
 
 # --- In rounds ---
 
-SETTINGS = RoundSettings(
+SETTINGS = plain_rounds(
     weight_cap=50, start_when=3, defence=Defence(outlier_score=6.0), quarantine=QuarantineConfig(strikes=2, window=5)
 )
 

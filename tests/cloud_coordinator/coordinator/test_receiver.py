@@ -11,9 +11,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing.cloud import Fleet, ScriptedGateway, Update, World, facts, update_of
+from fleetfed_testing.cloud import Fleet, ScriptedGateway, Update, World, facts, plain_rounds, update_of
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
 from fleetfed.shared.aggregate.accumulator import Accumulator, Ring, encode_words
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.member_limits import BURST
@@ -85,7 +84,7 @@ def with_head(message: SignedMessage, **changes: Any) -> SignedMessage:
 
 @pytest.fixture
 async def round_(tmp_path: Path) -> AsyncIterator[Open]:
-    world = World(tmp_path, rounds=RoundSettings(weight_cap=50, start_when=5, cohort_cap=6))
+    world = World(tmp_path, rounds=plain_rounds(weight_cap=50, start_when=5, cohort_cap=6))
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     south = ScriptedGateway(world.fleet, "south", ["d", "e"])
     await world.join(north, south)

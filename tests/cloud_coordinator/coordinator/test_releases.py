@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleetfed_testing.cloud import ScriptedGateway, World, write_model
+from fleetfed_testing.cloud import ScriptedGateway, World, plain_rounds, write_model
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fleetfed.cloud_coordinator.coordinator.config import ReleasePolicy, RoundSettings
+from fleetfed.cloud_coordinator.coordinator.config import ReleasePolicy
 from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, ReleaseStage, Verdict, judge, judge_scores
 from fleetfed.shared.aggregate.survey import Comparison
 from fleetfed.shared.metric import Metric, Score
@@ -130,7 +130,7 @@ def named(world: World) -> list[int]:
 async def started(directory: Path, **policy: Any) -> tuple[World, ScriptedGateway]:
     settings: dict[str, Any] = {"tolerance": 0.02} | policy
     release = ReleasePolicy(**settings)
-    world = World(directory, autostart=False, rounds=RoundSettings(weight_cap=50), release=release)
+    world = World(directory, autostart=False, rounds=plain_rounds(weight_cap=50), release=release)
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)
     return world, north

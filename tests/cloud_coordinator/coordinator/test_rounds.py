@@ -8,9 +8,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from fleetfed_testing.cloud import ScriptedGateway, World
+from fleetfed_testing.cloud import ScriptedGateway, World, plain_rounds
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
 from fleetfed.cloud_coordinator.coordinator.events import RevealResult
 from fleetfed.cloud_coordinator.coordinator.rounds import RoundSum, result_of
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
@@ -23,7 +22,7 @@ from fleetfed.shared.wire.topics import Broadcast, Verb
 
 @pytest.fixture
 async def world(tmp_path: Path) -> AsyncIterator[World]:
-    world = World(tmp_path, rounds=RoundSettings(weight_cap=50))
+    world = World(tmp_path, rounds=plain_rounds(weight_cap=50))
     yield world
     await world.close()
 

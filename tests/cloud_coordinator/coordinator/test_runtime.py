@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleetfed_testing.cloud import Fleet, ScriptedGateway, small_model, write_model
+from fleetfed_testing.cloud import Fleet, ScriptedGateway, plain_rounds, small_model, write_model
 from fleetfed_testing.lone_gateway import FLEET
 from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.cloud_coordinator.coordinator import runtime
-from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, ModelConfig, RoundSettings
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, ModelConfig
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.cloud_coordinator.keys.pki import MemberRole
@@ -136,7 +136,7 @@ def config_of(directory: Path, broker: Any, fleet: Fleet, **changes: Any) -> Coo
         "state": directory / "state",
         "broker": Endpoint(host=connection.host, port=connection.port, reconnect_cap=0.1, **tls),
         "model": ModelConfig(file=write_model(directory / "model")),
-        "rounds": RoundSettings(rounds=3, start_when=5, weight_cap=50),
+        "rounds": plain_rounds(rounds=3, start_when=5, weight_cap=50),
         "autostart": True,
     }
     return CoordinatorConfig(**{**values, **changes})

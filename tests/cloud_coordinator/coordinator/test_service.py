@@ -6,9 +6,8 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from fleetfed_testing.cloud import ScriptedGateway, World
+from fleetfed_testing.cloud import ScriptedGateway, World, plain_rounds
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
 from fleetfed.cloud_coordinator.coordinator.state import State
 from fleetfed.shared.on_demand import Workload
 from fleetfed.shared.wire.messages import Command
@@ -36,7 +35,7 @@ async def test_a_round_makes_a_version(world: World) -> None:
 
 
 async def test_the_next_round_comes_after_its_interval_although_the_clock_is_put_back(tmp_path: Path) -> None:
-    world = World(tmp_path, rounds=RoundSettings(weight_cap=50, interval=60.0))
+    world = World(tmp_path, rounds=plain_rounds(weight_cap=50, interval=60.0))
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)
     await world.run_round(north)
@@ -50,7 +49,7 @@ async def test_the_next_round_comes_after_its_interval_although_the_clock_is_put
 
 
 async def test_a_restart_keeps_the_interval_since_the_last_training(tmp_path: Path) -> None:
-    world = World(tmp_path, rounds=RoundSettings(weight_cap=50, interval=60.0))
+    world = World(tmp_path, rounds=plain_rounds(weight_cap=50, interval=60.0))
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)
     await world.run_round(north)
@@ -80,7 +79,7 @@ async def open_rounds(world: World, devices: list[str], count: int) -> AsyncIter
 
 
 async def test_every_draw_selects_enough_devices_for_a_version(tmp_path: Path) -> None:
-    world = World(tmp_path, rounds=RoundSettings(weight_cap=50, fraction=0.5, quorum_minimum=5))
+    world = World(tmp_path, rounds=plain_rounds(weight_cap=50, fraction=0.5, quorum_minimum=5))
     devices = [f"d-{number}" for number in range(10)]
     await world.join(ScriptedGateway(world.fleet, "north", devices))
     draws = [selected async for selected in open_rounds(world, devices, 30)]

@@ -13,7 +13,7 @@ from fleetfed_testing.trust_repository import DAY, Owners, key
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.metadata import TrustSet
-from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.envelope import parse_head
 from fleetfed.shared.wire.messages import Command, Mode, Outcome
 from fleetfed.shared.wire.topics import Broadcast
@@ -75,7 +75,7 @@ async def test_plans_are_made_under_the_policy_that_was_published_last(trusting:
     world = trusting.world
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)
-    trusting.owners.policy = Policy(version=7, minimum_lane_bits=8)
+    trusting.owners.policy = replace(UNRESTRICTED, version=7, minimum_lane_bits=8)
     trusting.owners.next("targets")
     answer = await world.ask(Command.KEYS_PUBLISH, bundle=trusting.offer())
     assert (answer.error, answer.result["policy"]) == ("", 7)
@@ -84,7 +84,7 @@ async def test_plans_are_made_under_the_policy_that_was_published_last(trusting:
     assert world.plan()[0].policy == 7
     # The settings do not keep this one: no such round is opened.
     await world.run_round(north)
-    trusting.owners.policy = Policy(version=8, modes=(Mode.SPLIT,))
+    trusting.owners.policy = replace(UNRESTRICTED, version=8, modes=(Mode.SPLIT,))
     trusting.owners.next("targets")
     await world.ask(Command.KEYS_PUBLISH, bundle=trusting.offer())
     refused = await world.ask(Command.ROUND_START, rounds=1)
@@ -94,7 +94,7 @@ async def test_plans_are_made_under_the_policy_that_was_published_last(trusting:
 
 async def test_what_owners_did_not_sign_changes_nothing(trusting: Trusting) -> None:
     before = trusting.published
-    trusting.owners.policy = Policy(version=2)
+    trusting.owners.policy = replace(UNRESTRICTED, version=2)
     trusting.owners.next("targets")
     bad = trusting.owners.bundle(signers={"targets": [key("timestamp"), key("snapshot")]})
     answer = await trusting.world.ask(Command.KEYS_PUBLISH, bundle=bad)

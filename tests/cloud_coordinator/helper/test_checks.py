@@ -22,7 +22,7 @@ from fleetfed.shared.secure import split
 from fleetfed.shared.secure.box import Recipient, seal
 from fleetfed.shared.secure.buckets import assign_buckets, commit_nonce
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.masking import MAX_NAMED, MaskRequest
@@ -139,7 +139,7 @@ def test_a_plan_that_the_coordinator_did_not_sign(harness: HelperHarness) -> Non
 
 
 def test_a_plan_below_the_policy(harness: HelperHarness) -> None:
-    harness.verifier.policy = Policy(minimum_cohort=3, seed_holders=2)
+    harness.verifier.policy = replace(UNRESTRICTED, minimum_cohort=3, seed_holders=2)
     rnd = harness.round(*DEVICES, split={"minimum_cohort": 2})
     harness.refuses(RejectReason.BELOW_POLICY, rnd, rnd.request())
     fine = harness.round("d-5", "d-6", "d-7", round=2, split={"minimum_cohort": 3})

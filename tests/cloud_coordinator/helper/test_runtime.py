@@ -34,7 +34,7 @@ from fleetfed.shared.secure.box import Recipient
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.trust.verifier import Authority
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.chunks import Assembler
@@ -287,7 +287,7 @@ async def test_the_pinned_policy_is_the_owners(world: tuple[Coordinator, Path]) 
         now=fleet.now,
         authority=fleet.authority,
         coordinators=[fleet.coordinator.certificate.public_key],
-        policy=Policy(version=1, minimum_cohort=3),
+        policy=replace(UNRESTRICTED, version=1, minimum_cohort=3),
     )
     identity = replace(fleet.identity(NAME, Role.HELPER, "_"), root=owners.roots[0])
     shutil.rmtree(config.parent / "identity")

@@ -22,7 +22,7 @@ from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolErro
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import key_id
@@ -44,7 +44,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Path:
         ],
         now=NOW,
     )
-    make_trust(keyring, now=NOW, policy=Policy(version=1, modes=(Mode.SPLIT,)))
+    make_trust(keyring, now=NOW, policy=replace(UNRESTRICTED, version=1, modes=(Mode.SPLIT,)))
     return folder
 
 
@@ -173,7 +173,7 @@ def test_what_owners_did_not_sign_is_not_published(keyring: Keyring, tmp_path: P
     coordinator.start(now=NOW)
     before = coordinator.bundle
     offered = codec.decode(TrustBundle, owners(keyring).bundle(), limit=MAX_BUNDLE)
-    weak = {**offered.files, files.POLICY: files.render_policy(Policy(version=2)).encode()}
+    weak = {**offered.files, files.POLICY: files.render_policy(replace(UNRESTRICTED, version=2)).encode()}
     for hostile in (
         replace(offered, files=weak),
         replace(offered, targets=offered.targets.replace(b'"version":1', b'"version":2')),
@@ -216,7 +216,7 @@ def test_a_policy_takes_effect_once_enough_owners_signed(keyring: Keyring, tmp_p
     device.take(coordinator.bundle, now=NOW)
 
     mine = owners(keyring)
-    mine.stage_targets(now=NOW, policy=Policy(minimum_cohort=20))
+    mine.stage_targets(now=NOW, policy=replace(UNRESTRICTED, minimum_cohort=20))
     (missing,) = mine.sign()
     assert (missing.role, missing.needs) == ("targets", 2)
     request = tmp_path / "request.json"
@@ -231,7 +231,7 @@ def test_a_policy_takes_effect_once_enough_owners_signed(keyring: Keyring, tmp_p
     signing.sign_file(request, [SigningKey.load(vault["targets-3"])])
     assert signing.take_back(owners(keyring), request) == []
 
-    assert owners(keyring).policy == Policy(version=2, minimum_cohort=20)
+    assert owners(keyring).policy == replace(UNRESTRICTED, version=2, minimum_cohort=20)
     assert coordinator.offer(owners(keyring).bundle(), now=NOW)
     assert device.take(coordinator.bundle, now=NOW)
     assert device.trust is not None
@@ -241,11 +241,11 @@ def test_a_policy_takes_effect_once_enough_owners_signed(keyring: Keyring, tmp_p
 def test_a_request_that_shows_another_policy_than_it_asks_to_sign(keyring: Keyring, tmp_path: Path) -> None:
     vault = move_away(keyring, tmp_path)
     mine = owners(keyring)
-    mine.stage_targets(now=NOW, policy=Policy())
+    mine.stage_targets(now=NOW, policy=UNRESTRICTED)
     request = tmp_path / "request.json"
     signing.export(mine, request)
     table = json.loads(request.read_text())
-    table["files"][files.POLICY] = files.render_policy(Policy(version=2, modes=(Mode.SPLIT,)))
+    table["files"][files.POLICY] = files.render_policy(replace(UNRESTRICTED, version=2, modes=(Mode.SPLIT,)))
     request.write_text(json.dumps(table))
     with pytest.raises(ConfigError, match="not what would be signed"):
         signing.sign_file(request, [SigningKey.load(vault["targets-1"])])
@@ -268,7 +268,7 @@ def test_what_comes_back_must_be_what_was_sent(keyring: Keyring, tmp_path: Path)
     request = tmp_path / "request.json"
     signing.export(mine, request)
     signing.sign_file(request, [SigningKey.load(vault["targets-1"]), SigningKey.load(vault["targets-2"])])
-    owners(keyring).stage_targets(now=NOW, policy=Policy(minimum_owners=3))
+    owners(keyring).stage_targets(now=NOW, policy=replace(UNRESTRICTED, minimum_owners=3))
     with pytest.raises(ConfigError, match="not what is staged"):
         signing.take_back(owners(keyring), request)
 
@@ -336,7 +336,7 @@ def test_the_enrolment_services_word_joins_beside_newer_targets_than_it_knows(ke
     update_trust(keyring, issued, now=NOW)
     known = codec.decode(TrustBundle, owners(keyring).bundle(), limit=MAX_BUNDLE)
     mine = owners(keyring)
-    mine.stage_targets(now=NOW, policy=Policy(minimum_cohort=9))
+    mine.stage_targets(now=NOW, policy=replace(UNRESTRICTED, minimum_cohort=9))
     mine.sign()
     coordinator = online(keyring, tmp_path)
     coordinator.offer(mine.bundle(), now=NOW)

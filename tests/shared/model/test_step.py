@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -13,7 +14,7 @@ from hypothesis import strategies as st
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.step import MOST_STEPS, StepBound, VersionPath, step_bound, step_rms
 from fleetfed.shared.model.table import read_weights, write_weights
-from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED
 
 FILE, CARD = small_model()
 TABLE = CARD.table
@@ -109,8 +110,8 @@ def test_whoever_keeps_every_step_keeps_the_whole_way(steps: list[float]) -> Non
 
 
 def test_the_policy_says_what_is_bound() -> None:
-    assert step_bound(Policy(largest_step=0.5, models=(OWNED,))) == StepBound(0.5, frozenset({OWNED}))
-    assert step_bound(Policy()) == StepBound()
+    assert step_bound(replace(UNRESTRICTED, largest_step=0.5, models=(OWNED,))) == StepBound(0.5, frozenset({OWNED}))
+    assert step_bound(UNRESTRICTED) == StepBound()
 
 
 # --- The way ----------------------------------------------------------------------------------------------------------

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.metadata import TrustSet
-from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import key_id
 from fleetfed.shared.wire.messages import Mode
@@ -44,7 +44,7 @@ def refused(trust: TrustSet, data: bytes, reason: RejectReason = BAD, *, now: in
 
 
 def test_a_bundle_says_who_may_say_what_and_until_when() -> None:
-    owners = Owners(policy=Policy(version=4, modes=(Mode.SPLIT,), cards=(b"c" * 32,)))
+    owners = Owners(policy=replace(UNRESTRICTED, version=4, modes=(Mode.SPLIT,), cards=(b"c" * 32,)))
     trust = member(owners).trust
     assert trust is not None
     assert trust.policy == owners.policy
@@ -261,9 +261,9 @@ def test_an_expired_snapshot() -> None:
 
 
 def test_an_old_policy_under_a_new_timestamp() -> None:
-    owners = Owners(policy=Policy(version=1))
+    owners = Owners(policy=replace(UNRESTRICTED, version=1))
     weak = owners.parts()
-    owners.policy = Policy(version=2, modes=(Mode.SPLIT,))
+    owners.policy = replace(UNRESTRICTED, version=2, modes=(Mode.SPLIT,))
     owners.next("targets")
     trust = member(owners)
     owners.next()
@@ -274,20 +274,20 @@ def test_an_old_policy_under_a_new_timestamp() -> None:
 
 
 def test_a_weaker_policy_of_whoever_holds_the_online_keys() -> None:
-    owners = Owners(policy=Policy(version=1, modes=(Mode.SPLIT,)))
+    owners = Owners(policy=replace(UNRESTRICTED, version=1, modes=(Mode.SPLIT,)))
     trust = member(owners)
-    owners.policy = Policy(version=2)
+    owners.policy = replace(UNRESTRICTED, version=2)
     owners.next("targets")
     refused(trust, owners.bundle(signers={"targets": [owners.timestamp_key, owners.snapshot_key]}))
     refused(trust, owners.bundle(signers={"targets": owners.targets_keys[:1]}))
 
 
 def test_a_policy_that_targets_does_not_name() -> None:
-    owners = Owners(policy=Policy(version=1, modes=(Mode.SPLIT,)))
+    owners = Owners(policy=replace(UNRESTRICTED, version=1, modes=(Mode.SPLIT,)))
     trust = member(owners)
     owners.next()
     good = owners.files()
-    weaker = files.render_policy(Policy(version=1)).encode()
+    weaker = files.render_policy(replace(UNRESTRICTED, version=1)).encode()
     assert len(weaker) != len(good[files.POLICY])
     refused(trust, owners.bundle(files={**good, files.POLICY: weaker}))
     same_length = good[files.POLICY].replace(b'"split"', b'"plain"')
@@ -380,7 +380,7 @@ def test_a_kept_bundle_is_taken_up_after_a_restart_whatever_the_time() -> None:
 
 
 def test_the_owners_word_alone_is_enough_to_begin_with_but_never_current() -> None:
-    owners = Owners(policy=Policy(version=3))
+    owners = Owners(policy=replace(UNRESTRICTED, version=3))
     trust = TrustSet(owners.roots[0])
     trust.load(owners.bundle(snapshot=b"", timestamp=b""))
     assert trust.trust is not None
@@ -429,7 +429,7 @@ def test_json_that_is_no_timestamp(spoil: Callable[[str], str]) -> None:
 def test_no_changed_byte_gets_in(data: Any) -> None:
     owners = Owners()
     trust = member(owners)
-    owners.policy = Policy(version=2, modes=(Mode.SPLIT,))
+    owners.policy = replace(UNRESTRICTED, version=2, modes=(Mode.SPLIT,))
     owners.next("targets")
     good = owners.bundle()
     at = data.draw(st.integers(0, len(good) - 1))

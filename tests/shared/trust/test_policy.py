@@ -9,7 +9,7 @@ import pytest
 from fleetfed_testing import training_jobs
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.trust.policy import Policy, PrivacyFloor, check_plan
+from fleetfed.shared.trust.policy import UNRESTRICTED, Policy, PrivacyFloor, check_plan
 from fleetfed.shared.wire.masking import Split
 from fleetfed.shared.wire.messages import Eligibility, Mode, Plan, Quantization, Training, TrainingFor
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
@@ -23,7 +23,8 @@ FLOOR = PrivacyFloor(
     max_epsilon=8.0,
     max_delta=1e-6,
 )
-POLICY = Policy(
+POLICY = replace(
+    UNRESTRICTED,
     version=3,
     modes=(Mode.SPLIT,),
     seed_holders=2,
@@ -70,8 +71,8 @@ def test_a_plan_that_just_keeps_the_policy_is_good() -> None:
 
 
 def test_a_policy_by_default_forbids_nothing() -> None:
-    check_plan(replace(PLAN, mode=Mode.PLAIN, split=None, privacy=None, policy=0), Policy())
-    check_plan(PLAN, Policy())
+    check_plan(replace(PLAN, mode=Mode.PLAIN, split=None, privacy=None, policy=0), UNRESTRICTED)
+    check_plan(PLAN, UNRESTRICTED)
 
 
 @pytest.mark.parametrize(
@@ -122,13 +123,15 @@ SAME = training_jobs.plan(quantization=replace(training_jobs.plan().quantization
     ids=lambda changes: next(iter(changes)),
 )
 def test_the_same_work_for_all_forbids_plans_that_single_devices_out(changes: dict[str, Any]) -> None:
-    check_plan(replace(SAME, survey=Survey(classes=3)), Policy(same_work=True))
-    check_plan(replace(SAME, **changes), Policy())
+    check_plan(replace(SAME, survey=Survey(classes=3)), replace(UNRESTRICTED, same_work=True))
+    check_plan(replace(SAME, **changes), UNRESTRICTED)
     with pytest.raises(RemoteProtocolError, match="same_work = false"):
-        check_plan(replace(SAME, **changes), Policy(same_work=True))
+        check_plan(replace(SAME, **changes), replace(UNRESTRICTED, same_work=True))
 
 
-@pytest.mark.parametrize(("plan", "policy"), [(SAME, Policy(same_work=True)), (PLAN, POLICY)], ids=["same", "floor"])
+@pytest.mark.parametrize(
+    ("plan", "policy"), [(SAME, replace(UNRESTRICTED, same_work=True)), (PLAN, POLICY)], ids=["same", "floor"]
+)
 def test_a_plan_cannot_ask_how_many_examples_a_device_has(plan: Plan, policy: Policy) -> None:
     asking = replace(plan, eligibility=Eligibility(minimum_examples=2))
     check_plan(asking, replace(policy, minimum_examples=2))

@@ -15,7 +15,7 @@ from fleetfed_testing.trust_repository import DAY, NOW, Owners, key
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.trust.store import TrustStore, warnings
 from fleetfed.shared.trust.verifier import Verifier
@@ -127,7 +127,7 @@ def test_a_plan_below_the_policy_that_came_last(tmp_path: Path) -> None:
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
     store.take(owners.bundle(), now=NOW)
     verifier.check_plan(plan(), now=NOW)
-    owners.policy = Policy(version=2, modes=(Mode.SPLIT,))
+    owners.policy = replace(UNRESTRICTED, version=2, modes=(Mode.SPLIT,))
     owners.next("targets")
     store.take(owners.bundle(), now=NOW)
     for weak in (plan(), plan(policy=2)):
@@ -138,13 +138,13 @@ def test_a_plan_below_the_policy_that_came_last(tmp_path: Path) -> None:
 
 def test_only_cards_that_the_policy_names(tmp_path: Path) -> None:
     manifest: Manifest = SignedFleet().model(1)[0]
-    owners = Owners(policy=Policy(version=1, cards=(b"c" * 32,)))
+    owners = Owners(policy=replace(UNRESTRICTED, version=1, cards=(b"c" * 32,)))
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
     store.take(owners.bundle(), now=NOW)
     with pytest.raises(RemoteProtocolError) as error:
         verifier.check_manifest(manifest)
     assert error.value.reason is RejectReason.BELOW_POLICY
-    owners.policy = Policy(version=2, cards=(b"c" * 32, manifest.card.digest))
+    owners.policy = replace(UNRESTRICTED, version=2, cards=(b"c" * 32, manifest.card.digest))
     owners.next("targets")
     store.take(owners.bundle(), now=NOW)
     verifier.check_manifest(manifest)
@@ -155,7 +155,7 @@ def test_only_cards_that_the_policy_names(tmp_path: Path) -> None:
 
 
 def test_what_was_taken_is_there_after_a_restart(tmp_path: Path) -> None:
-    owners = Owners(policy=Policy(version=3))
+    owners = Owners(policy=replace(UNRESTRICTED, version=3))
     identity = member(owners, "d-1")
     store, _ = opened(tmp_path / "t", identity)
     assert store.bundle == b""
@@ -182,7 +182,7 @@ def test_a_newer_root_is_kept_though_the_rest_was_refused(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("content", [b"", b"rubbish", b"\x83"])
 def test_a_damaged_file_is_passed_over_and_the_identity_counts_again(tmp_path: Path, content: bytes) -> None:
-    owners = Owners(policy=Policy(version=3))
+    owners = Owners(policy=replace(UNRESTRICTED, version=3))
     (tmp_path / "t").write_bytes(content)
     store, verifier = opened(tmp_path / "t", member(owners, "d-1", bundle=owners.bundle(snapshot=b"", timestamp=b"")))
     assert verifier.policy.version == 3
@@ -193,7 +193,7 @@ def test_an_identity_of_another_fleet_makes_what_was_kept_void(tmp_path: Path) -
     owners = Owners()
     store, _ = opened(tmp_path / "t", member(owners, "d-1"))
     store.take(owners.bundle(), now=NOW)
-    others = Owners(root_keys=[key("o-1"), key("o-2")], policy=Policy(version=9))
+    others = Owners(root_keys=[key("o-1"), key("o-2")], policy=replace(UNRESTRICTED, version=9))
     anew, _ = opened(tmp_path / "t", member(others, "d-1"))
     assert anew.trust is None
     assert anew.take(others.bundle(), now=NOW)

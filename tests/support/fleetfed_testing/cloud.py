@@ -42,6 +42,7 @@ from fleetfed.shared.wire.messages import (
     Commit,
     Life,
     Manifest,
+    Mode,
     Plan,
     Presence,
     Proposal,
@@ -333,6 +334,11 @@ class Sent:
             packet.done()
 
 
+def plain_rounds(**settings: Any) -> RoundSettings:
+    """Return settings for plain rounds, unless ``mode`` is given: most tests use too few devices for a cohort."""
+    return RoundSettings(**{"mode": Mode.PLAIN, **settings})
+
+
 class World:
     """One coordinator, its disk, and what it sent; `restart` is a crash and a new start on the same disk."""
 
@@ -358,7 +364,7 @@ class World:
             identity=directory / "identity",
             state=directory / "state",
             broker=Endpoint(host="localhost", tls=False),
-            rounds=rounds or RoundSettings(weight_cap=50),
+            rounds=rounds or plain_rounds(weight_cap=50),
             autostart=autostart,
             model=model,
             **settings,

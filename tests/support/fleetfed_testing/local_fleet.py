@@ -24,6 +24,7 @@ from fleetfed.cloud_coordinator.operator.client import ControlClient
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import read_weights
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.messages import Command, Status
 from fleetfed_testing.brokers import free_port
 from fleetfed_testing.cloud import write_model
@@ -97,6 +98,7 @@ class LocalFleet:
             validation=None,
             data={place.id: {} for place in self.tree.devices},
             rounds={
+                "mode": "plain",
                 "weighting": "uniform",
                 "error_feedback": False,
                 "deadline": PATIENCE,
@@ -137,7 +139,7 @@ class LocalFleet:
 
     def lay_out(self) -> Keyring:
         """Write keys and settings."""
-        keyring = layout.make_keys(self.folder, self.tree, now=unix_ms(), helper=self.helper)
+        keyring = layout.make_keys(self.folder, self.tree, now=unix_ms(), policy=UNRESTRICTED, helper=self.helper)
         if self.engine is None:
             layout.write_broker(self.folder, keyring, port=self.port)
         else:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from tuf.api.metadata import DelegatedRole, Delegations
@@ -10,7 +10,7 @@ from tuf.api.metadata import DelegatedRole, Delegations
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
 from fleetfed.shared.trust.tuf import Ed25519Key, Metadata, MetaFile, Root, Snapshot, TargetFile, Targets, Timestamp
 from fleetfed.shared.trust.tuf import Role as TufRole
 from fleetfed.shared.trust.verifier import Authority
@@ -44,7 +44,7 @@ class Owners:
     enroller: SigningKey | None = None
     authority: SigningKey = field(default_factory=lambda: key("authority"))
     threshold: int = 2
-    policy: Policy = field(default_factory=lambda: Policy(version=1))
+    policy: Policy = field(default_factory=lambda: replace(UNRESTRICTED, version=1))
     directory: Directory = field(default_factory=Directory)
     roots: list[bytes] = field(default_factory=list)
     versions: dict[str, int] = field(

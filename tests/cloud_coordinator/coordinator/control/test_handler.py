@@ -10,11 +10,11 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing.cloud import ScriptedGateway, World, facts, small_model, write_model
+from fleetfed_testing.cloud import ScriptedGateway, World, facts, plain_rounds, small_model, write_model
 from fleetfed_testing.masked_cloud import MaskedGateway
 
 from fleetfed.cloud_coordinator.audit import LOG, AuditLog, read_log
-from fleetfed.cloud_coordinator.coordinator.config import RoundSettings, StorageConfig
+from fleetfed.cloud_coordinator.coordinator.config import StorageConfig
 from fleetfed.cloud_coordinator.coordinator.control import handler
 from fleetfed.cloud_coordinator.coordinator.publish import Outgoing, refs_of
 from fleetfed.cloud_coordinator.coordinator.state import State
@@ -27,7 +27,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.patch import apply_patch, make_patch
 from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed.shared.trust.certificates import SERIALS, Role
-from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.wire.blobs import part_count, unwrap
 from fleetfed.shared.wire.envelope import Digest, MessageKind
@@ -465,7 +465,7 @@ async def test_an_enrollers_list_adds_its_own_devices_and_nothing_else(world: Wo
 async def test_obsolete_chunks_are_cleared_and_a_newcomer_always_gets_the_model(tmp_path: Path) -> None:
     world = World(
         tmp_path,
-        rounds=RoundSettings(weight_cap=50, start_when=3),
+        rounds=plain_rounds(weight_cap=50, start_when=3),
         storage=StorageConfig(full_every=3, keep_versions=4),
     )
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
@@ -541,7 +541,7 @@ async def test_a_full_disk_refuses_a_model_and_stops_nothing(tmp_path: Path) -> 
 
 
 async def test_a_start_below_the_policy_is_refused_to_the_operator(world: World, north: ScriptedGateway) -> None:
-    world.coordinator.verifier.policy = Policy(version=7, modes=(Mode.SPLIT,), minimum_cohort=20)
+    world.coordinator.verifier.policy = replace(UNRESTRICTED, version=7, modes=(Mode.SPLIT,), minimum_cohort=20)
     for mode, words in ((Mode.PLAIN, "mode plain is not allowed"), (Mode.SPLIT, "cohorts from 5")):
         before = facts(world)
         answer = await world.ask(Command.ROUND_START, mode=mode)
@@ -559,7 +559,7 @@ async def test_a_policy_that_is_raised_while_rounds_run_pauses_them_and_says_why
     world: World, north: ScriptedGateway
 ) -> None:
     await world.ask(Command.ROUND_START)
-    world.coordinator.verifier.policy = Policy(version=8, modes=(Mode.SPLIT,))
+    world.coordinator.verifier.policy = replace(UNRESTRICTED, version=8, modes=(Mode.SPLIT,))
     await world.run_round(north)
     assert state(world) is State.PAUSED
     assert world.store.rounds(limit=1)[0].number == 1
@@ -568,7 +568,7 @@ async def test_a_policy_that_is_raised_while_rounds_run_pauses_them_and_says_why
     assert status["state"] == "paused"
     assert "mode plain is not allowed" in status["waiting_for"]
     assert status["round"] == 1
-    world.coordinator.verifier.policy = Policy(version=9)
+    world.coordinator.verifier.policy = replace(UNRESTRICTED, version=9)
     await world.join(north)
     assert (await world.ask(Command.ROUND_RESUME)).error == ""
     assert state(world) is State.COLLECTING
@@ -602,7 +602,7 @@ async def test_a_step_that_devices_would_refuse_is_not_published(world: World, n
     await world.run_round(north)
     step = (await world.ask(Command.MODEL_LIST, limit=1)).result["versions"][0]["metrics"]["step"]
     manifest = world.manifest()
-    world.coordinator.verifier.policy = Policy(version=1, largest_step=step / 100)
+    world.coordinator.verifier.policy = replace(UNRESTRICTED, version=1, largest_step=step / 100)
     await world.run_round(north, seed=7)
     assert state(world) is State.PAUSED
     assert world.manifest() == manifest
@@ -610,7 +610,7 @@ async def test_a_step_that_devices_would_refuse_is_not_published(world: World, n
     assert (ended.outcome, "large_step" in ended.reason) == (Outcome.ABORTED, True)
     status = (await world.ask(Command.ROUND_STATUS)).result
     assert "have the policy's owners raise largest_step" in status["waiting_for"]
-    world.coordinator.verifier.policy = Policy(version=2, largest_step=step * 100)
+    world.coordinator.verifier.policy = replace(UNRESTRICTED, version=2, largest_step=step * 100)
     assert (await world.ask(Command.ROUND_RESUME)).error == ""
     await world.pass_time(120_000)
     await world.run_round(north, seed=8)
@@ -620,19 +620,21 @@ async def test_a_step_that_devices_would_refuse_is_not_published(world: World, n
 async def test_a_model_from_elsewhere_needs_the_owners_word(world: World, tmp_path: Path) -> None:
     other = write_model(tmp_path / "other", seed=2)
     named = hashlib.sha256(other.read_bytes()).digest()
-    world.coordinator.verifier.policy = Policy(version=1, largest_step=0.01)
+    world.coordinator.verifier.policy = replace(UNRESTRICTED, version=1, largest_step=0.01)
     before = facts(world)
     answer = await world.ask(Command.MODEL_PUBLISH, file=str(other))
     assert (answer.error, "keys policy set --model" in answer.detail) == ("large_step", True)
     assert facts(world) == before
-    world.coordinator.verifier.policy = Policy(version=2, largest_step=0.01, models=(named,))
+    world.coordinator.verifier.policy = replace(UNRESTRICTED, version=2, largest_step=0.01, models=(named,))
     assert (await world.ask(Command.MODEL_PUBLISH, file=str(other))).result["version"] == 2
     # Back to the first is as far.
     back = await world.ask(Command.MODEL_ROLLBACK, version=1)
     assert back.error == "large_step"
     first = world.store.version(1)
     assert first is not None
-    world.coordinator.verifier.policy = Policy(version=3, largest_step=0.01, models=(named, first.sha256))
+    world.coordinator.verifier.policy = replace(
+        UNRESTRICTED, version=3, largest_step=0.01, models=(named, first.sha256)
+    )
     assert (await world.ask(Command.MODEL_ROLLBACK, version=1)).result["version"] == 3
 
 

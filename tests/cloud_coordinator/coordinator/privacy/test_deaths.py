@@ -6,11 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleetfed_testing.cloud import Fleet, World
+from fleetfed_testing.cloud import Fleet, World, plain_rounds
 from fleetfed_testing.coordinator_deaths import Crash, Fuse, fused, round_is_open
 from fleetfed_testing.private_cloud import PrivateGateway
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
 from fleetfed.cloud_coordinator.coordinator.privacy import noising
 from fleetfed.cloud_coordinator.coordinator.privacy.matrix import MatrixState
 from fleetfed.cloud_coordinator.coordinator.privacy.settings import PrivacySettings
@@ -33,7 +32,7 @@ async def drive(directory: Path, fuse: Fuse) -> int:
     store, blobs = fused(fuse)
     fleet = Fleet()
     gateway = PrivateGateway(fleet, "north", ["a", "b", "c"])
-    settings = RoundSettings(rounds=ROUNDS, weighting=Weighting.UNIFORM, cohort_cap=20, start_when=3, privacy=PRIVACY)
+    settings = plain_rounds(rounds=ROUNDS, weighting=Weighting.UNIFORM, cohort_cap=20, start_when=3, privacy=PRIVACY)
     world = World(directory, fleet=fleet, start=False, store=store, blobs=blobs, rounds=settings)
     proposals: dict[bytes, SignedMessage] = {}
     reveals: dict[bytes, SignedMessage] = {}

@@ -10,7 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing.cloud import Fleet, ScriptedGateway, World, small_model
+from fleetfed_testing.cloud import Fleet, ScriptedGateway, World, plain_rounds, small_model
 from fleetfed_testing.private_cloud import SIZES, PrivateGateway
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
@@ -29,7 +29,7 @@ pytest.importorskip("dp_accounting")
 
 
 def settings(privacy: PrivacySettings, **given: Any) -> RoundSettings:
-    return RoundSettings(weighting=Weighting.UNIFORM, cohort_cap=20, privacy=privacy, **given)
+    return plain_rounds(weighting=Weighting.UNIFORM, cohort_cap=20, privacy=privacy, **given)
 
 
 async def world_of(
@@ -136,7 +136,7 @@ async def test_rounds_without_privacy_are_counted_beside_what_is_promised(tmp_pa
     world, gateway = await world_of(tmp_path, PrivacySettings(participations=10))
     assert (await world.ask(Command.ROUND_STATUS)).result["privacy"]["rounds_without_privacy"] == 0
     await world.close()
-    world = World(tmp_path / "mixed", fleet=world.fleet, rounds=RoundSettings(weighting=Weighting.UNIFORM, rounds=2))
+    world = World(tmp_path / "mixed", fleet=world.fleet, rounds=plain_rounds(weighting=Weighting.UNIFORM, rounds=2))
     plain = ScriptedGateway(world.fleet, "north", gateway.devices)
     await world.join(plain)
     for _ in range(2):
@@ -233,9 +233,9 @@ async def test_the_library_is_imported_beside_the_event_loop(tmp_path: Path, mon
 
     monkeypatch.setattr(accounting, "load", load)
     world, _ = await world_of(tmp_path, PrivacySettings(participations=10))
-    private = RoundSettings(weighting=Weighting.UNIFORM, privacy=PrivacySettings())
-    await world.coordinator.rounds.privacy.prepare(RoundSettings(), private)
-    await world.coordinator.rounds.privacy.prepare(RoundSettings())
+    private = plain_rounds(weighting=Weighting.UNIFORM, privacy=PrivacySettings())
+    await world.coordinator.rounds.privacy.prepare(plain_rounds(), private)
+    await world.coordinator.rounds.privacy.prepare(plain_rounds())
     await world.ask(Command.ROUND_PAUSE)
     await world.ask(Command.ROUND_ABORT)
     assert (await world.ask(Command.ROUND_RESUME)).error == ""
@@ -281,4 +281,4 @@ async def test_without_the_library_rounds_pause_and_say_why(tmp_path: Path, monk
 def test_settings_that_would_break_the_promise_are_refused(given: dict[str, Any], says: str) -> None:
     defaults: dict[str, Any] = {"weighting": Weighting.UNIFORM, "privacy": PrivacySettings()}
     with pytest.raises(ConfigError, match=says):
-        RoundSettings(**(defaults | given))
+        plain_rounds(**(defaults | given))

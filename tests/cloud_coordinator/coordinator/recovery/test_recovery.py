@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleetfed_testing.cloud import START, Fleet, ScriptedGateway, World
+from fleetfed_testing.cloud import START, Fleet, ScriptedGateway, World, plain_rounds
 from fleetfed_testing.postgresql import PostgreSQL
 from fleetfed_testing.private_cloud import PrivateGateway
 
@@ -162,7 +162,7 @@ async def test_a_revocation_since_the_backup_stays_in_force(start: Start) -> Non
 def private(mechanism: Mechanism = Mechanism.CENTRAL) -> RoundSettings:
     matrix = {"band": 2, "separation": 2} if mechanism is Mechanism.MATRIX else {}
     privacy = PrivacySettings(mechanism=mechanism, epsilon=8.0, noise_multiplier=9.0, participations=20, **matrix)
-    return RoundSettings(privacy=privacy, weighting=Weighting.UNIFORM, error_feedback=False)
+    return plain_rounds(privacy=privacy, weighting=Weighting.UNIFORM, error_feedback=False)
 
 
 @pytest.mark.slow

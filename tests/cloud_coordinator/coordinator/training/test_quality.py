@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleetfed_testing.cloud import ScriptedGateway, World, write_model
+from fleetfed_testing.cloud import ScriptedGateway, World, plain_rounds, write_model
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
 from fleetfed.cloud_coordinator.coordinator.state import State
@@ -35,7 +35,7 @@ class ScriptedEvaluator:
 
 
 def settings(**changes: object) -> RoundSettings:
-    return RoundSettings(**{"weight_cap": 50, "start_when": 3, **changes})  # type: ignore[arg-type]
+    return plain_rounds(**{"weight_cap": 50, "start_when": 3, **changes})  # type: ignore[arg-type]
 
 
 def judged_by(world: World, evaluator: ScriptedEvaluator) -> ScriptedEvaluator:

@@ -1,0 +1,93 @@
+"""Make and change the policy that the owners sign."""
+
+from __future__ import annotations
+
+import hashlib
+import tomllib
+from collections.abc import Iterable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.trust import files
+from fleetfed.shared.trust.policy import MINIMUM_COHORT, OtherCards, Policy
+from fleetfed.shared.wire.blobs import publishable_card
+from fleetfed.shared.wire.messages import Mode
+
+_LISTS: Final = frozenset({"modes", "suites", "cards", "models", "privacy.mechanisms"})
+_WORDS: Final = frozenset({"cards", "models"})
+"""Settings whose values are never numbers, although hex digits may look like one."""
+
+
+def first_policy(
+    *, model: Path | None = None, minimum_cohort: int = MINIMUM_COHORT, allow_plain: bool = False
+) -> Policy:
+    """Return the policy of a new fleet.
+
+    Args:
+        model: the .tflite whose architecture is pinned; with None, each member keeps the first one that it gets.
+        minimum_cohort: fewest devices in a masked sum.
+        allow_plain: whether rounds without secure aggregation are allowed.
+
+    Raises:
+        ConfigError: as `with_model`.
+    """
+    policy = Policy(minimum_cohort=minimum_cohort, modes=tuple(Mode) if allow_plain else (Mode.SPLIT,))
+    return policy if model is None else with_model(replace(policy, other_cards=OtherCards.NONE), model)
+
+
+def with_model(policy: Policy, model: Path) -> Policy:
+    """Return a policy that also allows the architecture and the weights of a .tflite, whose card is next to it.
+
+    Raises:
+        ConfigError: the file or its card cannot be read, or they do not match.
+    """
+    try:
+        data, card = model.read_bytes(), model.with_suffix(".card").read_bytes()
+        ModelCard.decode(card).check_file(data)
+    except OSError as error:
+        raise ConfigError(
+            f"{error.filename}: {error.strerror}; `fleetfed model build` makes a .tflite and its .card"
+        ) from error
+    except RemoteProtocolError as error:
+        raise ConfigError(f"the card of {model} is invalid: {error}; build the model again") from error
+    cards, models = (*policy.cards, publishable_card(card).ref.digest), (*policy.models, hashlib.sha256(data).digest())
+    return replace(policy, cards=tuple(dict.fromkeys(cards)), models=tuple(dict.fromkeys(models)))
+
+
+def with_settings(policy: Policy, assignments: Iterable[str]) -> Policy:
+    """Return a policy with settings such as ``same_work=false``, ``modes=plain,split`` or ``privacy.max_epsilon=8``.
+
+    ``privacy=none`` removes the floor of differential privacy.
+
+    Raises:
+        ConfigError: a name is unknown, or a value is invalid.
+    """
+    table = tomllib.loads(files.render_policy(policy))
+    for assignment in assignments:
+        name, is_assignment, text = (part.strip() for part in assignment.partition("="))
+        if not is_assignment:
+            raise ConfigError(f"{assignment}: expected NAME=VALUE, such as minimum_cohort=10, or a single policy file")
+        if name == "version":
+            raise ConfigError("version cannot be set: each new policy gets the next number")
+        if name == "privacy" and text == "none":
+            table.pop(name, None)
+            continue
+        words = [word.strip(" \"'") for word in text.strip("[]").split(",")]
+        values = [word if name in _WORDS else _value(word) for word in words if word]
+        value = values if name in _LISTS else _value(text)
+        if name.startswith("privacy."):
+            table.setdefault("privacy", {})[name.removeprefix("privacy.")] = value
+        else:
+            table[name] = value
+    return files.build_policy(table, where="policy")
+
+
+def _value(text: str) -> Any:
+    """Return a TOML value; a bare word is a string."""
+    try:
+        return tomllib.loads(f"value = {text}")["value"]
+    except tomllib.TOMLDecodeError:
+        return text
