@@ -86,10 +86,10 @@ def test_policy_and_ledger_decide_what_is_said(policy: Policy, spending: Privacy
     ("policy", "told"),
     [
         (UNRESTRICTED, "model_worse"),
-        (replace(UNRESTRICTED, same_work=True), ""),
+        (Policy(largest_step=0.0), ""),
         (replace(UNRESTRICTED, privacy=PrivacyFloor()), ""),
     ],
-    ids=["no limits", "same work", "privacy floor"],
+    ids=["no limits", "default", "privacy floor"],
 )
 def test_published_models_ask_a_device_nothing_about_its_labels(
     site: Site, monkeypatch: pytest.MonkeyPatch, policy: Policy, told: str

@@ -89,15 +89,33 @@ def test_a_good_split_plan_brings_the_helpers_key() -> None:
     ("policy", "changes", "rule"),
     [
         (replace(UNRESTRICTED, modes=(Mode.SPLIT,)), {"mode": Mode.PLAIN, "split": None}, "mode plain is not allowed"),
-        (replace(UNRESTRICTED, minimum_cohort=5), {}, "cohorts from 2"),
-        (replace(UNRESTRICTED, minimum_owners=2), {}, "owners from 1"),
-        (replace(UNRESTRICTED, seed_holders=2), {}, "one seed holder where two are due"),
+        (replace(UNRESTRICTED, minimum_cohort=5), {}, "minimum_cohort is 2"),
+        (replace(UNRESTRICTED, minimum_owners=2), {}, "minimum_owners is 1"),
+        (replace(UNRESTRICTED, seed_holders=2), {}, "seed_holders is 1"),
         (replace(UNRESTRICTED, version=3), {"policy": 2}, "made under policy 2, in force is 3"),
     ],
 )
 def test_a_plan_below_the_policy_says_which_rule_it_breaks(policy: Policy, changes: dict[str, Any], rule: str) -> None:
     verdict = judged(plan(**changes), policy)
-    assert (verdict.reason, verdict.detail) == (RejectReason.BELOW_POLICY, rule)
+    assert verdict.reason is RejectReason.BELOW_POLICY
+    assert verdict.detail.startswith(rule)
+
+
+def test_the_default_policy_holds_against_a_stolen_coordinator_key() -> None:
+    good = plan()
+    assert good.split is not None
+    good = replace(
+        good, split=replace(good.split, minimum_cohort=5), quantization=replace(good.quantization, error_feedback=False)
+    )
+    assert judged(good, Policy()) == PlanVerdict()
+    assert good.split is not None
+    for hostile in (
+        replace(good, mode=Mode.PLAIN, split=None),
+        replace(good, split=replace(good.split, minimum_cohort=4)),
+        replace(good, split=replace(good.split, bucket=2)),
+        replace(good, training=replace(good.training, keep_state=True)),
+    ):
+        assert judged(hostile, Policy()).reason is RejectReason.BELOW_POLICY
 
 
 def test_the_policys_privacy_floor_comes_with_the_verdict() -> None:

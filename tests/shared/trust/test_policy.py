@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from typing import Any
 
 import pytest
 from fleetfed_testing import training_jobs
 
+from fleetfed.cloud_coordinator.keys.policy import with_settings
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.trust.policy import UNRESTRICTED, Policy, PrivacyFloor, check_plan
-from fleetfed.shared.wire.masking import Split
+from fleetfed.shared.trust.policy import (
+    MINIMUM_COHORT,
+    UNRESTRICTED,
+    OtherCards,
+    Policy,
+    PrivacyFloor,
+    check_plan,
+    policy_gaps,
+)
+from fleetfed.shared.wire.masking import HYBRID, Split
 from fleetfed.shared.wire.messages import Eligibility, Mode, Plan, Quantization, Training, TrainingFor
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 from fleetfed.shared.wire.survey import Survey, VersionRef
@@ -70,7 +80,7 @@ def test_a_plan_that_just_keeps_the_policy_is_good() -> None:
     check_plan(PLAN, POLICY)
 
 
-def test_a_policy_by_default_forbids_nothing() -> None:
+def test_the_unrestricted_policy_forbids_nothing() -> None:
     check_plan(replace(PLAN, mode=Mode.PLAIN, split=None, privacy=None, policy=0), UNRESTRICTED)
     check_plan(PLAN, UNRESTRICTED)
 
@@ -80,27 +90,69 @@ def test_a_policy_by_default_forbids_nothing() -> None:
     [
         (replace(PLAN, policy=2), "made under policy 2"),
         (replace(PLAN, mode=Mode.PLAIN, split=None), "mode plain"),
-        (with_("quantization", lane_bits=9), "lanes of 9"),
-        (with_("quantization", bits=9), "symbols of 9"),
-        (with_("quantization", weight_cap=101), "weights up to 101"),
+        (with_("quantization", lane_bits=9), "with minimum_lane_bits=9,"),
+        (with_("quantization", bits=9), "with maximum_bits=9,"),
+        (with_("quantization", weight_cap=101), "with weight_cap=101,"),
         (with_("split", suite=9), "suite 9"),
-        (with_("split", helper=b""), "one seed holder"),
-        (with_("split", minimum_cohort=9), "cohorts from 9"),
-        (with_("split", minimum_owners=2), "owners from 2"),
+        (with_("split", helper=b""), "with seed_holders=1,"),
+        (with_("split", minimum_cohort=9), "with minimum_cohort=9,"),
+        (with_("split", minimum_owners=2), "with minimum_owners=2,"),
         (with_("split", bucket=9), "buckets of 9"),
         (replace(PLAN, privacy=None), "no differential privacy"),
         (with_("privacy", mechanism=Mechanism.CENTRAL), "mechanism central"),
-        (with_("privacy", noise_multiplier=1.9), "noise multiplier 1.9"),
-        (with_("privacy", max_participations=51), "51 participations"),
-        (with_("privacy", min_separation=3), "separation 3"),
-        (with_("privacy", epsilon=8.1), "epsilon 8.1"),
-        (with_("privacy", delta=1e-5), "delta 1e-05"),
+        (with_("privacy", noise_multiplier=1.9), "with privacy.noise_multiplier=1.9,"),
+        (with_("privacy", max_participations=51), "with privacy.max_participations=51,"),
+        (with_("privacy", min_separation=3), "with privacy.min_separation=3,"),
+        (with_("privacy", epsilon=8.1), "with privacy.max_epsilon=8.1,"),
+        (with_("privacy", delta=1e-5), "with privacy.max_delta=1e-05,"),
     ],
 )
 def test_a_plan_below_any_rule_is_refused(plan: Plan, said: str) -> None:
     with pytest.raises(RemoteProtocolError, match=said) as caught:
         check_plan(plan, POLICY)
     assert caught.value.reason is RejectReason.BELOW_POLICY
+
+
+@pytest.mark.parametrize(
+    "plan",
+    [
+        replace(PLAN, mode=Mode.PLAIN, split=None),
+        with_("quantization", lane_bits=9),
+        with_("quantization", bits=9),
+        with_("split", helper=b""),
+        with_("split", minimum_cohort=9),
+        replace(PLAN, privacy=None),
+        with_("privacy", mechanism=Mechanism.CENTRAL),
+        with_("privacy", delta=1e-5),
+    ],
+)
+def test_the_setting_that_a_rejection_names_allows_the_plan(plan: Plan) -> None:
+    with pytest.raises(RemoteProtocolError) as caught:
+        check_plan(plan, POLICY)
+    check_plan(plan, with_settings(POLICY, re.findall(r"with (\S+), but", caught.value.detail)))
+
+
+def test_each_gap_names_the_setting_that_closes_it() -> None:
+    split = replace(SPLIT, suite=HYBRID)
+    settings = re.findall(r"set (\S+)`", " ".join(policy_gaps(UNRESTRICTED, split, 8.0)))
+    assert len(settings) == 9
+    assert policy_gaps(with_settings(UNRESTRICTED, settings), split, 8.0) == []
+    for setting in settings:
+        (gap,) = policy_gaps(with_settings(UNRESTRICTED, set(settings) - {setting}), split, 8.0)
+        assert setting in gap
+    assert policy_gaps(UNRESTRICTED, None, None) == []
+    assert policy_gaps(Policy(), Split(seal_key=bytes(32), minimum_cohort=MINIMUM_COHORT), None) == []
+
+
+@pytest.mark.parametrize(
+    ("others", "first", "later"),
+    [(OtherCards.NONE, False, False), (OtherCards.FIRST, True, False), (OtherCards.ANY, True, True)],
+)
+def test_which_architectures_may_run(others: OtherCards, first: bool, later: bool) -> None:
+    listed, other = bytes(32), b"o" * 32
+    policy = Policy(cards=(listed,), other_cards=others)
+    assert (policy.allows_card(listed), policy.allows_change_to(listed)) == (True, True)
+    assert (policy.allows_card(other), policy.allows_change_to(other)) == (first, later)
 
 
 def test_a_stronger_plan_is_good() -> None:
@@ -125,7 +177,7 @@ SAME = training_jobs.plan(quantization=replace(training_jobs.plan().quantization
 def test_the_same_work_for_all_forbids_plans_that_single_devices_out(changes: dict[str, Any]) -> None:
     check_plan(replace(SAME, survey=Survey(classes=3)), replace(UNRESTRICTED, same_work=True))
     check_plan(replace(SAME, **changes), UNRESTRICTED)
-    with pytest.raises(RemoteProtocolError, match="same_work = false"):
+    with pytest.raises(RemoteProtocolError, match="with same_work=false, but then the coordinator can isolate"):
         check_plan(replace(SAME, **changes), replace(UNRESTRICTED, same_work=True))
 
 

@@ -24,7 +24,7 @@ from fleetfed.cloud_coordinator.operator.client import ControlClient
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import read_weights
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
 from fleetfed.shared.wire.messages import Command, Status
 from fleetfed_testing.brokers import free_port
 from fleetfed_testing.cloud import write_model
@@ -66,6 +66,7 @@ class LocalFleet:
         engine: the broker; None for the embedded one.
         width: of the model, which has five times as many weights.
         metrics: whether everybody but the devices answers Prometheus, see `targets`.
+        policy: the first one.
     """
 
     def __init__(
@@ -82,11 +83,13 @@ class LocalFleet:
         engine: Engine | None = None,
         width: int = 12,
         metrics: bool = False,
+        policy: Policy = UNRESTRICTED,
     ) -> None:
         self.tree = topology.plan(devices=devices, gateways=gateways, tiers=tiers)
         self.folder = Folder(path)
         self.folder.prepare()
         self.helper = helper
+        self.policy = policy
         self.fleet = FleetProcesses(self.folder, self.tree, broker="embedded", helper=helper, metrics=metrics)
         self.engine = engine
         self.port, *others = engine.ports if engine is not None else [free_port()]
@@ -139,7 +142,7 @@ class LocalFleet:
 
     def lay_out(self) -> Keyring:
         """Write keys and settings."""
-        keyring = layout.make_keys(self.folder, self.tree, now=unix_ms(), policy=UNRESTRICTED, helper=self.helper)
+        keyring = layout.make_keys(self.folder, self.tree, now=unix_ms(), policy=self.policy, helper=self.helper)
         if self.engine is None:
             layout.write_broker(self.folder, keyring, port=self.port)
         else:

@@ -1,0 +1,114 @@
+"""Covers a fleet of processes under the default policy: normal work needs no owners, and attacks fail."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+from fleetfed_testing.local_fleet import LocalFleet, prepared
+from fleetfed_testing.waiting import PATIENCE
+
+from fleetfed.cloud_coordinator.coordinator.control.errors import RefusedError
+from fleetfed.cloud_coordinator.models import zoo
+from fleetfed.cloud_coordinator.operator.dashboard.feed import Feed
+from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.wire.messages import Command
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+async def fleet(tmp_path: Path) -> AsyncIterator[LocalFleet]:
+    """Five devices that learn digits. Of the coordinator's defaults, only the time limits differ."""
+    async with prepared(tmp_path / "fleet", devices=5, policy=Policy()) as made:
+        made.learn_digits()
+        rounds = {"start_when": 5, "deadline": PATIENCE, "expires": 2 * PATIENCE}
+        made.settings = replace(made.settings, rounds=rounds, tables={"autostart": False})
+        await made.start()
+        await made.held_by_all(1)
+        yield made
+
+
+async def run(module: str, *words: object) -> str:
+    command = (sys.executable, "-P", "-m", f"fleetfed.{module}", *map(str, words))
+    process = await asyncio.create_subprocess_exec(
+        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
+    )
+    printed = (await process.communicate())[0].decode()
+    assert process.returncode == 0, printed
+    return printed
+
+
+async def sign(fleet: LocalFleet, *words: object) -> str:
+    return await run(
+        "cloud_coordinator", "keys", "policy", *words, "--dir", fleet.folder.keys, "-c", fleet.folder.operator
+    )
+
+
+async def test_an_operator_cannot_read_one_device(fleet: LocalFleet) -> None:
+    for settings, named in (
+        ({"mode": "plain"}, "modes=plain,split"),
+        ({"minimum_cohort": 2}, "minimum_cohort=2"),
+        ({"error_feedback": True}, "same_work=false"),
+        ({"training": {"keep_state": True}}, "same_work=false"),
+        ({"training_for": [{"labels": {"a": "b"}, "learning_rate": 1e-9}]}, "same_work=false"),
+        ({"minimum_examples": 50}, "minimum_examples=50"),
+    ):
+        with pytest.raises(RefusedError, match=f"allows it with {named}, but then"):
+            await fleet.begin(**settings)
+    for name in fleet.devices[1:]:
+        await fleet.ask(Command.FLEET_QUARANTINE, id=name)
+    await fleet.begin(start_when=1, deadline=2.0, expires=4.0)
+    assert (await fleet.finished())["outcome"] == "aborted"
+    assert (await fleet.ask(Command.ROUND_STATUS))["version"] == 1
+
+
+async def test_large_steps_and_a_far_rollback_need_no_owners(fleet: LocalFleet) -> None:
+    await fleet.begin(3, stop_at_collapse=False, training={"optimizer": "adam", "learning_rate": 1.0, "epochs": 3})
+    assert (await fleet.finished(3))["mode"] == "split"
+    await fleet.until(lambda status: status.state == "finished")
+    status = await fleet.ask(Command.ROUND_STATUS)
+    assert status["policy_gaps"] == []
+    assert any("largest_step" in warning for warning in status["warnings"])
+    first, last = await fleet.weights(), await fleet.weights(4)
+    assert 1 < np.sqrt(np.mean((last - first) ** 2)) / Policy().largest_step <= 3
+
+    version = (await fleet.ask(Command.MODEL_ROLLBACK, version=1))["version"]
+    assert version > 5
+    assert np.array_equal(await fleet.weights(version), first)
+    await fleet.begin()
+    assert (await fleet.finished(4))["contributors"] == 5
+    await fleet.held_by_all(version + 1)
+
+
+async def test_the_owners_allow_a_new_architecture_with_one_command(fleet: LocalFleet, tmp_path: Path) -> None:
+    other, file = zoo.load("wrist"), tmp_path / "wrist.tflite"
+    file.write_bytes(other.data)
+    file.with_suffix(".card").write_bytes(other.card.encode())
+    with pytest.raises(RefusedError, match="keys policy allow-model"):
+        await fleet.ask(Command.MODEL_PUBLISH, file=str(file))
+
+    away = (fleet.folder.keys / "trust" / "offline").rename(tmp_path / "away")
+    assert "1 more of: targets-2, targets-3" in await sign(fleet, "allow-model", file, "--key", away / "targets-1.key")
+    signed = json.loads(await sign(fleet, "allow-model", file, "--key", away / "targets-3.key", "--json"))
+    assert (signed["published"], signed["policy"]) == (True, 2)
+    await fleet.ask(Command.MODEL_PUBLISH, file=str(file))
+    await fleet.held_by_all(2)
+
+
+async def test_operator_and_device_see_that_the_policy_allows_less(fleet: LocalFleet) -> None:
+    await sign(fleet, "set", "modes=plain,split")
+    await fleet.begin()
+    await fleet.finished()
+    await fleet.held_by_all(2)
+    warning = "the policy allows plain rounds; `fleetfed keys policy set modes=split` forbids that"
+    assert warning in await run("cloud_coordinator", "round", "status", "-c", fleet.folder.operator)
+    assert warning in await run("device", "status", "--config", fleet.folder.config(fleet.devices[0]))
+    assert fleet._client is not None
+    assert warning in (await Feed(fleet._client).look()).warnings
