@@ -279,7 +279,7 @@ class DeviceStore:
         held = self._compared_with(card, policy)
         walk = VersionPath(
             step_bound(policy),
-            held=held and held.version,
+            held=held.version if held else None,
             files=frozenset(model.sha256 for model in self.models),
             start=start,
             statistics=self._card(card).statistics,

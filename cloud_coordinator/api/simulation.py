@@ -24,6 +24,7 @@ from fleetfed.cloud_coordinator.api.settings import as_toml, rounds_table
 from fleetfed.cloud_coordinator.api.worker import SimulatedDevice, TrainerFactory
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, RoundSettings
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudgetError
+from fleetfed.cloud_coordinator.coordinator.secure.settings import cohort_for
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.own_optimizer import Strategy
 from fleetfed.cloud_coordinator.coordinator.training.quality import Evaluator
@@ -102,7 +103,8 @@ def simulate(
             a device trains where its data are.
         workers: how many the executor has; the number of processors by default.
         progress: whether to print a line for each round.
-        settings: any setting of ``[rounds]`` and ``[rounds.training]``, with the same defaults.
+        settings: any setting of ``[rounds]`` and ``[rounds.training]``, with the same defaults. As in the demo,
+            ``minimum_cohort`` is lower by default where rounds have few devices.
 
     Raises:
         ConfigError: a setting is wrong or cannot be simulated, or the data do not fit the model.
@@ -127,6 +129,9 @@ def simulate(
     tables = as_toml({"rounds": table, "optimizer": optimizer, "clips": clips, "patch": patch})
     unused = {"identity": ".", "state": ".", "broker": {"host": "none"}}
     configured = config.build(CoordinatorConfig, unused | tables, where="simulate")
+    if "minimum_cohort" not in table:
+        cohort = max(cohort_for(len(devices), configured.rounds.fraction), configured.rounds.minimum_owners)
+        configured = replace(configured, rounds=replace(configured.rounds, minimum_cohort=cohort))
     chosen = {"modes": [configured.rounds.mode.value], "minimum_cohort": configured.rounds.minimum_cohort}
     limits = build_policy(chosen | as_toml(policy or {}), where="simulate: policy")
     start, evaluator, sources = as_run(model, seed=seed), None, [device.data for device in devices]

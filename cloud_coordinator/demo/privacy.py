@@ -9,6 +9,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import Any
 
+from fleetfed.cloud_coordinator.coordinator.secure.settings import cohort_for
 from fleetfed.cloud_coordinator.demo.topology import Topology
 from fleetfed.cloud_coordinator.keys.policy import first_policy
 from fleetfed.shared.errors import ConfigError
@@ -101,8 +102,7 @@ def choose(asked: str, tree: Topology, *, fraction: float) -> DemoPrivacy:
             f"the site {site} has one device, whose sum would be its update. Use at least {2 * len(sites)} devices or "
             "fewer --gateways, or let gateways read the updates with --privacy plain"
         )
-    # Devices are selected independently: half of the expected number leaves room for chance.
-    minimum = min(max(2, smallest if fraction == 1 else int(smallest * fraction / 2)), MINIMUM_COHORT)
+    minimum = cohort_for(smallest, fraction)
     note = f"Warning: the policy allows sums of only {minimum} devices; with larger sites it demands {MINIMUM_COHORT}"
     return DemoPrivacy(
         level=Level(asked or Level.SPLIT), minimum_cohort=minimum, note=note * (minimum < MINIMUM_COHORT)

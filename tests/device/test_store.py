@@ -19,11 +19,11 @@ from fleetfed.device.state import Answer, AnswerKind, Fate, HeldModel
 from fleetfed.device.store import KEPT, DeviceStore
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.model.patch import make_patch
-from fleetfed.shared.model.step import StepBound
 from fleetfed.shared.model.table import read_weights, write_weights
+from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire import blobs
 from fleetfed.shared.wire.blobs import Publishable
-from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef
+from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Release
 
 publishable = functools.cache(blobs.make_publishable)
 MODEL = zoo.load("digits", seed=1)
@@ -226,7 +226,7 @@ def step_of(file: bytes, base: int, by: float) -> tuple[bytes, PatchRef, Publish
     return made.file, reference, blob
 
 
-def refuses_step(store: DeviceStore, install: Callable[[], HeldModel]) -> None:
+def refuses_step(store: DeviceStore, install: Callable[[], object]) -> None:
     """A refusal that changes nothing on disk."""
     before = {path: path.read_bytes() for path in store.directory.rglob("*") if path.is_file()}
     with pytest.raises(RemoteProtocolError) as refused:
@@ -242,12 +242,12 @@ def test_a_version_planted_far_from_the_one_before(tmp_path: Path) -> None:
     file, patch, blob = step_of(MODEL.data, 1, 0.5)
     fetched(store, blob)
     fetched(store, publishable(file))
-    bound = StepBound(0.4)
-    refuses_step(store, lambda: store.install(manifest(2, file, patch), base=one, patches=(patch,), bound=bound))
-    refuses_step(store, lambda: store.install(manifest(2, file), bound=bound))
+    policy = Policy(largest_step=0.4)
+    refuses_step(store, lambda: store.install(manifest(2, file, patch), base=one, patches=(patch,), policy=policy))
+    refuses_step(store, lambda: store.install(manifest(2, file), policy=policy))
     assert store.models == (one,)
     # Within the bound, and where the owners vouch for the very file, it is taken.
-    assert store.install(manifest(2, file), bound=StepBound(0.6)).version == 2
+    assert store.install(manifest(2, file), policy=Policy(largest_step=0.6)).version == 2
     store.close()
 
 
@@ -258,11 +258,12 @@ def test_trap_weights_that_the_owners_vouch_for_are_taken_and_the_next_step_is_b
     after, second, second_blob = step_of(file, 2, 0.5)
     for each in (blob, second_blob):
         fetched(store, each)
-    bound = StepBound(0.4, frozenset({hashlib.sha256(file).digest()}))
+    policy = Policy(largest_step=0.4, models=(hashlib.sha256(file).digest(),))
     refuses_step(
-        store, lambda: store.install(manifest(3, after, patch, second), base=one, patches=(patch, second), bound=bound)
+        store,
+        lambda: store.install(manifest(3, after, patch, second), base=one, patches=(patch, second), policy=policy),
     )
-    assert store.install(manifest(2, file, patch), base=one, patches=(patch,), bound=bound).version == 2
+    assert store.install(manifest(2, file, patch), base=one, patches=(patch,), policy=policy).version == 2
     store.close()
 
 
@@ -273,11 +274,11 @@ def test_a_device_behind_is_bound_by_every_patch_or_by_the_way_as_a_whole(tmp_pa
     three, second, second_blob = step_of(two, 2, -0.3)
     for each in (first_blob, second_blob, publishable(three)):
         fetched(store, each)
-    bound = StepBound(0.4)
+    policy = Policy(largest_step=0.4)
     # By the chain it sees which version went too far; of the whole file it can only say that three is near one.
     wanted = manifest(3, three, first, second)
-    refuses_step(store, lambda: store.install(wanted, base=one, patches=(first, second), bound=bound))
-    assert store.install(manifest(3, three), bound=bound).version == 3
+    refuses_step(store, lambda: store.install(wanted, base=one, patches=(first, second), policy=policy))
+    assert store.install(manifest(3, three), policy=policy).version == 3
     store.close()
 
 
@@ -287,7 +288,22 @@ def test_a_coordinator_cannot_name_a_step_by_a_number_far_ahead(tmp_path: Path) 
     far = bytearray(MODEL.data)
     write_weights(far, MODEL.card.table, read_weights(far, MODEL.card.table) + np.float32(100))
     fetched(store, publishable(bytes(far)))
-    refuses_step(store, lambda: store.install(manifest(2**50, bytes(far)), bound=StepBound(0.3)))
+    refuses_step(store, lambda: store.install(manifest(2**50, bytes(far)), policy=Policy(largest_step=0.3)))
+    store.close()
+
+
+def test_a_device_keeps_its_first_architecture_until_the_owners_allow_another(tmp_path: Path) -> None:
+    store, other = DeviceStore(tmp_path), zoo.load("wrist")
+    with_version_one(store)
+    card, file = (fetched(store, publishable(each)) for each in (other.card.encode(), other.data))
+    store.install_card(card)
+    offered = dataclasses.replace(manifest(2, other.data), card=card)
+    release = Release(version=2, sha256=offered.sha256, card=card, file=file, decided=0)
+    refuses_step(store, lambda: store.install(offered, policy=Policy()))
+    refuses_step(store, lambda: store.install_release(release, policy=Policy()))
+    # The device may have slept through the version that `models` names, so the card alone counts.
+    store.install_release(release, policy=Policy(cards=(card.digest,)))
+    assert store.install(offered, policy=Policy(cards=(card.digest,))).card == card.digest
     store.close()
 
 
@@ -297,7 +313,7 @@ def test_a_rollback_to_the_file_before_is_no_step(tmp_path: Path) -> None:
     file, patch, blob = step_of(MODEL.data, 1, 0.5)
     fetched(store, blob)
     store.install(manifest(2, file, patch), base=one, patches=(patch,))
-    again = store.install(manifest(3, MODEL.data), base=one, patches=(), bound=StepBound(1e-6))
+    again = store.install(manifest(3, MODEL.data), base=one, patches=(), policy=Policy(largest_step=1e-6))
     assert (again.version, again.sha256) == (3, one.sha256)
     store.close()
 

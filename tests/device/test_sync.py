@@ -13,7 +13,7 @@ from fleetfed.device.events import ModelInstalled, ModelUnavailable
 from fleetfed.device.state import HeldModel
 from fleetfed.device.sync import ChunkArrived, ManifestArrived, ModelSync
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.model.step import StepBound
+from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Release
 
 LARGEST = 1 << 20
@@ -64,7 +64,7 @@ class Notes:
         self.cards.add(ref.digest)
 
     def install(
-        self, wanted: Manifest, *, base: HeldModel | None, patches: tuple[PatchRef, ...], bound: StepBound
+        self, wanted: Manifest, *, base: HeldModel | None, patches: tuple[PatchRef, ...], policy: Policy
     ) -> HeldModel:
         assert all(each.blob.digest in self.chunks for each in patches)
         assert base is not None or wanted.full.digest in self.chunks
@@ -100,7 +100,7 @@ class Syncing:
             everything,
             everything,
             largest=LARGEST,
-            bound=StepBound,
+            policy=Policy,
             on_rejection=lambda reason, _: self.refusals.append(reason),
             on_progress=lambda _: None,
         )

@@ -63,7 +63,7 @@ async def test_an_operator_cannot_read_one_device(fleet: LocalFleet) -> None:
         with pytest.raises(RefusedError, match=f"allows it with {named}, but then"):
             await fleet.begin(**settings)
     for name in fleet.devices[1:]:
-        await fleet.ask(Command.FLEET_QUARANTINE, id=name)
+        await fleet.ask(Command.FLEET_ASIDE, id=name)
     await fleet.begin(start_when=1, deadline=2.0, expires=4.0)
     assert (await fleet.finished())["outcome"] == "aborted"
     assert (await fleet.ask(Command.ROUND_STATUS))["version"] == 1

@@ -6,11 +6,23 @@ from typing import TYPE_CHECKING
 
 from fleetfed.cloud_coordinator.coordinator.training.robust import Robust
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.trust.policy import MINIMUM_COHORT
 from fleetfed.shared.wire.masking import KEY_SIZES, SEALED_BOX
 from fleetfed.shared.wire.messages import Mode
 
 if TYPE_CHECKING:
     from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
+
+
+def cohort_for(devices: int, fraction: float) -> int:
+    """Return the ``minimum_cohort`` of a trial on one machine: the default, or less if a site is too small for it.
+
+    Args:
+        devices: of the smallest site.
+        fraction: share of them that a round selects.
+    """
+    # Devices are selected independently: half of the expected number leaves room for chance.
+    return min(max(2, devices if fraction == 1 else int(devices * fraction / 2)), MINIMUM_COHORT)
 
 
 def check_masked(settings: RoundSettings) -> None:

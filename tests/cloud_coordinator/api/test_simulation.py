@@ -118,11 +118,11 @@ def test_a_state_that_cannot_be_kept_is_not_lost_in_silence() -> None:
         ({}, -0.025),
         ({"combine": lambda updates: np.median([delta for _, delta in updates.values()], axis=0)}, 0.01),
         ({"mode": "split", "minimum_cohort": 2, "bucket": 2, "robust": "geometric_median"}, 0.01),
-        ({"defence": {"proportion": 0}}, -0.025),
-        ({"defence": {}}, 0.01),
-        ({"defence": {"rule": "krum", "proportion": 0}}, 0.01),
-        ({"defence": {"rule": "median", "proportion": 0}}, 0.01),
-        ({"defence": {"norm_bound": 1000, "proportion": 0}}, 0.01),
+        ({"mode": "plain", "defence": {"proportion": 0}}, -0.025),
+        ({"mode": "plain", "defence": {}}, 0.01),
+        ({"mode": "plain", "defence": {"rule": "krum", "proportion": 0}}, 0.01),
+        ({"mode": "plain", "defence": {"rule": "median", "proportion": 0}}, 0.01),
+        ({"mode": "plain", "defence": {"norm_bound": 1000, "proportion": 0}}, 0.01),
     ],
 )
 def test_robust_rules_withstand_a_device_that_turns_the_mean(rule: dict[str, Any], step: float) -> None:
@@ -158,7 +158,8 @@ def test_a_model_of_four_weights_converges(seed: int) -> None:
         def train(self, task: Any) -> Trained:
             return Trained.from_tensors(task, {"w": [1, 2, 3], "b": [0.5]}, examples=80, training_loss=0.0)
 
-    result = run(20, Run(model=file, card=card), trainer=lambda *_: Solving(None), seed=seed)
+    with pytest.warns(UserWarning, match="round 1: the step was scaled"):
+        result = run(20, Run(model=file, card=card), trainer=lambda *_: Solving(None), seed=seed)
     np.testing.assert_allclose(read_weights(result.model, card.table), [0.5, 1, 2, 3], atol=0.01)
 
 
@@ -180,9 +181,13 @@ def test_private_rounds_cost_epsilon_and_devices_keep_their_ledgers() -> None:
         ({"error_feedback": True}, "cannot be simulated"),
         ({"scaffold": True}, "momentum=0"),
         ({"defence": "krum"}, "defence={'rule': 'krum'}"),
-        ({"defence": {"rule": "krum", "minimum": 7}}, "defence is 7, and there are only 6"),
+        ({"mode": "plain", "defence": {"rule": "krum", "minimum": 7}}, "defence is 7, and there are only 6"),
         ({"mode": "split", "minimum_cohort": 7}, "minimum_cohort is 7"),
         ({"executor": {"d-01": "an endpoint's id"}}, "not a str"),
+        ({"data": [(X, Y)]}, 'only 1 devices.*mode="plain"'),
+        ({"training_for": [{"labels": {"a": "b"}}]}, "allows it with same_work=false"),
+        ({"policy": {"minimum_cohort": 6}}, "expected at least 6"),
+        ({"policy": {"same_works": False}}, "did you mean"),
         ({"executor": {}}, "none for the device d-01"),
         ({"data": (X, Y)}, "deal"),
         ({"data": [(X, Y), (X[:, :3], Y)]}, "on device d-02 in round 1"),
@@ -217,6 +222,7 @@ def test_one_call_gives_each_device_its_own_work() -> None:
         devices=[(X, Y)] * 2,
         epochs=[1, 3],
         num_samples=9,
+        policy={"same_work": False},
         processing=lambda x, y: (x[:20], y[:20]),
         trainer=lambda *given: Recording(given),
     )

@@ -24,9 +24,11 @@ from fleetfed.device.trainer import Trained, Trainer, TrainingTask
 from fleetfed.shared.model.table import read_weights
 from tests.cloud_coordinator.api.test_simulation import DIGITS, run
 
-EXACT: dict[str, Any] = {"clips": {"bits": 16, "first_bits": 16}, "patch": {"bits": 16}}
+FREE: dict[str, Any] = {"mode": "plain", "policy": {"same_work": False, "largest_step": 0.0}}
+"""The papers have neither secure aggregation nor a policy."""
+EXACT: dict[str, Any] = {**FREE, "clips": {"bits": 16, "first_bits": 16}, "patch": {"bits": 16}}
 X, Y = DIGITS.x[:1400], DIGITS.y[:1400]
-PAPER: dict[str, Any] = {"validation": (DIGITS.x[1400:], DIGITS.y[1400:]), "holdout": 0, "momentum": 0}
+PAPER: dict[str, Any] = {**FREE, "validation": (DIGITS.x[1400:], DIGITS.y[1400:]), "holdout": 0, "momentum": 0}
 NOWHERE, BROKER = Path("/nonexistent"), DeviceEndpoint(host="none")
 
 

@@ -96,7 +96,7 @@ def test_split_settings_that_cannot_work_are_refused_with_what_to_do(tmp_path: P
 )
 def test_what_only_split_mode_has_is_refused_in_plain_mode(tmp_path: Path, text: str) -> None:
     with pytest.raises(ConfigError, match=r"needs split mode: set .* = .*, or mode = 'split'"):
-        load(tmp_path, BASE + "[rounds]\n" + text)
+        load(tmp_path, BASE + '[rounds]\nmode = "plain"\n' + text)
 
 
 def test_split_settings_load(tmp_path: Path) -> None:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from fleetfed_testing.cloud import plain_rounds
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -25,7 +26,7 @@ PLAN = Digest(b"p" * 32)
 
 
 def machine(*, model: bool = True, wish: DesiredState = DesiredState.ROUNDS, **settings: Any) -> CoordinatorMachine:
-    return CoordinatorMachine(run=RunRequest(wish=wish, settings=RoundSettings(**settings)), has_model=model)
+    return CoordinatorMachine(run=RunRequest(wish=wish, settings=plain_rounds(**settings)), has_model=model)
 
 
 def fleet(

@@ -57,6 +57,20 @@ def test_it_is_the_root_mean_square_over_all_values() -> None:
     assert step_rms(FILE, FILE, TABLE) == 0.0
 
 
+def test_moving_statistics_count_as_unmoved_while_they_are_finite() -> None:
+    last = (len(TABLE.tensors) - 1,)
+    assert step_rms(FILE, with_value(1e6), TABLE, last) == 0
+    assert step_rms(FILE, with_value(1e6), TABLE, (0,)) > 1
+    assert math.isnan(step_rms(FILE, with_value(math.inf), TABLE, last))
+
+
+@pytest.mark.parametrize(
+    ("largest", "far", "versions"), [(0, 9, 1), (0.5, 0, 1), (0.5, 1, 2), (0.5, 1.1, 3), (0.5, 1e9, 256)]
+)
+def test_a_rollback_spans_the_versions_that_its_distance_needs(largest: float, far: float, versions: int) -> None:
+    assert StepBound(largest).versions_for(far) == versions
+
+
 @pytest.mark.parametrize("value", [math.nan, math.inf, -math.inf])
 def test_weights_that_are_not_finite_are_never_within_a_bound(value: float) -> None:
     far = step_rms(FILE, with_value(value), TABLE)

@@ -15,7 +15,7 @@ from fleetfed_testing.trust_repository import DAY, NOW, Owners, key
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED, OtherCards
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.trust.store import TrustStore, warnings
 from fleetfed.shared.trust.verifier import Verifier
@@ -138,13 +138,15 @@ def test_a_plan_below_the_policy_that_came_last(tmp_path: Path) -> None:
 
 def test_only_cards_that_the_policy_names(tmp_path: Path) -> None:
     manifest: Manifest = SignedFleet().model(1)[0]
-    owners = Owners(policy=replace(UNRESTRICTED, version=1, cards=(b"c" * 32,)))
+    owners = Owners(policy=replace(UNRESTRICTED, version=1, other_cards=OtherCards.NONE, cards=(b"c" * 32,)))
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
     store.take(owners.bundle(), now=NOW)
     with pytest.raises(RemoteProtocolError) as error:
         verifier.check_manifest(manifest)
     assert error.value.reason is RejectReason.BELOW_POLICY
-    owners.policy = replace(UNRESTRICTED, version=2, cards=(b"c" * 32, manifest.card.digest))
+    owners.policy = replace(
+        UNRESTRICTED, version=2, other_cards=OtherCards.NONE, cards=(b"c" * 32, manifest.card.digest)
+    )
     owners.next("targets")
     store.take(owners.bundle(), now=NOW)
     verifier.check_manifest(manifest)

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fleetfed.shared.errors import LocalProtocolError, RejectReason, RemoteProtocolError
-from fleetfed.shared.wire.blobs import make_publishable, part_count, part_size, unwrap
+from fleetfed.shared.wire.blobs import make_publishable, part_count, part_size, publishable_card, unwrap
 from fleetfed.shared.wire.download import (
     Download,
     ForgetChunk,
@@ -20,6 +20,13 @@ from fleetfed.shared.wire.download import (
     RequestRepublish,
     WriteChunk,
 )
+
+
+@pytest.mark.parametrize("size", [1, 1 << 17, (1 << 17) + 1])
+def test_a_card_is_published_uncompressed_in_a_valid_frame(size: int) -> None:
+    item = publishable_card(bytes(size))
+    assert len(item.data) == 9 + size + 3 * -(-size // (1 << 17))
+    assert unwrap(item.ref, item.data) == bytes(size)
 
 
 @settings(max_examples=40)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import math
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
@@ -18,6 +19,7 @@ from fleetfed.cloud_coordinator.coordinator.config import StorageConfig
 from fleetfed.cloud_coordinator.coordinator.control import handler
 from fleetfed.cloud_coordinator.coordinator.publish import Outgoing, refs_of
 from fleetfed.cloud_coordinator.coordinator.state import State
+from fleetfed.cloud_coordinator.keys.policy import with_model
 from fleetfed.cloud_coordinator.models import zoo
 from fleetfed.cloud_coordinator.models.export.inference import inference_card, make_inference_file
 from fleetfed.cloud_coordinator.operator.cli.round import status_line
@@ -25,9 +27,10 @@ from fleetfed.shared.blobstore import BlobStore
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.patch import apply_patch, make_patch
+from fleetfed.shared.model.step import step_rms
 from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed.shared.trust.certificates import SERIALS, Role
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.wire.blobs import part_count, unwrap
 from fleetfed.shared.wire.envelope import Digest, MessageKind
@@ -542,7 +545,7 @@ async def test_a_full_disk_refuses_a_model_and_stops_nothing(tmp_path: Path) -> 
 
 async def test_a_start_below_the_policy_is_refused_to_the_operator(world: World, north: ScriptedGateway) -> None:
     world.coordinator.verifier.policy = replace(UNRESTRICTED, version=7, modes=(Mode.SPLIT,), minimum_cohort=20)
-    for mode, words in ((Mode.PLAIN, "mode plain is not allowed"), (Mode.SPLIT, "cohorts from 5")):
+    for mode, words in ((Mode.PLAIN, "mode plain is not allowed"), (Mode.SPLIT, "minimum_cohort is 5")):
         before = facts(world)
         answer = await world.ask(Command.ROUND_START, mode=mode)
         assert answer.error == "below_policy"
@@ -597,24 +600,19 @@ async def test_the_status_tells_of_a_masked_round(world: World) -> None:
     )  # fmt: skip
 
 
-async def test_a_step_that_devices_would_refuse_is_not_published(world: World, north: ScriptedGateway) -> None:
+async def test_a_step_that_devices_would_reject_is_scaled_down(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START)
     await world.run_round(north)
     step = (await world.ask(Command.MODEL_LIST, limit=1)).result["versions"][0]["metrics"]["step"]
     manifest = world.manifest()
     world.coordinator.verifier.policy = replace(UNRESTRICTED, version=1, largest_step=step / 100)
     await world.run_round(north, seed=7)
-    assert state(world) is State.PAUSED
-    assert world.manifest() == manifest
-    ended = world.store.rounds(limit=1)[0]
-    assert (ended.outcome, "large_step" in ended.reason) == (Outcome.ABORTED, True)
-    status = (await world.ask(Command.ROUND_STATUS)).result
-    assert "have the policy's owners raise largest_step" in status["waiting_for"]
-    world.coordinator.verifier.policy = replace(UNRESTRICTED, version=2, largest_step=step * 100)
-    assert (await world.ask(Command.ROUND_RESUME)).error == ""
-    await world.pass_time(120_000)
-    await world.run_round(north, seed=8)
     assert world.manifest().version == manifest.version + 1
+    assert step / 200 < world.manifest().metrics["step"] <= step / 100
+    assert "largest_step" in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
+    world.coordinator.verifier.policy = replace(UNRESTRICTED, version=2, largest_step=step * 100)
+    await world.run_round(north, seed=8)
+    assert "largest_step" not in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
 
 
 async def test_a_model_from_elsewhere_needs_the_owners_word(world: World, tmp_path: Path) -> None:
@@ -623,19 +621,25 @@ async def test_a_model_from_elsewhere_needs_the_owners_word(world: World, tmp_pa
     world.coordinator.verifier.policy = replace(UNRESTRICTED, version=1, largest_step=0.01)
     before = facts(world)
     answer = await world.ask(Command.MODEL_PUBLISH, file=str(other))
-    assert (answer.error, "keys policy set --model" in answer.detail) == ("large_step", True)
+    assert (answer.error, "keys policy allow-model" in answer.detail) == ("large_step", True)
     assert facts(world) == before
     world.coordinator.verifier.policy = replace(UNRESTRICTED, version=2, largest_step=0.01, models=(named,))
     assert (await world.ask(Command.MODEL_PUBLISH, file=str(other))).result["version"] == 2
-    # Back to the first is as far.
-    back = await world.ask(Command.MODEL_ROLLBACK, version=1)
-    assert back.error == "large_step"
-    first = world.store.version(1)
+    # Back to the first is as far, so the rollback spans as many versions as devices demand for that.
+    back = (await world.ask(Command.MODEL_ROLLBACK, version=1)).result
+    first, second = (world.store.version(number) for number in (1, 2))
     assert first is not None
-    world.coordinator.verifier.policy = replace(
-        UNRESTRICTED, version=3, largest_step=0.01, models=(named, first.sha256)
-    )
-    assert (await world.ask(Command.MODEL_ROLLBACK, version=1)).result["version"] == 3
+    assert second is not None
+    files = [world.coordinator.blobs.get(each.file or b"") for each in (first, second)]
+    moved = step_rms(files[0], files[1], world.coordinator.versions.card(first).table)
+    assert back["version"] == 2 + math.ceil(moved / 0.01) > 3
+
+
+async def test_a_detour_over_another_architecture_does_not_lead_to_any_weights(world: World, tmp_path: Path) -> None:
+    allowed, planted = (write_model(tmp_path / str(seed), name="other", seed=seed) for seed in (2, 3))
+    world.coordinator.verifier.policy = with_model(Policy(), allowed)
+    assert (await world.ask(Command.MODEL_PUBLISH, file=str(planted))).error == "large_step"
+    assert (await world.ask(Command.MODEL_PUBLISH, file=str(allowed))).result["version"] == 2
 
 
 async def test_rounds_that_every_device_declines_say_why_and_then_pause(

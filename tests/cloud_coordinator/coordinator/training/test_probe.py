@@ -13,7 +13,7 @@ from fleetfed_testing.hostile_models import crashing
 from fleetfed.cloud_coordinator.coordinator.training import probe
 from fleetfed.cloud_coordinator.models import zoo
 from fleetfed.shared.model.card import file_fields
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED, OtherCards
 from fleetfed.shared.wire.messages import Command
 
 GOOD = zoo.load("digits")
@@ -51,18 +51,20 @@ async def test_a_file_that_does_not_run_is_not_published(
 async def test_no_manifest_names_a_card_that_the_policy_does_not_allow(tmp_path: Path) -> None:
     world = World(tmp_path, autostart=False)
     await world.ask(Command.MODEL_PUBLISH, file=str(write_model(tmp_path, name="second")))
-    world.coordinator.verifier.policy = replace(UNRESTRICTED, cards=(world.manifest().card.digest,))
+    world.coordinator.verifier.policy = replace(
+        UNRESTRICTED, other_cards=OtherCards.NONE, cards=(world.manifest().card.digest,)
+    )
     for refused in (
         await world.ask(Command.MODEL_PUBLISH, file=str(write_model(tmp_path, name="third"))),
         await world.ask(Command.RELEASE_PROMOTE, version=1),
     ):
-        assert "keys policy set" in refused.detail
+        assert "keys policy allow-model" in refused.detail
     coordinator = world.coordinator
     assert (
         coordinator.releases.keep_allowed(coordinator.verifier.policy.allows_card).needed == coordinator.releases.named
     )
     await world.ask(Command.RELEASE_ROLLBACK)
     coordinator.verifier.check_manifest(world.manifest())
-    coordinator.verifier.policy = replace(UNRESTRICTED, cards=(bytes(32),))
+    coordinator.verifier.policy = replace(UNRESTRICTED, other_cards=OtherCards.NONE, cards=(bytes(32),))
     assert (await world.ask(Command.ROUND_START)).error == "below_policy"
     await world.close()

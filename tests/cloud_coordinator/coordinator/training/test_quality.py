@@ -35,7 +35,7 @@ class ScriptedEvaluator:
 
 
 def settings(**changes: object) -> RoundSettings:
-    return plain_rounds(**{"weight_cap": 50, "start_when": 3, **changes})  # type: ignore[arg-type]
+    return plain_rounds(**{"weight_cap": 50, "start_when": 3, **changes})
 
 
 def judged_by(world: World, evaluator: ScriptedEvaluator) -> ScriptedEvaluator:
