@@ -31,7 +31,7 @@ from fleetfed.device.config import ReleaseConfig
 from fleetfed.device.release import Releases
 from fleetfed.device.store import DeviceStore
 from fleetfed.device.sync import ChunkArrived, ManifestArrived, ModelSync
-from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.messages import Manifest, Release
 
 # The files are tiny, since the state folder is copied a hundred times. Their format changes only the suffix.
@@ -90,7 +90,12 @@ class Device:
         sender: Any = self
         self._state, self._store = state, DeviceStore(state)
         self._sync = ModelSync(
-            self._store, sender, largest=1 << 20, policy=Policy, on_rejection=unused, on_progress=lambda _: None
+            self._store,
+            sender,
+            largest=1 << 20,
+            policy=lambda: UNRESTRICTED,
+            on_rejection=unused,
+            on_progress=lambda _: None,
         )
         self._releases = Releases(ReleaseConfig(), state / "release", unused, lambda _: None)
         self._subscribed: list[tuple[bytes, int]] = []

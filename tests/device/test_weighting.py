@@ -51,6 +51,7 @@ def test_a_device_with_sixty_times_the_data_counts_and_the_model_learns(weightin
         devices,
         6,
         validation=(x[1260:], y[1260:]),
+        mode="plain",
         pace=lambda *_: 1.0,
         progress=False,
         epochs=5,

@@ -101,6 +101,7 @@ def furnish(folder: Path, fleet: LocalFleet) -> None:
         f"cp {fleet.folder.path}/operator.toml . && cp operator.toml o.toml && cp broker.toml north.toml",
         "cp coordinator.toml etc/fleetfed && touch cnn.keras mymodel.py",
         "fleetfed model build digits --out . && cp digits.tflite models/cnn.tflite && cp digits.card models/cnn.card",
+        "cp models/cnn.tflite models/cnn.card .",
         "fleetfed keys policy show > policy.toml",
         "fleetfed keys issue enroller --role enroller --host localhost",
         "fleetfed-enroll init --identity keys/identities/enroller --keys keys",
@@ -136,6 +137,9 @@ async def test_no_example_is_refused_for_what_it_says(tmp_path: Path) -> None:
             error = await asyncio.to_thread(outcome, line, folder)
             if "Traceback" in error or (error and not CIRCUMSTANCES.search(error)):
                 failed[line] = error
+            if line.startswith("fleetfed keys policy") and "--config" in line:
+                # The fleet has this policy now, and takes no older one.
+                shutil.copytree(folder / "keys" / "trust", tmp_path / "files" / "keys" / "trust", dirs_exist_ok=True)
             shutil.rmtree(folder)
             # The next example finds a fleet that is idle.
             for command in (Command.ROUND_PAUSE, Command.ROUND_ABORT):

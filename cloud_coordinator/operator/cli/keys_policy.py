@@ -47,8 +47,8 @@ _publish_option = operator_option("the policy is published as soon as it has eno
     name="set",
     epilog=output.example(
         "fleetfed keys policy set minimum_cohort=20 privacy.max_epsilon=8",
-        "fleetfed keys policy set modes=plain,split --key targets-1.key --config operator.toml",
-        "fleetfed keys policy set policy.toml",
+        "fleetfed keys policy set modes=plain,split --config operator.toml",
+        "fleetfed keys policy set policy.toml --key targets-1.key",
     ),
 )
 @click.argument("changes", nargs=-1, required=True, metavar="NAME=VALUE... | FILE")

@@ -108,7 +108,11 @@ class Feed:
         found: dict[str, Any] = {
             "settings": status["settings"],
             "privacy": status["privacy"],
-            "warnings": (*status["warnings"], *(status["trust"] or {}).get("warnings", ()), *status["policy_gaps"]),
+            "warnings": (
+                *status["warnings"],
+                *(status["trust"] or {}).get("warnings", ()),
+                *status.get("policy_gaps", ()),
+            ),
             "sites": _sites(fleet["gateways"], devices["devices"]),
             "quarantined": tuple(fleet["quarantined"]),
             "devices": tuple(devices["devices"]),

@@ -30,7 +30,7 @@ async def test_a_fleet_and_a_simulation_make_the_same_file(tmp_path: Path, capsy
         local.settings = replace(
             local.settings,
             data={name: {"path": str(tmp_path / f"{name}.npz")} for name in parts},
-            rounds={"start_when": 3, "quorum_fraction": 1.0, "patience": 0},
+            rounds={"mode": "plain", "start_when": 3, "quorum_fraction": 1.0, "patience": 0},
             tables={"autostart": False, "optimizer": {"factory": SERVER}},
         )
         await local.start(without=parts)
@@ -57,7 +57,9 @@ async def test_a_fleet_and_a_simulation_make_the_same_file(tmp_path: Path, capsy
         kinds += [{"seconds": 60, "epochs": 4, "defence": {"outlier_score": 0.1, "minimum": 3}}]
         for settings in kinds:
             real = fleet.fit(1, **settings)
-            simulated = simulate(simulated, parts, 1, server=SERVER, pace=pace, patience=0, **settings)
+            simulated = simulate(
+                simulated, parts, 1, server=SERVER, pace=pace, patience=0, **{"mode": "plain"} | settings
+            )
             assert real.sha256 == simulated.sha256, settings
             (row,) = real.history
             # In plain rounds a gateway limits the weight of each device's held-out score.
@@ -79,6 +81,6 @@ async def test_a_fleet_and_a_simulation_make_the_same_file(tmp_path: Path, capsy
         real = federated_learning(fleet=config, loops=1000, fraction=0.5, stop=lambda row: row["round"] > enough)
         assert fleet.status()["state"] == "paused"
     state = local.folder.role(layout.COORDINATOR) / "state"
-    assert simulate("digits", parts, 1000, server=SERVER, pace=pace, replay=state).sha256 == real.sha256
+    assert simulate("digits", parts, 1000, server=SERVER, pace=pace, mode="plain", replay=state).sha256 == real.sha256
     with pytest.raises(ConfigError, match="began round 4 with another file"):
         simulate("digits", parts, 1000, server=SERVER, replay=state)

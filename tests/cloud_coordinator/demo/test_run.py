@@ -222,6 +222,8 @@ def test_a_kept_fleet_answers_the_command_line(tmp_path: Path) -> None:
         # The device stays connected, but no longer counts for `start_when` and is not awaited. One device makes no
         # masked sum.
         alone = ("--mode", "plain", "--set", "start_when=1")
+        assert call("round", "start", *alone)[1]["error"] == "below_policy"
+        assert call("keys", "policy", "set", "modes=plain,split", *revoke[-2:])[1]["published"]
         assert call("round", "start", "--rounds", "1", "--deadline", "60", *alone)[0] == 0
         deadline = time.monotonic() + PATIENCE
         while (status := call("round", "status")[1])["made"] < 1 or status["state"] != "finished":

@@ -24,12 +24,13 @@ class Settings:
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """One line of a shell, without its comment."""
+    """One line of a shell, and its words without the comment."""
 
     words: tuple[str, ...]
+    line: str
 
     def __str__(self) -> str:
-        return shlex.join(self.words)
+        return self.line
 
 
 def steps(document: Path, *, first: str = "", last: str = "") -> Iterator[Settings | Command]:
@@ -57,4 +58,4 @@ def steps(document: Path, *, first: str = "", last: str = "") -> Iterator[Settin
                     # Not a command: a diagram or a sample of output.
                     continue
                 if words:
-                    yield Command(words)
+                    yield Command(words, line)
