@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from dataclasses import replace
 from pathlib import Path
 
@@ -25,8 +24,7 @@ JUNK = bytes(len(GOOD.data))
     ("model", "seconds", "said"),
     [
         pytest.param(replace(BAD, card=GOOD.card), 300, "SHA-256 of the graph", id="under another file's card"),
-        # An access out of bounds usually ends in a segfault, and sometimes in an exception.
-        pytest.param(BAD, 300, "crashed the TFLite runtime|IndexError", id="under its own card"),
+        pytest.param(BAD, 300, "crashed the TFLite runtime", id="under its own card"),
         pytest.param(BAD, 0.001, "did not finish", id="too slow"),
         pytest.param(
             zoo.ZooModel(data=JUNK, card=replace(GOOD.card, **file_fields(JUNK, GOOD.card.tensors))),
@@ -43,7 +41,7 @@ async def test_a_file_that_does_not_run_is_not_published(
     world, file = World(tmp_path, autostart=False), tmp_path / "new.tflite"
     file.write_bytes(model.data)
     file.with_suffix(".card").write_bytes(model.card.encode())
-    assert re.search(said, (await world.ask(Command.MODEL_PUBLISH, file=str(file))).detail)
+    assert said in (await world.ask(Command.MODEL_PUBLISH, file=str(file))).detail
     assert world.manifest().version == 1
     await world.close()
 
