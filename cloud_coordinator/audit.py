@@ -19,19 +19,19 @@ crash just after an entry may also undo its deed, which is logged again when it 
 
 from __future__ import annotations
 
-import contextlib
+import asyncio
 import hashlib
 import json
 import logging
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
 from fleetfed.shared.clock import format_time
-from fleetfed.shared.errors import ConfigError, StorageError
+from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.files import write_atomic
 from fleetfed.shared.trust.keys import SigningKey, signature_is_good
 
@@ -46,6 +46,7 @@ BROKEN: Final = "log.broken"
 """This entry records that the program found its log corrupt, or shorter than an anchor."""
 MAX_LINE: Final = 8192
 """Most bytes of an entry."""
+_WATCH_SECONDS: Final = 30.0
 _MAX_ABOUT: Final = 2000
 _FIRST: Final = "0" * 64
 """The hash before the first entry."""
@@ -107,7 +108,7 @@ class Head:
                 int(table["entries"]), int(table["size"]), str(table["hash"]), int(table["at"]), key, certificate
             )
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
-            raise ConfigError(f"{name}, its signed head, is damaged") from error
+            raise ConfigError(f"{name} is corrupt: it is not a signed head of an audit log") from error
         if not signature_is_good(key, head.signed(), signature):
             raise ConfigError(f"the signature in {name} is wrong")
         return head
@@ -144,7 +145,10 @@ class AuditLog:
 
         Raises:
             StorageError: the log cannot be written, so the deed must not be confirmed.
+            RemoteProtocolError: ``anchor`` is not a head that this key signed. Nothing was written.
         """
+        if anchor:
+            self._verify_anchor(anchor)
         try:
             head, notes = self._resume(now, anchor)
             if not notes and not entries:
@@ -168,6 +172,14 @@ class AuditLog:
         except OSError as error:
             raise StorageError(f"{self._path}: {error.strerror}; what cannot be logged is not done") from error
 
+    def _verify_anchor(self, anchor: bytes) -> None:
+        try:
+            key = Head.decode(anchor, "the anchor").key
+        except ConfigError as error:
+            raise RemoteProtocolError(RejectReason.BAD_SIGNATURE, str(error)) from error
+        if key != self._key.public:
+            raise RemoteProtocolError(RejectReason.WRONG_SENDER, "another key signed the anchor")
+
     def _resume(self, now: int, anchor: bytes) -> tuple[Head, list[AuditEntry]]:
         """Return the head to continue from, and entries about a new log, or about what was wrong."""
         anchors = {self.anchor, anchor} - {b""}
@@ -189,12 +201,9 @@ class AuditLog:
             _log.warning("%s: removed an unfinished entry of %d bytes after a crash", self._path, size - head.size)
             notes.append(AuditEntry(who="fleetfed", what="log.repair", about={"bytes": size - head.size}))
         for each in anchors - {signed}:
-            # An anchor may come from a broker, so one that this key did not sign proves nothing.
-            with contextlib.suppress(ConfigError):
-                earlier = Head.decode(each, "the anchor")
-                problem = earlier.key == head.key and missing_entries(self._path, head, earlier)
-                if problem and not self._was_restored(since=earlier.at):
-                    notes.append(self._broken(problem))
+            earlier = Head.decode(each, "the anchor")
+            if (problem := missing_entries(self._path, head, earlier)) and not self._was_restored(since=earlier.at):
+                notes.append(self._broken(problem))
         if not notes:
             # Not the file's bytes: somebody without the key can pad them until no status holds them.
             self.anchor = self._encode_head(head)
@@ -237,6 +246,16 @@ class AuditLog:
             "signature": self._key.sign(head.signed()).hex(),
         }
         return json.dumps(table).encode() + b"\n"
+
+
+async def watch_log(check: Callable[[], Awaitable[None]]) -> None:
+    """Await ``check`` at intervals, so that a log that was cut is noticed even if no entry follows."""
+    while True:
+        try:
+            await check()
+        except StorageError as error:
+            _log.error("cannot check the audit log: %s", error)
+        await asyncio.sleep(_WATCH_SECONDS)
 
 
 def missing_entries(path: Path, head: Head, earlier: Head) -> str:
@@ -413,4 +432,8 @@ def _read_head(path: Path) -> tuple[Head, bytes]:
         data = file.read_bytes()
     except FileNotFoundError as error:
         raise ConfigError(f"{file.name}, its signed head, is missing") from error
-    return Head.decode(data, file.name), data
+    try:
+        return Head.decode(data, file.name), data
+    except ConfigError as error:
+        remedy = "Find out who changed it, and compare the log with a backup. The program begins a new log"
+        raise ConfigError(f"{error}. {remedy}") from error

@@ -17,7 +17,7 @@ from fleetfed.cloud_coordinator.audit import (
     read_log,
 )
 from fleetfed.shared.clock import format_time
-from fleetfed.shared.errors import RemoteProtocolError
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.files import write_atomic
 from fleetfed.shared.trust import certificates
 from fleetfed.shared.trust.identity import Identity
@@ -78,7 +78,11 @@ def check_anchor(path: Path, report: AuditReport, anchors: Path) -> AuditReport:
     if report.head is None:
         return report
     saved = anchors / f"{report.key}.head"
-    if saved.exists() and (problem := missing_entries(path, report.head, Head.decode(saved.read_bytes(), str(saved)))):
+    try:
+        earlier = Head.decode(saved.read_bytes(), str(saved)) if saved.exists() else Head()
+    except ConfigError as error:
+        raise ConfigError(f"{error}. Restore this anchor from a backup, or delete it to save a new one") from error
+    if problem := missing_entries(path, report.head, earlier):
         return _fail(report, f"{problem}. Its anchor is {saved}")
     if not report.problem:
         write_atomic(saved, head_of(path).read_bytes())

@@ -16,6 +16,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import asdict
 from typing import Any, Final
 
+from fleetfed.cloud_coordinator.audit import watch_log
 from fleetfed.cloud_coordinator.coordinator import monitoring
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.control.handler import CommandHandler
@@ -183,7 +184,7 @@ class Runtime(Service):
             self._sender.run(),
             self._run_timers(),
             self._watch_clocks(),
-            self._watch_audit_log(),
+            watch_log(self._check_audit_log),
             self._watch_steps(),
         ]
 
@@ -254,13 +255,8 @@ class Runtime(Service):
             before = problem
             await asyncio.sleep(_LOOK)
 
-    async def _watch_audit_log(self) -> None:
-        """Note in the audit log that somebody has cut it, even if no command follows."""
-        while True:
-            await asyncio.sleep(_LOOK)
-            # The next command fails with the same error, and reports it.
-            with contextlib.suppress(StorageError):
-                self.coordinator.write_audit()
+    async def _check_audit_log(self) -> None:
+        self.coordinator.write_audit()
 
     async def _watch_steps(self) -> None:
         """Fail with the error of a step that failed in its own task."""

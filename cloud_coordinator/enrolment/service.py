@@ -25,6 +25,7 @@ from typing import Any, Final
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
+from fleetfed.cloud_coordinator.audit import watch_log
 from fleetfed.cloud_coordinator.enrolment.brokerfiles import CURRENT, write_broker_files
 from fleetfed.cloud_coordinator.enrolment.config import EnrollConfig
 from fleetfed.cloud_coordinator.enrolment.enroller import Enroller
@@ -43,7 +44,6 @@ from fleetfed.shared.wire.enrolment import MAX_REQUEST, Purpose
 _log = logging.getLogger(__name__)
 
 _DAY: Final = 86_400.0
-_CHECK_AUDIT_LOG: Final = 30.0
 _BINARY: Final = "application/octet-stream"
 _PURPOSES: Final = {"/v1/enrol": Purpose.ENROL, "/v1/renew": Purpose.RENEW}
 _STATUS: Final = {
@@ -146,7 +146,7 @@ class EnrolService(Service):
         print(address, flush=True)
         self.systemd.ready(address)
         self._server = web.Server(self._handle, logger=_log, access_log=None, auto_decompress=False)
-        return [self.listener.serve(self._server), self._daily(), self._watch_audit_log()]
+        return [self.listener.serve(self._server), self._daily(), watch_log(self._check_audit_log)]
 
     async def say_goodbye(self) -> None:
         """Do nothing: a device that finds no service asks again."""
@@ -205,12 +205,8 @@ class EnrolService(Service):
             except FleetFedError as error:
                 _log.error("cannot update the broker's files, the old ones stay in force: %s", error)
 
-    async def _watch_audit_log(self) -> None:
-        while True:
-            # The next request fails with the same error, and reports it.
-            with contextlib.suppress(StorageError):
-                await asyncio.to_thread(self.enroller.check_audit_log, now=self._clock())
-            await asyncio.sleep(_CHECK_AUDIT_LOG)
+    async def _check_audit_log(self) -> None:
+        await asyncio.to_thread(self.enroller.check_audit_log, now=self._clock())
 
     def _write_files(self) -> None:
         if self._settings.broker is not None:

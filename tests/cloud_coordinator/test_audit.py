@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
+from fleetfed.cloud_coordinator import audit
 from fleetfed.cloud_coordinator.audit import BROKEN, LOG, MAX_LINE, RESTORE, AuditEntry, AuditLog, head_of, read_log
-from fleetfed.shared.errors import ConfigError, StorageError
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
 from fleetfed.shared.trust.keys import SigningKey
 
 KEY = SigningKey.from_seed(b"k" * 32)
@@ -126,7 +129,8 @@ def test_a_damaged_head_is_named_and_the_entries_are_still_shown(tmp_path: Path,
     path = written(tmp_path)
     head_of(path).write_bytes(head)
     report = read_log(path)
-    assert "damaged" in report.problem
+    assert "audit.head is corrupt" in report.problem
+    assert "compare the log with a backup" in report.problem
     assert len(report.entries) == 3
 
 
@@ -290,8 +294,10 @@ def test_growth_a_restore_and_a_strangers_anchor_are_no_break(tmp_path: Path) ->
     log, stranger = AuditLog(path.parent, KEY), AuditLog(tmp_path, SigningKey.generate())
     for each_log in (log, stranger, AuditLog(path.parent, KEY)):
         deed(each_log)
-    for anchor in (log.anchor, stranger.anchor, b"junk"):
-        log.append(now=NOW + 20, anchor=anchor)
+    log.append(now=NOW + 20, anchor=log.anchor)
+    for anchor, reason in ((stranger.anchor, "another key"), (b"junk", "corrupt")):
+        with pytest.raises(RemoteProtocolError, match=reason):
+            log.append(now=NOW + 20, anchor=anchor)
     assert read_log(path).count == 5
     for each, data in backup.items():
         each.write_bytes(data)
@@ -306,3 +312,12 @@ def test_growth_a_restore_and_a_strangers_anchor_are_no_break(tmp_path: Path) ->
     head_of(path).write_bytes(before)
     restored.append(now=NOW + 60)
     assert read_log(path).entries[-1].what == BROKEN
+
+
+async def test_a_check_that_fails_is_logged_and_repeated(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(audit, "_WATCH_SECONDS", 0)
+    with pytest.raises(asyncio.CancelledError):
+        await audit.watch_log(AsyncMock(side_effect=[StorageError("disk full"), None, asyncio.CancelledError]))
+    assert caplog.messages == ["cannot check the audit log: disk full"]

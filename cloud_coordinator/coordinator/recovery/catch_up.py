@@ -144,7 +144,12 @@ class CatchUp:
         coordinator = self._coordinator
         match what:
             case Broadcast.STATUS if source == _BROKER:
-                coordinator.write_audit(anchor=self._own(payload, Status, MessageKind.STATUS).audit.encode())
+                anchor = self._own(payload, Status, MessageKind.STATUS).audit.encode()
+                try:
+                    coordinator.write_audit(anchor=anchor)
+                except RemoteProtocolError as error:
+                    coordinator.rejected.add(error.reason)
+                    _log.warning("catch-up: rejected the audit log's anchor in the retained status: %s", error)
             case Broadcast.TRUST if coordinator.trust.catch_up(payload):
                 self._note("took the fleet's newer trust metadata")
             case Broadcast.REVOKED:

@@ -195,3 +195,14 @@ async def test_correlated_noise_does_not_continue_after_a_restore(start: Start, 
         await returns(restored, Broadcast.PLAN, retained(fleet, Broadcast.PLAN))
     assert "matrix cannot continue" in (await restored.ask(Command.ROUND_START)).detail
     assert not (await restored.ask(Command.ROUND_START, privacy={"mechanism": "central", "band": 1})).error
+
+
+async def test_an_invalid_anchor_in_the_retained_status_is_counted_and_logged(
+    start: Start, caplog: pytest.LogCaptureFixture
+) -> None:
+    world = start("only")
+    coordinator = world.coordinator
+    status = coordinator.sign(MessageKind.STATUS, replace(coordinator.status(), audit="junk"), now=coordinator.clock())
+    await CatchUp(coordinator).message(world.topics.broadcast(Broadcast.STATUS), status.encode())
+    assert coordinator.rejected.snapshot() == {"bad_signature": 1}
+    assert "rejected the audit log's anchor" in caplog.text

@@ -127,6 +127,9 @@ def test_a_saved_anchor_finds_a_cut_that_no_program_has_seen(
     Path("state/audit.head").write_bytes(head)
     assert (run(check), run(check)) == (1, 1)
     assert "the log had 5" in capsys.readouterr().out
+    next(Path("anchors").iterdir()).write_bytes(b"junk")
+    assert run(check)
+    assert "delete it to save a new one" in " ".join(capsys.readouterr().err.split())
 
 
 @pytest.mark.parametrize("in_place", [False, True])
