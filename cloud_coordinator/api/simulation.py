@@ -24,7 +24,7 @@ from fleetfed.cloud_coordinator.api.settings import as_toml, rounds_table
 from fleetfed.cloud_coordinator.api.worker import SimulatedDevice, TrainerFactory
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, RoundSettings
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudgetError
-from fleetfed.cloud_coordinator.coordinator.secure.settings import cohort_for
+from fleetfed.cloud_coordinator.coordinator.secure.settings import cohort_for, for_fleet
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.own_optimizer import Strategy
 from fleetfed.cloud_coordinator.coordinator.training.quality import Evaluator
@@ -142,6 +142,9 @@ def simulate(
         check_scaffold(configured.rounds)
     _check_enough(configured.rounds, len(devices))
     _check_executors(executor, devices, configured.rounds)
+    if not (combine or scaffold or isinstance(executor, Mapping)):
+        fitted = for_fleet(configured.rounds, devices=len(devices), parameters=start.card.parameters)
+        configured = replace(configured, rounds=fitted)
     if validation is not None:
         sources.append(source := DataSource.of(validation, defaults, name="validation"))
         evaluator = Evaluator(source.settings, arrays=source.arrays)

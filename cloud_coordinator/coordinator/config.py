@@ -130,6 +130,8 @@ class RoundSettings:
         minimum_owners: in split mode, fewest distinct owners among a site's contributors.
         bucket: in split mode, contributors to each of several sums per site, so that a garbage update costs its bucket
             alone; 0 reveals one sum.
+        auto_buckets: in split mode without ``bucket``, use buckets of 5 and ``trimmed_mean`` in rounds of 50 to about
+            200 devices, against backdoors (docs/privacy.md has the conditions). The coordinator then sees sums of 5.
         minimum_sums: in split mode, fewest sums whose scores and statistics may decide about releases, the target, a
             collapse or drift. One device can falsify its whole sum. There is one for each gateway of the coordinator,
             or for each bucket; fewer only cause warnings. 1 trusts every device.
@@ -176,6 +178,7 @@ class RoundSettings:
     minimum_cohort: Annotated[int, Range(2, limits.MAX_COHORT)] = MINIMUM_COHORT
     minimum_owners: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
     bucket: Annotated[int, Range(0, limits.MAX_COHORT)] = 0
+    auto_buckets: bool = True
     minimum_sums: Annotated[int, Range(1, 1000)] = 3
     seed_holders: Annotated[int, Range(1, 2)] = 1
     suite: Annotated[int, Range(1, 255)] = SEALED_BOX

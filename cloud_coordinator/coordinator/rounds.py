@@ -31,6 +31,7 @@ from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget,
 from fleetfed.cloud_coordinator.coordinator.publish import PLAN, PLAN_QUARANTINE, RESULTS
 from fleetfed.cloud_coordinator.coordinator.quarantine import QUARANTINE, Quarantine
 from fleetfed.cloud_coordinator.coordinator.secure.masked import split_of
+from fleetfed.cloud_coordinator.coordinator.secure.settings import for_fleet, with_auto_buckets
 from fleetfed.cloud_coordinator.coordinator.state import Exchange, Round
 from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import (
@@ -230,6 +231,8 @@ class Rounds:
         if not verifier.policy.allows_card(base.card_ref.digest):
             raise RemoteProtocolError(RejectReason.BELOW_POLICY, f"cards lacks the card of version {base.version}")
         history = self._store.history(base.version)
+        if not evaluation:
+            settings = for_fleet(settings, devices=coordinator.machine.fleet.devices, parameters=card.parameters)
         try:
             plan = make_plan(
                 settings,
@@ -294,7 +297,8 @@ class Rounds:
             raise CorruptStateError(f"the open round {plan.round} cannot continue: {error}") from error
         self.current = updates_of(plan, plan_hash, ring, secret, coordinator)
         self.current.quarantined = quarantined
-        self._settings = settings
+        # The plan decides, since the fleet may have another size after a restart.
+        self._settings = with_auto_buckets(settings) if plan.split and plan.split.bucket else settings
         self._sum = RoundSum(ring, capacity=plan.quorum.cohort_cap)
         return Round(
             number=plan.round,

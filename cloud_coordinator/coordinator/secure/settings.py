@@ -1,8 +1,9 @@
-"""Check the settings of masked rounds."""
+"""Check the settings of masked rounds, and choose their default buckets."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from dataclasses import replace
+from typing import TYPE_CHECKING, Final
 
 from fleetfed.cloud_coordinator.coordinator.training.robust import Robust
 from fleetfed.shared.errors import ConfigError
@@ -12,6 +13,31 @@ from fleetfed.shared.wire.messages import Mode
 
 if TYPE_CHECKING:
     from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
+
+_BUCKET: Final = 5
+_FEWEST_BUCKETS: Final = 10
+_MOST_BUCKETS: Final = 40
+"""The range that `bench/backdoor.py` measures."""
+_MOST_VALUES: Final = 2_000_000
+"""Most values in all buckets together: gateways upload each bucket's sum, and the coordinator keeps it in memory."""
+
+
+def for_fleet(settings: RoundSettings, *, devices: int, parameters: int) -> RoundSettings:
+    """Return the settings with the default buckets if fleet and model have the size for them, else unchanged."""
+    bucketed = with_auto_buckets(settings)
+    count = int(settings.fraction * devices) // (bucketed.bucket or _BUCKET)
+    fits = _FEWEST_BUCKETS <= count <= _MOST_BUCKETS and count * parameters <= _MOST_VALUES
+    return bucketed if fits else settings
+
+
+def with_auto_buckets(settings: RoundSettings) -> RoundSettings:
+    """Return the settings with the default buckets and rule, unless another setting excludes them."""
+    size = max(_BUCKET, settings.minimum_cohort)
+    # With labels the number of devices is unknown, and update_bytes means slow links.
+    excluded = settings.bucket or settings.privacy or settings.labels or settings.update_bytes
+    if settings.mode is not Mode.SPLIT or not settings.auto_buckets or excluded or size > settings.cohort_cap:
+        return settings
+    return replace(settings, bucket=size, robust=Robust.TRIMMED_MEAN)
 
 
 def cohort_for(devices: int, fraction: float) -> int:

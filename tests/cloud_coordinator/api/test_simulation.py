@@ -133,6 +133,18 @@ def test_robust_rules_withstand_a_device_that_turns_the_mean(rule: dict[str, Any
     assert step_of(result) == pytest.approx(step, abs=0.002)
 
 
+@pytest.mark.parametrize(
+    ("devices", "settings", "step"), [(50, {}, 0.01), (49, {}, 0.0057), (50, {"auto_buckets": False}, 0.0058)]
+)
+def test_from_50_devices_the_default_withstands_one_liar(devices: int, settings: dict[str, Any], step: float) -> None:
+    def trainer(device: str, data: Any) -> Fixed:
+        return Fixed(trained(-0.2 if device == "d-01" else 0.01, examples=50))
+
+    data = deal(X, Y, devices=devices, by="iid")
+    result = run(1, data=data, trainer=trainer, mode="split", weighting="uniform", patch={"bits": 16}, **settings)
+    assert step_of(result) == pytest.approx(step, abs=0.001)
+
+
 def test_an_aborted_round_has_all_columns_and_its_reason() -> None:
     history = run(
         1, quorum_minimum=6, pace=lambda device, number: None if (device, number) == ("d-02", 1) else 2

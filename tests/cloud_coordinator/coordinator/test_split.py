@@ -7,6 +7,7 @@ import gc
 import os
 import shutil
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -18,14 +19,16 @@ from fleetfed_testing.masked_cloud import MaskedGateway, ScriptedHelper, seal_ke
 from fleetfed.cloud_coordinator.coordinator import receiver
 from fleetfed.cloud_coordinator.coordinator.config import RoundSettings
 from fleetfed.cloud_coordinator.coordinator.control.report import history_row
+from fleetfed.cloud_coordinator.coordinator.privacy.settings import PrivacySettings
 from fleetfed.cloud_coordinator.coordinator.secure import masked
+from fleetfed.cloud_coordinator.coordinator.secure.settings import for_fleet
 from fleetfed.cloud_coordinator.coordinator.secure.unmask import RevealedSum
 from fleetfed.cloud_coordinator.coordinator.state import State
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.robust import Robust
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.model.table import read_weights
-from fleetfed.shared.wire.messages import Command, Life, Mode, Outcome
+from fleetfed.shared.wire.messages import Command, Life, Mode, Outcome, Weighting
 from fleetfed.shared.wire.topics import Verb
 
 DEVICES = [f"d{i}" for i in range(12)]
@@ -270,6 +273,55 @@ async def test_a_lie_within_the_range_moves_a_robust_step_much_less_than_the_sum
     for robust in (Robust.NONE, rule):
         moved[robust] = np.linalg.norm(await step(robust, liars=1) - await step(robust, liars=0))
     assert moved[rule] < moved[Robust.NONE] / 2
+
+
+@pytest.mark.parametrize("restart", [False, True])
+async def test_a_fleet_of_50_gets_buckets_and_the_trimmed_mean_by_default(worlds: Any, restart: bool) -> None:
+    devices = [f"d{i}" for i in range(50)]
+
+    async def step(*, liars: int, **settings: Any) -> Any:
+        world = worlds(rounds=split_settings(rounds=1, start_when=50, **settings))
+        gateway = MaskedGateway(world.fleet, "g", devices)
+        await world.join(gateway)
+        plan, plan_hash, ring = world.plan()
+        heads = []
+        for number, device in enumerate(devices):
+            values = np.full(ring.layout.dimension, -ring.limit(1) if number < liars else 1, dtype=np.int8)
+            words = ring.layout.pack(values, contribution_of("any", ring)[1])
+            heads.append(gateway.update(device, plan, plan_hash, ring, words=words).message.head.encode())
+        await world.deliver("g", Verb.PROPOSE, gateway.propose(plan, plan_hash, heads))
+        commit, commit_hash, _ = world.commits("g")[-1]
+        if restart:
+            await world.restart()
+        await world.deliver("g", Verb.REVEAL, gateway.reveal(plan, ring, commit, commit_hash))
+        assert last_round(world)["contributors"] == 50
+        return world.store.newest_version().sha256
+
+    assert await step(liars=0) == await step(liars=1) != await step(liars=1, auto_buckets=False)
+
+
+@pytest.mark.parametrize(
+    ("devices", "parameters", "changes", "bucket"),
+    [
+        (49, 6090, {}, 0),
+        (50, 200_000, {}, 5),
+        (50, 200_001, {}, 0),
+        (200, 6090, {}, 5),
+        (1000, 6090, {}, 0),
+        (1000, 6090, {"fraction": 0.1}, 5),
+        (1000, 6090, {"minimum_cohort": 25}, 25),
+        (100, 6090, {"mode": Mode.PLAIN}, 0),
+        (100, 6090, {"labels": {"kind": "pump"}}, 0),
+        (100, 6090, {"update_bytes": 5000}, 0),
+        (100, 6090, {"cohort_cap": 4}, 0),
+        (100, 6090, {"bucket": 7}, 0),
+        (100, 6090, {"weighting": Weighting.UNIFORM, "privacy": PrivacySettings()}, 0),
+    ],
+)
+def test_which_rounds_get_the_default_buckets(devices: int, parameters: int, changes: Any, bucket: int) -> None:
+    given = split_settings(**changes)
+    expected = replace(given, bucket=bucket, robust=Robust.TRIMMED_MEAN) if bucket else given
+    assert for_fleet(given, devices=devices, parameters=parameters) == expected
 
 
 # --- While a thread works ---------------------------------------------------------------------------------------------
