@@ -42,7 +42,7 @@ from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason
 from fleetfed.shared.files import Disk, add_checksum, lock_directory, strip_checksum, write_atomic
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.patch import apply_patch
-from fleetfed.shared.model.step import VersionPath, step_bound, step_rms
+from fleetfed.shared.model.step import VersionPath, step_bound
 from fleetfed.shared.model.tensors import map_file
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.state_directory import check_format
@@ -187,12 +187,13 @@ class DeviceStore:
         self._outbox.discard(plans)
         return True
 
-    def install_card(self, ref: BlobRef) -> ModelCard:
+    def install_card(self, ref: BlobRef, policy: Policy = UNRESTRICTED) -> ModelCard:
         """Check a downloaded model card and store it.
 
         Raises:
-            RemoteProtocolError: its hash is wrong, or it is no valid card.
+            RemoteProtocolError: its hash is wrong, it is not a valid card, or ``policy`` forbids a change to it.
         """
+        self._compared_with(ref.digest, policy)
         raw = self.downloads.unpack(ref)
         card = ModelCard.decode(raw)
         self._replace(self._card_path(ref.digest), add_checksum(raw))
@@ -331,16 +332,13 @@ class DeviceStore:
         self._remove_old_models()
         return model
 
-    def install_release(self, release: Release, *, policy: Policy = UNRESTRICTED) -> None:
+    def install_release(self, release: Release) -> None:
         """Make a model file of a downloaded release, for `model_path`; call `keep_release` to keep it.
 
-        Args:
-            release: whose card is on disk.
-            policy: limits the step from one version to the next, and changes of the architecture.
+        Its card must be on disk. The step bound does not apply, because no round trains a release.
 
         Raises:
-            RemoteProtocolError: the file is corrupt, does not match its card, or is further from the model held than
-                ``policy`` allows.
+            RemoteProtocolError: the file is corrupt, or does not match its card.
         """
         data = self.downloads.unpack(release.file)
         what = f"released version {release.version}"
@@ -348,11 +346,6 @@ class DeviceStore:
             raise RemoteProtocolError(RejectReason.BODY_MISMATCH, f"{what}: another SHA-256")
         model = HeldModel(version=release.version, sha256=release.sha256, card=release.card.digest)
         self._check_file(model, data)
-        bound, held = step_bound(policy), self._compared_with(model.card, policy)
-        if bound.largest and held and release.sha256 not in bound.models:
-            card = self.card(held)
-            moved = step_rms(map_file(self.model_path(held)), data, card.table, card.statistics)
-            bound.check(moved, versions=abs(held.version - release.version), what=what)
         self._disk.write(self.model_path(model), data)
 
     # --- Answers ------------------------------------------------------------------------------------------------------

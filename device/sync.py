@@ -232,7 +232,7 @@ class ModelSync:
                 if not self._is_here(ref, now):
                     return None
                 if ref is manifest.card:
-                    self._store.install_card(ref)
+                    self._store.install_card(ref, self._policy())
             self._install(manifest)
         except RemoteProtocolError as error:
             return self._on_unusable(manifest, error, now)
@@ -267,8 +267,8 @@ class ModelSync:
                 if not self._is_here(ref, now):
                     return None
                 if ref is release.card:
-                    self._store.install_card(ref)
-            self._store.install_release(release, policy=self._policy())
+                    self._store.install_card(ref, self._policy())
+            self._store.install_release(release)
         except RemoteProtocolError as error:
             self._on_rejection(error.reason, error.detail)
             self._fetched.clear()

@@ -451,7 +451,7 @@ class Rounds:
             coordinator.handle(self._store_version(number, made, release, began=began))
         sums.forget_state()
         if made.record.version % _COLLECT_EVERY == 0:
-            self._store.forget_files(below=made.record.version + 1 - coordinator.config.storage.keep_versions)
+            self._store.forget_files(keep=coordinator.config.storage.keep_versions)
             coordinator.collect_blobs()
 
     def _find_release(self, made: RoundVersion, measured: dict[str, float]) -> tuple[Release, Score | None] | None:

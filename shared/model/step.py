@@ -133,6 +133,7 @@ class VersionPath:
         self._good = files | bound.models
         # From a file that the member took before, or that the owners named, bounded steps need no look at the whole.
         self._anchored = start in self._good
+        self._reached = held or 0
 
     def step(self, before: Data, after: Data, table: WeightTable, *, base: int, target: int, sha256: bytes) -> None:
         """One patch was applied.
@@ -153,6 +154,9 @@ class VersionPath:
         elif self._anchored or base >= self._held:
             moved = step_rms(before, after, table, self._statistics)
             self._bound.check(moved, versions=target - base, what=f"version {target}")
+            # The signer chooses the numbers of patches too, and each version may be counted only once.
+            self._anchored &= base >= self._reached
+        self._reached = max(self._reached, target)
 
     def needs_whole(self, version: int, sha256: bytes) -> bool:
         """Return whether the file that resulted is still to be compared with the one held.
@@ -161,7 +165,7 @@ class VersionPath:
             version: that results.
             sha256: of its file.
         """
-        if self._held is None or self._anchored or sha256 in self._good:
+        if self._held is None or (self._anchored and self._reached <= version) or sha256 in self._good:
             return False
         # Only what a coordinator said that is believed no more can lie above: nothing to hold on to.
         return version >= self._held

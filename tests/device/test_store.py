@@ -23,7 +23,7 @@ from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire import blobs
 from fleetfed.shared.wire.blobs import Publishable
-from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Release
+from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef
 
 publishable = functools.cache(blobs.make_publishable)
 MODEL = zoo.load("digits", seed=1)
@@ -295,15 +295,25 @@ def test_a_coordinator_cannot_name_a_step_by_a_number_far_ahead(tmp_path: Path) 
 def test_a_device_keeps_its_first_architecture_until_the_owners_allow_another(tmp_path: Path) -> None:
     store, other = DeviceStore(tmp_path), zoo.load("wrist")
     with_version_one(store)
-    card, file = (fetched(store, publishable(each)) for each in (other.card.encode(), other.data))
-    store.install_card(card)
+    card, _ = (fetched(store, publishable(each)) for each in (other.card.encode(), other.data))
     offered = dataclasses.replace(manifest(2, other.data), card=card)
-    release = Release(version=2, sha256=offered.sha256, card=card, file=file, decided=0)
+    # A card on disk could be given to applications with a file that is held already.
+    refuses_step(store, lambda: store.install_card(card, Policy()))
+    store.install_card(card, Policy(cards=(card.digest,)))
     refuses_step(store, lambda: store.install(offered, policy=Policy()))
-    refuses_step(store, lambda: store.install_release(release, policy=Policy()))
     # The device may have slept through the version that `models` names, so the card alone counts.
-    store.install_release(release, policy=Policy(cards=(card.digest,)))
     assert store.install(offered, policy=Policy(cards=(card.digest,))).card == card.digest
+    store.close()
+
+
+@pytest.mark.parametrize(("base", "target"), [(0, 2), (1, 9)])
+def test_a_patch_cannot_claim_more_versions_than_its_manifest_advances(tmp_path: Path, base: int, target: int) -> None:
+    store = DeviceStore(tmp_path)
+    one = with_version_one(store)
+    file, patch, blob = step_of(MODEL.data, 1, 0.45)
+    fetched(store, blob)
+    patch = dataclasses.replace(patch, base_version=base, target_version=target)
+    refuses_step(store, lambda: store.install(manifest(2, file, patch), base=one, patches=(patch,), policy=Policy()))
     store.close()
 
 

@@ -59,7 +59,7 @@ class Notes:
         self.kept.append(keep)
         self.chunks = {digest: chunks for digest, chunks in self.chunks.items() if digest in keep}
 
-    def install_card(self, ref: BlobRef) -> None:
+    def install_card(self, ref: BlobRef, policy: Policy) -> None:
         assert ref.digest in self.chunks
         self.cards.add(ref.digest)
 

@@ -13,6 +13,7 @@ changes nothing until it is published, so its parts are neither stored with thei
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import hashlib
 import logging
@@ -292,6 +293,16 @@ class CommandHandler:
         except PrivacyBudgetError as error:
             raise CommandError("privacy_budget", str(error)) from error
 
+    async def _allowed(self, settings: RoundSettings) -> RoundSettings:
+        """Return settings unless the policy forbids them; whether they fit the current model does not matter."""
+        try:
+            with contextlib.suppress(ConfigError):
+                await self._check(settings)
+        except CommandError as error:
+            if error.label == RejectReason.BELOW_POLICY:
+                raise
+        return settings
+
     def _pause(self) -> Callable[[], dict[str, Any]]:
         if self._coordinator.machine.run.wish is not DesiredState.ROUNDS:
             raise CommandError("not_running", "no rounds are running; start them with `fleetfed round start`")
@@ -415,7 +426,7 @@ class CommandHandler:
                 arguments.end()
                 return self._status()
             case Command.ROUND_CHECK:
-                return _plain(self._settings(arguments))
+                return _plain(await self._allowed(self._settings(arguments)))
             case Command.ROUND_LIST:
                 return self._rounds(*_page(arguments))
             case Command.ROUND_CONTRIBUTORS:

@@ -102,14 +102,18 @@ def promote(
 
 
 def roll_back(coordinator: Coordinator, reason: str) -> Change:
-    """Take the newest release back: devices use the one before it again, which they still have.
+    """Take the newest release back: devices use the one before it again.
 
     Raises:
         CommandError: there is none before it, or releases are turned off.
+        ConfigError: the policy does not allow its architecture.
     """
     _check_in_use(coordinator)
-    if coordinator.releases.take_back(ReleaseStage.WITHDRAWN, reason, coordinator.clock()) is None:
+    after = coordinator.releases.take_back(ReleaseStage.WITHDRAWN, reason, coordinator.clock())
+    if after is None:
         raise CommandError("nothing_before", "there is no earlier release to go back to; see `fleetfed release list`")
+    for release in after.named:
+        coordinator.versions.check_card(release.card, f"version {release.version}")
 
     def apply() -> dict[str, Any]:
         changed = coordinator.releases.take_back(ReleaseStage.WITHDRAWN, reason, coordinator.clock())

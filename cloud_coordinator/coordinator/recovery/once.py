@@ -13,6 +13,8 @@ from fleetfed.cloud_coordinator.coordinator.recovery import adoption
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime
 from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel, read_model
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.step import MOST_STEPS
+from fleetfed.shared.wire.blobs import publishable_card
 
 _POLL: Final = 0.5
 
@@ -41,8 +43,13 @@ class CatchUpOnce(Runtime):
         if self._last and self._last > coordinator.machine.last_round:
             self.catch_up.report.append(await adoption.skip_rounds(coordinator, self._last))
         if self._version and source:
+            coordinator.versions.check_card(publishable_card(source.encoded_card).ref, source.card.name)
+            version, newest = self._version, coordinator.newest()
+            if self._model is None and newest is not None and coordinator.verifier.policy.largest_step:
+                # Devices allow one step for each version number, and must undo every version that was lost.
+                version += min(max(version - newest.version - 1, 0), MOST_STEPS)
             await adoption.pause(coordinator)
-            self.catch_up.report.append(await adoption.adopt(coordinator, source, version=self._version))
+            self.catch_up.report.append(await adoption.adopt(coordinator, source, version=version))
         return [*tasks, self._stop_when_done()]
 
     def _source(self) -> SourceModel:

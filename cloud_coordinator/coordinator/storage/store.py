@@ -399,10 +399,14 @@ class CoordinatorStore:
         t = tables.versions
         self._write(sa.update(t).where(t.c.version == version).values(metrics=metrics))
 
-    def forget_files(self, *, below: int) -> None:
-        """Mark the files and states of versions below this number as no longer kept."""
+    def forget_files(self, *, keep: int) -> None:
+        """Mark the files and states of all but the newest ``keep`` versions as no longer kept."""
         t = tables.versions
-        self._write(sa.update(t).where(t.c.version < below, t.c.file.is_not(None)).values(file=None, state=None))
+        newest = t.alias()
+        oldest = (
+            sa.select(newest.c.version).order_by(newest.c.version.desc()).offset(keep - 1).limit(1).scalar_subquery()
+        )
+        self._write(sa.update(t).where(t.c.version < oldest, t.c.file.is_not(None)).values(file=None, state=None))
 
     # --- Rounds -------------------------------------------------------------------------------------------------------
 

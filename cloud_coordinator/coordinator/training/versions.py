@@ -233,6 +233,7 @@ class Versions:
             parent=parent,
             origin=Origin.ROLLBACK,
             source=source.version,
+            metrics={name: value for name, value in source.metrics.items() if name != "step_scale"},
             card_ref=card.ref,
             full_ref=full.ref,
             patch_ref=None,

@@ -552,6 +552,7 @@ async def test_a_start_below_the_policy_is_refused_to_the_operator(world: World,
         assert words in answer.detail
         assert "every device would decline" in answer.detail
         assert facts(world) == before
+        assert (await world.ask(Command.ROUND_CHECK, mode=mode)).error == "below_policy"
     answer = await world.ask(Command.ROUND_START, mode="split", minimum_cohort=20)
     assert answer.error == ""
     assert world.plan()[0].policy == 7
@@ -632,7 +633,10 @@ async def test_a_model_from_elsewhere_needs_the_owners_word(world: World, tmp_pa
     assert second is not None
     files = [world.coordinator.blobs.get(each.file or b"") for each in (first, second)]
     moved = step_rms(files[0], files[1], world.coordinator.versions.card(first).table)
-    assert back["version"] == 2 + math.ceil(moved / 0.01) > 3
+    assert back["version"] == 2 + math.ceil(moved / 0.01) > 4
+    with world.coordinator.transaction():
+        world.store.forget_files(keep=2)
+    assert [each.file is None for each in map(world.store.version, (1, 2)) if each] == [True, False]
 
 
 async def test_a_detour_over_another_architecture_does_not_lead_to_any_weights(world: World, tmp_path: Path) -> None:
@@ -640,6 +644,9 @@ async def test_a_detour_over_another_architecture_does_not_lead_to_any_weights(w
     world.coordinator.verifier.policy = with_model(Policy(), allowed)
     assert (await world.ask(Command.MODEL_PUBLISH, file=str(planted))).error == "large_step"
     assert (await world.ask(Command.MODEL_PUBLISH, file=str(allowed))).result["version"] == 2
+    # The policy never named the first architecture.
+    for back in (await world.ask(Command.MODEL_ROLLBACK, version=1), await world.ask(Command.RELEASE_ROLLBACK)):
+        assert "allow-model" in back.detail
 
 
 async def test_rounds_that_every_device_declines_say_why_and_then_pause(
