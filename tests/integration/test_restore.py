@@ -6,6 +6,7 @@ import asyncio
 import json
 import shutil
 import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import pytest
 from fleetfed_testing.local_fleet import LocalFleet, running
 
 from fleetfed.cloud_coordinator.demo.layout import BROKER, COORDINATOR
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.messages import Command
 
 pytestmark = pytest.mark.slow
@@ -119,3 +121,18 @@ async def test_a_model_that_only_devices_have_is_given_by_hand(tmp_path: Path) -
         await coordinator(fleet, "catch-up", "--version", 5, "--round", 4, "--model", file, "--wait", 120)
         await fleet.start_again(COORDINATOR)
         await continues(fleet, newest)
+
+
+async def test_devices_under_a_step_bound_go_back_to_the_model_of_the_backup(tmp_path: Path) -> None:
+    # Every round takes the largest step that is allowed.
+    async with running(tmp_path / "fleet", devices=1, policy=replace(UNRESTRICTED, largest_step=1e-3)) as fleet:
+        await lose_three_rounds(fleet, tmp_path / "fleet.tar", broker=False)
+        (gateway,) = (each.id for each in fleet.tree.gateways)
+        for name in (gateway, BROKER):
+            await fleet.kill(name)
+            shutil.rmtree(fleet.folder.role(name) / "state")
+        for name in (BROKER, gateway):
+            await fleet.start_again(name)
+        await coordinator(fleet, "catch-up", "--version", 5, "--round", 4, "--wait", 120)
+        await fleet.start_again(COORDINATOR)
+        await fleet.held_by_all(8)
