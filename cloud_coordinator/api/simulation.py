@@ -227,14 +227,15 @@ def _check_possible(settings: RoundSettings, start: Run, *, combines: bool) -> N
 
 def _check_enough(settings: RoundSettings, devices: int) -> None:
     """Reject settings with which every round would be aborted, or a defence would do nothing."""
+    if devices == 1 and settings.mode is Mode.SPLIT:
+        raise ConfigError("the sum of one device would be its update; add devices, or set mode to plain")
     for name, needed in (
         ("quorum_minimum", settings.quorum_minimum),
         ("minimum_cohort", settings.minimum_cohort if settings.mode is Mode.SPLIT else 0),
         ("the minimum of defence", settings.defence.minimum if settings.defence else 0),
     ):
         if devices < needed:
-            plain = ', or set mode="plain"' * (name == "minimum_cohort")
-            raise ConfigError(f"{name} is {needed}, and there are only {devices} devices; add devices, lower it{plain}")
+            raise ConfigError(f"{name} is {needed}, and there are only {devices} devices; lower it, or add devices")
 
 
 def _check_executors(

@@ -9,6 +9,7 @@ from fleetfed.shared.wire.messages import ShortSite
 
 _FEWEST: Final = 2
 """Fewest devices in a masked sum under any settings: the sum of one device would be its update."""
+_POLICY: Final = " for one run, once the policy allows it (`fleetfed keys policy set`)"
 
 
 def shortage(site: ShortSite) -> str:
@@ -32,8 +33,8 @@ def shortage(site: ShortSite) -> str:
 def remedy(site: ShortSite) -> str:
     """Return what an operator can do about a site that is too small.
 
-    >>> remedy(ShortSite(site="north", devices=4, needed=5, quarantined=("d-03",)))
-    '`fleetfed fleet release d-03` lets it back in, or `fleetfed round start --minimum-cohort 4` makes do with fewer'
+    >>> remedy(ShortSite(site="north", devices=1, needed=5, quarantined=("d-03",)))
+    '`fleetfed fleet release d-03` lets it back in'
     """
     found = []
     if site.quarantined:
@@ -43,9 +44,9 @@ def remedy(site: ShortSite) -> str:
     if "not_selected" in site.reasons:
         found.append("a larger `--fraction` selects more")
     elif site.devices >= site.needed:
-        found.append(f"`fleetfed round start --minimum-owners {site.owners}` makes do with fewer")
+        found.append(f"`fleetfed round start --minimum-owners {site.owners}` makes do with fewer{_POLICY}")
     elif site.devices >= _FEWEST:
-        found.append(f"`fleetfed round start --minimum-cohort {site.devices}` makes do with fewer")
+        found.append(f"`fleetfed round start --minimum-cohort {site.devices}` makes do with fewer{_POLICY}")
     if not site.reasons and not site.quarantined:
         found.append("let its devices join a larger site")
     return ", or ".join(found)

@@ -157,8 +157,9 @@ class Versions:
         policy, changes = self._policy(), bool(self.recent) and self.recent[0].card_ref.digest != card.digest
         if not (policy.allows_change_to if changes else policy.allows_card)(card.digest):
             raise ConfigError(
-                f"the fleet's policy does not allow the architecture of model {name}, so devices would reject it. The "
-                "owners allow it with `fleetfed keys policy allow-model FILE --config operator.toml`"
+                f"the fleet's policy does not allow the architecture of model {name}, so devices would reject it. An "
+                "export counts as another architecture. The owners allow its .tflite with `fleetfed keys policy "
+                "allow-model FILE --config operator.toml`"
             )
 
     def of_fleet(self, source: SourceModel, parent: int, now: int) -> VersionRecord:

@@ -18,9 +18,9 @@ from fleetfed.cloud_coordinator.operator.cli.keys_trust import dir_option, finis
 from fleetfed.cloud_coordinator.operator.cli.options import operator_option
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.trust import files
+from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.trust.policy import OtherCards, Policy
 
 
 @click.group(epilog=output.example("fleetfed keys policy show", "fleetfed keys policy set minimum_cohort=20"))
@@ -38,6 +38,8 @@ def show(directory: Path, as_json: bool) -> None:
         output.print_json(owners.policy)
     else:
         print(files.render_policy(owners.policy), end="")
+    if owners.next_policy != owners.policy:
+        click.echo("A change to this policy is waiting for signatures; see `fleetfed keys status`.", err=True)
 
 
 _publish_option = operator_option("the policy is published as soon as it has enough signatures")
@@ -90,7 +92,10 @@ def allow_model(
     that you built. The command names the keys that must still sign.
     """
     keyring, owners = open_owners(directory)
-    _sign(keyring, owners, functools.reduce(with_model, models, owners.next_policy), keys, operator, as_json)
+    before = owners.next_policy
+    _sign(keyring, owners, functools.reduce(with_model, models, before), keys, operator, as_json)
+    if before.other_cards is OtherCards.FIRST and not before.cards and len(models) == 1:
+        click.echo("The policy did not name the fleet's first model. To roll back to it later, allow it too.", err=True)
 
 
 def _sign(
@@ -100,13 +105,18 @@ def _sign(
     from fleetfed.cloud_coordinator.operator.delivery import deliver_bundle
 
     signers, staged = [SigningKey.load(path) for path in keys], owners.next_policy
-    changed = dataclasses.replace(wanted, version=staged.version) != staged
-    if changed:
+    rightful, before = tuf.keys_of(owners.root.signed, tuf.Targets.type), owners.policy
+    for path, key in zip(keys, signers, strict=True):
+        if key.id not in rightful and owners.staged(tuf.Root) is None:
+            raise ConfigError(
+                f"{path} cannot sign a policy; use a targets key: {', '.join(each.name for each in rightful.values())}"
+            )
+    if is_new := dataclasses.replace(wanted, version=staged.version) != staged:
         owners.stage_targets(now=unix_ms(), policy=wanted)
     missing = owners.sign(signers)
     if operator is not None and not missing:
         # If the coordinator cannot be reached, it finds the policy in its identity folder.
         provision_identities(keyring, owners, keyring.members)
         deliver_bundle(operator, owners.bundle())
-    published = operator is not None and not missing
+    published, changed = operator is not None and not missing, is_new or owners.policy != before
     finish(keyring, owners, missing, as_json, published=published, policy=owners.next_policy.version, changed=changed)

@@ -19,7 +19,8 @@ from fleetfed.shared.wire.messages import Command
 def release() -> None:
     """Decide which version of the model applications use.
 
-    Devices train from every version. Applications get one only if it is not worse than the releases before it.
+    Devices train from every version. Applications get one only if it is not worse than the releases before it. In masked
+    rounds, that check needs a validation set or three sums; without them, only each device's own check applies.
     """
 
 
@@ -68,7 +69,7 @@ def promote(
 def rollback(reason: str, config: Path, timeout: float, as_json: bool) -> None:
     """Let applications use the release before the newest one again.
 
-    Devices still have it, so nothing is downloaded. Training goes on from the newest version; `fleetfed model rollback`
+    Devices use it even if they held it back before. Training goes on from the newest version; `fleetfed model rollback`
     changes that.
     """
     _show(ask(config, Command.RELEASE_ROLLBACK, {"reason": reason}, timeout=timeout), as_json)

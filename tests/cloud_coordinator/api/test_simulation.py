@@ -196,7 +196,7 @@ def test_private_rounds_cost_epsilon_and_devices_keep_their_ledgers() -> None:
         ({"mode": "plain", "defence": {"rule": "krum", "minimum": 7}}, "defence is 7, and there are only 6"),
         ({"mode": "split", "minimum_cohort": 7}, "minimum_cohort is 7"),
         ({"executor": {"d-01": "an endpoint's id"}}, "not a str"),
-        ({"data": [(X, Y)]}, 'only 1 devices.*mode="plain"'),
+        ({"data": [(X, Y)]}, "set mode to plain"),
         ({"training_for": [{"labels": {"a": "b"}}]}, "allows it with same_work=false"),
         ({"policy": {"minimum_cohort": 6}}, "expected at least 6"),
         ({"policy": {"same_works": False}}, "did you mean"),
