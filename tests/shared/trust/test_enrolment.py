@@ -7,7 +7,7 @@ import itertools
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
@@ -17,8 +17,9 @@ from fleetfed.shared.trust.enrolment import ANSWER, REQUEST, format_token, parse
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.verifier import MAX_VERSION_STEP, Verifier
+from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.enrolment import MAX_REQUEST, EnrolRequest, Purpose
-from fleetfed.shared.wire.envelope import MessageKind
+from fleetfed.shared.wire.envelope import MessageKind, digest
 from fleetfed.shared.wire.limits import MAX_REVOKED
 from fleetfed.shared.wire.messages import Revocations
 
@@ -60,7 +61,9 @@ def identity(key: SigningKey, role: Role, issuer: SigningKey, *, serial: int = 9
 
 def test_a_request_comes_out_as_it_went_in_and_names_its_key() -> None:
     sealed = REQUEST.open(REQUEST.close(ASK, DEVICE))
-    assert (sealed.body, sealed.key) == (ASK, DEVICE.public)
+    assert (sealed.body, sealed.key, sealed.digest) == (ASK, DEVICE.public, digest(REQUEST.close(ASK, DEVICE)))
+    signed = b"fleetfed/1 enrolment\0FFQ1" + DEVICE.public + codec.encode(ASK)
+    assert REQUEST.close(ASK, DEVICE)[36:100] == DEVICE.sign(signed)
 
 
 @settings(max_examples=100)
@@ -89,13 +92,25 @@ def test_a_request_does_not_pass_for_an_answer_nor_for_anybody_elses() -> None:
     assert caught.value.reason is RejectReason.BAD_CERTIFICATE
 
 
-def test_a_large_request_is_refused_unread() -> None:
+@pytest.mark.parametrize(
+    ("magic", "size", "reason"),
+    [
+        (REQUEST.magic, MAX_REQUEST + 1, RejectReason.TOO_LARGE),
+        (REQUEST.magic, MAX_REQUEST, RejectReason.BAD_SIGNATURE),
+        (REQUEST.magic, 100, RejectReason.BAD_SIGNATURE),
+        (REQUEST.magic, 99, RejectReason.TRUNCATED),
+        (ANSWER.magic, 100, RejectReason.UNKNOWN_VERSION),
+    ],
+)
+def test_size_and_magic_are_checked_before_the_signature(magic: bytes, size: int, reason: RejectReason) -> None:
     with pytest.raises(RemoteProtocolError) as caught:
-        REQUEST.open(REQUEST.magic + bytes(MAX_REQUEST))
-    assert caught.value.reason is RejectReason.TOO_LARGE
+        REQUEST.open(magic.ljust(size, b"x"))
+    assert caught.value.reason is reason
 
 
 @given(owner=st.from_regex(r"[a-z0-9_-]{1,48}", fullmatch=True), secret=st.binary(min_size=16, max_size=16))
+@example(owner="a.b", secret=bytes(range(240, 256)))
+@example(owner="a", secret=bytes(15) + b"\1")
 def test_a_token_survives_being_read_aloud(owner: str, secret: bytes) -> None:
     text = format_token(owner, secret)
     assert parse_token(text) == (owner, secret)
@@ -105,11 +120,20 @@ def test_a_token_survives_being_read_aloud(owner: str, secret: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["", "ward-3", ".aaaaa", "ward-3.aaaaa-bbbbb", "ward-3." + "z" * 26, "ward-3." + "!" * 26]
+    "text",
+    ["", "ward-3", "0" * 26, "." + "0" * 26, "ward-3.aaaaa-bbbbb", "ward-3.8" + "0" * 25, "ward-3." + "!" * 26],
 )
 def test_what_is_no_token(text: str) -> None:
     with pytest.raises(ValueError, match="token"):
         parse_token(text)
+
+
+def test_tokens_and_hashes_that_were_handed_out_stay_valid() -> None:
+    secret, text = bytes(range(16)), "ward-3.00041-06105-0r3gg-28a1c-60t3g-f"
+    assert format_token("ward-3", secret) == text
+    assert parse_token(text.replace("1", "i")) == ("ward-3", secret)
+    assert enrolment.token_hash(secret).hex() == "a481eed0e226f7eb07e57477c9a6753fc6613136cb345666e10350110ac0f419"
+    assert enrolment.hardware_hash("ward-3", "SN-1").hex() == "62c121657276fddc3e4cf491fb5b1268"
 
 
 def test_the_hash_of_a_token_tells_nothing_and_hardware_of_two_owners_differs() -> None:

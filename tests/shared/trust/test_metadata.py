@@ -1,6 +1,6 @@
 """Every rule of the update workflow (TUF specification, section 5), each named for what an attacker would try.
 
-Also covers `tuf` and `files`.
+Also covers `files`.
 """
 
 from __future__ import annotations
@@ -41,6 +41,13 @@ def refused(trust: TrustSet, data: bytes, reason: RejectReason = BAD, *, now: in
         trust.update(data, now=now)
     assert error.value.reason is reason, error.value
     assert (trust.root, trust.bundle, trust.trust) == before
+
+
+def listing(owners: Owners, targets: bytes, devices: bytes = b"", **changes: Any) -> bytes:
+    """A bundle whose snapshot and timestamp name these parts."""
+    snapshot = owners.snapshot(targets, devices, [owners.snapshot_key])
+    timestamp = owners.timestamp(snapshot, [owners.timestamp_key])
+    return owners.bundle(targets=targets, devices=devices, snapshot=snapshot, timestamp=timestamp, **changes)
 
 
 def test_a_bundle_says_who_may_say_what_and_until_when() -> None:
@@ -99,6 +106,12 @@ def test_a_root_without_enough_of_its_own_keys() -> None:
     refused(trust, owners.bundle(roots=(owners.roots[0], hostile)))
 
 
+def test_a_first_root_without_enough_of_its_own_keys() -> None:
+    owners = Owners()
+    with pytest.raises(RemoteProtocolError, match="signed by 1/2 keys"):
+        TrustSet(owners.root_(signers=owners.root_keys[:1]))
+
+
 def test_one_key_under_two_names() -> None:
     owners = Owners()
     root = json.loads(owners.roots[0])
@@ -116,10 +129,7 @@ def test_the_same_signature_twice() -> None:
     owners.next("targets")
     targets = json.loads(owners.targets(owners.files(), owners.targets_keys[:1]))
     targets["signatures"] *= 2
-    data = json.dumps(targets).encode()
-    snapshot = owners.snapshot(data, b"", [owners.snapshot_key])
-    timestamp = owners.timestamp(snapshot, [owners.timestamp_key])
-    refused(trust, owners.bundle(targets=data, snapshot=snapshot, timestamp=timestamp))
+    refused(trust, listing(owners, json.dumps(targets).encode()))
 
 
 def test_a_key_that_is_no_ed25519_key() -> None:
@@ -195,6 +205,28 @@ def test_a_timestamp_of_another_key() -> None:
     refused(trust, owners.bundle(signers={"timestamp": [owners.snapshot_key]}))
 
 
+def test_an_older_timestamp_of_the_same_snapshot() -> None:
+    owners = Owners()
+    old = owners.bundle()
+    owners.versions["timestamp"] = 2
+    refused(member(owners), old)
+
+
+@pytest.mark.parametrize(
+    ("stated", "issued"), [(NOW + DAY, NOW + DAY), (NOW + DAY + 1, 0), (-1, 0), (True, 0), ("absent", 0)]
+)
+def test_the_time_of_issue_counts_only_if_it_is_valid(
+    stated: Any, issued: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    owners = Owners(issued=stated)
+    trust, bundle = TrustSet(owners.roots[0]), owners.bundle()
+    if stated == "absent":
+        monkeypatch.setattr(tuf, "ISSUED", "x-other")
+    trust.update(bundle, now=NOW)
+    assert trust.trust is not None
+    assert trust.trust.issued == issued
+
+
 def test_a_newer_timestamp_of_an_older_snapshot() -> None:
     owners = Owners()
     owners.versions["snapshot"] = 5
@@ -231,6 +263,33 @@ def test_targets_of_the_same_version_that_the_snapshot_does_not_name() -> None:
     parts = owners.parts()
     owners.days["targets"] += 1
     refused(trust, codec.encode(replace(parts, targets=owners.parts().targets)))
+
+
+def test_a_snapshot_of_the_same_version_that_the_timestamp_does_not_name() -> None:
+    owners = Owners()
+    other = owners.parts().snapshot
+    owners.days["snapshot"] += 1
+    refused(TrustSet(owners.roots[0]), owners.bundle(snapshot=other))
+
+
+def test_a_snapshot_of_another_key() -> None:
+    owners = Owners()
+    refused(TrustSet(owners.roots[0]), owners.bundle(signers={"snapshot": [owners.timestamp_key]}))
+
+
+def test_targets_of_another_version_than_the_snapshot_names() -> None:
+    owners = Owners()
+    targets = owners.parts().targets
+    owners.next("targets")
+    refused(TrustSet(owners.roots[0]), listing(owners, targets))
+
+
+def test_a_snapshot_without_targets(monkeypatch: pytest.MonkeyPatch) -> None:
+    owners = Owners()
+    with monkeypatch.context() as patch:
+        patch.setattr(tuf, "TARGETS_META", "other.json")
+        bundle = owners.bundle()
+    refused(TrustSet(owners.roots[0]), bundle)
 
 
 def test_a_snapshot_that_drops_a_file() -> None:
@@ -328,6 +387,30 @@ def test_the_enrolment_service_speaks_for_itself_alone() -> None:
     assert trust.trust.directory == owners.directory
 
 
+@pytest.mark.parametrize("directory", [None, codec.encode(Directory(revocations=1))])
+def test_a_directory_that_is_withheld_or_older(directory: bytes | None) -> None:
+    owners = Owners(enroller=key("enroller"), directory=Directory(revocations=2))
+    named = owners.files() | ({files.DIRECTORY: directory} if directory else {})
+    refused(TrustSet(owners.roots[0]), owners.bundle(files=named))
+
+
+@pytest.mark.parametrize("delegated", [False, True])
+def test_devices_count_only_if_delegated_to_and_listed(delegated: bool) -> None:
+    owners = Owners(enroller=key("enroller") if delegated else None)
+    trust, devices = TrustSet(owners.roots[0]), b"" if delegated else owners.devices([key("enroller")])
+    assert trust.update(listing(owners, owners.parts().targets, devices), now=NOW)
+    assert trust.trust is not None
+    assert trust.trust.directory is None
+
+
+def test_files_that_targets_does_not_name_have_no_effect() -> None:
+    owners = Owners()
+    trust = TrustSet(owners.roots[0])
+    assert trust.update(listing(owners, owners.targets({}, owners.targets_keys)), now=NOW)
+    assert trust.trust is not None
+    assert (trust.trust.policy, trust.trust.authorities) == (Policy(), ())
+
+
 def test_the_trust_expires_with_the_first_of_its_parts() -> None:
     owners = Owners(days={"root": 365, "targets": 2, "snapshot": 7, "timestamp": 3, "devices": 7})
     trust = member(owners).trust
@@ -353,6 +436,19 @@ def test_versions_that_a_thief_pushed_up_fall_when_the_keys_are_rotated() -> Non
     assert trust.update(owners.bundle(), now=NOW)
     assert trust.trust is not None
     assert trust.trust.versions["timestamp"] == owners.versions["timestamp"]
+
+
+def test_a_new_root_voids_the_versions_that_its_old_keys_signed() -> None:
+    owners = Owners()
+    owners.next("targets")
+    trust = member(owners)
+    owners.targets_keys = keys("targets", generation=2)
+    owners.root_()
+    owners.versions["targets"] = 1
+    owners.next()
+    with pytest.raises(RemoteProtocolError):
+        trust.update(owners.bundle(timestamp=b""), now=NOW)
+    assert trust.update(owners.bundle(), now=NOW)
 
 
 def test_a_root_that_leaves_the_online_keys_alone_lets_no_version_fall() -> None:
@@ -386,8 +482,11 @@ def test_the_owners_word_alone_is_enough_to_begin_with_but_never_current() -> No
     assert trust.trust is not None
     assert trust.trust.policy == owners.policy
     assert trust.trust.expires == 0
+    assert trust.trust.issued == 0
     with pytest.raises(RemoteProtocolError):
         trust.update(owners.bundle(snapshot=b"", timestamp=b""), now=NOW)
+    with pytest.raises(RemoteProtocolError):
+        trust.load(owners.bundle(snapshot=b"", timestamp=b"", signers={"targets": [owners.timestamp_key]}))
     assert trust.update(owners.bundle(), now=NOW)
 
 
@@ -399,6 +498,13 @@ def test_too_many_bytes_are_refused_unread() -> None:
     refused(trust, b"\xff" * (MAX_BUNDLE + 1), RejectReason.TOO_LARGE)
     with pytest.raises(RemoteProtocolError, match="too_large"):
         TrustSet(b" " * (32 * 1024 + 1))
+    TrustSet(trust.root.ljust(32 * 1024))
+
+
+def test_a_bundle_of_another_format() -> None:
+    owners = Owners()
+    with pytest.raises(RemoteProtocolError, match=r"unknown_version: the trust metadata .*1"):
+        TrustSet(owners.roots[0]).update(owners.bundle(format=1), now=NOW)
 
 
 @pytest.mark.parametrize(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import subprocess
 import sys
 from dataclasses import replace
@@ -17,10 +18,10 @@ from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.policy import UNRESTRICTED, OtherCards
 from fleetfed.shared.trust.signer import SignedMessage
-from fleetfed.shared.trust.store import TrustStore, warnings
-from fleetfed.shared.trust.verifier import Verifier
+from fleetfed.shared.trust.store import TrustStore, import_tuf, warnings
+from fleetfed.shared.trust.verifier import Trust, Verifier
 from fleetfed.shared.wire.envelope import MessageKind
-from fleetfed.shared.wire.messages import Manifest, Mode, Outcome, Plan, Release, RoundEnd
+from fleetfed.shared.wire.messages import Manifest, Mode, Outcome, Plan, Release, Revocations, RoundEnd
 from fleetfed.shared.wire.trust import Directory
 
 
@@ -120,6 +121,8 @@ def test_a_revocation_list_that_is_withheld_is_noticed(tmp_path: Path) -> None:
     with pytest.raises(RemoteProtocolError) as error:
         verifier.check_plan(plan(), now=NOW)
     assert error.value.reason is RejectReason.STALE_TRUST
+    verifier.revoke(Revocations(version=4))
+    verifier.check_plan(plan(), now=NOW)
 
 
 def test_a_plan_below_the_policy_that_came_last(tmp_path: Path) -> None:
@@ -223,13 +226,6 @@ def test_a_damaged_pinned_root_says_what_to_do(tmp_path: Path) -> None:
         opened(tmp_path / "t", replace(member(Owners(), "d-1"), root=b"{}"))
 
 
-def test_a_timestamp_cannot_say_that_it_was_signed_after_its_own_end(tmp_path: Path) -> None:
-    owners = Owners(issued=2**60)
-    store, _ = opened(tmp_path / "t", member(owners, "d-1"))
-    store.take(owners.bundle(), now=NOW)
-    assert store.issued == 0
-
-
 def test_what_expires_soon_is_said_before_it_bites(tmp_path: Path) -> None:
     owners = Owners()
     store, _ = opened(tmp_path / "t", member(owners, "d-1"))
@@ -243,6 +239,82 @@ def test_what_expires_soon_is_said_before_it_bites(tmp_path: Path) -> None:
     assert any("keys renew root" in each for each in warnings(trust, NOW + 340 * DAY))
     assert store.status(NOW + DAY)["stale"]
     assert not store.status(NOW)["stale"]
+
+
+def test_status_and_expiry_follow_the_machines_clock(tmp_path: Path) -> None:
+    owners = Owners()
+    store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
+    verifier.expiry_lead = lambda: DAY
+    with pytest.raises(RemoteProtocolError, match="stale_trust"):
+        store.take(owners.bundle(), now=NOW)
+    assert store.take(owners.bundle(), now=NOW - 1)
+    with pytest.raises(RemoteProtocolError, match="stale_trust"):
+        verifier.check_plan(plan(), now=NOW)
+    assert (store.issued, store.coordinators) == (NOW, {key("coordinator").id})
+    assert store.status(NOW - 1) == {
+        "versions": {"root": 1, "targets": 1, "snapshot": 1, "timestamp": 1},
+        "expiries": {role: NOW + days * DAY for role, days in owners.days.items() if role != "devices"},
+        "policy": 1,
+        "expires": NOW + DAY,
+        "stale": False,
+        "warnings": [],
+    }
+    assert len(store.status(NOW)["warnings"]) == 1
+
+
+@pytest.mark.parametrize(
+    ("role", "left", "text"),
+    [
+        ("root", 30 * DAY, "root expires in 30.0 days; run `fleetfed keys renew root`"),
+        ("devices", 1, "devices expires in 0.0 days; run `fleetfed-enroll publish`"),
+        ("targets", 0, "targets expired 0.0 days ago"),
+        ("timestamp", -2 * DAY, "timestamp expired 2.0 days ago: no round counts; is the coordinator running"),
+    ],
+)
+def test_a_warning_names_the_time_left_and_the_remedy(role: str, left: int, text: str) -> None:
+    (warning,) = warnings(Trust(expires=1, expiries={role: NOW + left}), NOW)
+    assert warning.startswith(text)
+
+
+@pytest.mark.parametrize("pinned", [False, True])
+def test_a_store_without_metadata_reports_nothing(tmp_path: Path, pinned: bool) -> None:
+    owners = Owners()
+    store, verifier = opened(tmp_path / "t", replace(member(owners, "d-1"), root=owners.roots[0] if pinned else b""))
+    assert (store.bundle, store.kept, store.coordinators, store.issued, store.status(NOW)) == (b"", b"", set(), 0, {})
+    assert verifier.has_metadata is pinned
+    assert verifier.is_coordinator(key("anybody").id) is not pinned
+    assert store.take(owners.bundle(), now=NOW) is pinned
+
+
+def test_a_bundle_without_a_timestamp_is_kept_but_not_passed_on(tmp_path: Path) -> None:
+    owners = Owners()
+    bundle = owners.bundle(snapshot=b"", timestamp=b"")
+    store, _ = opened(tmp_path / "t", member(owners, "d-1", bundle=bundle))
+    assert (store.bundle, store.kept) == (b"", bundle)
+    (warning,) = store.status(NOW)["warnings"]
+    assert warning.startswith("nothing says that the trust metadata is current")
+
+
+@pytest.mark.parametrize(("first", "second"), [(0, 1), (1, 0)])
+def test_an_identity_with_another_root_of_the_chain_keeps_the_state(tmp_path: Path, first: int, second: int) -> None:
+    owners = Owners()
+    owners.root_()
+    store, _ = opened(tmp_path / "t", replace(member(owners, "d-1"), root=owners.roots[first]))
+    store.take(owners.bundle(), now=NOW)
+    again, _ = opened(tmp_path / "t", replace(member(owners, "d-1"), root=owners.roots[second]))
+    assert again.trust == store.trust
+
+
+def test_tuf_is_imported_while_cryptography_is_hidden(monkeypatch: pytest.MonkeyPatch) -> None:
+    seen = {}
+    monkeypatch.setattr(importlib, "import_module", lambda name: seen.update({name: sys.modules["cryptography"]}))
+    monkeypatch.setitem(sys.modules, "cryptography", sys)
+    import_tuf()
+    assert not seen
+    del sys.modules["cryptography"]
+    import_tuf()
+    assert seen == {"securesystemslib.signer": None}
+    assert "cryptography" not in sys.modules
 
 
 def test_a_device_loads_no_more_than_it_needs() -> None:

@@ -1,10 +1,11 @@
-"""Each check of `Verifier`, named for what an attacker would try; also covers `signer` and `certificates`."""
+"""Each check of `Verifier`, named for what an attacker would try."""
 
 from __future__ import annotations
 
 import dataclasses
 import itertools
 from collections.abc import Callable
+from contextlib import nullcontext
 
 import pytest
 from hypothesis import given, settings
@@ -14,10 +15,11 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Certificate, Role, claimed_site, issue
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.trust.signer import Signer
-from fleetfed.shared.trust.verifier import ALLOWED_SENDERS, Verifier
+from fleetfed.shared.trust.signer import SignedMessage, Signer
+from fleetfed.shared.trust.verifier import ALLOWED_SENDERS, Authority, Verifier
 from fleetfed.shared.wire.envelope import MessageKind, open_body, parse_head
 from fleetfed.shared.wire.messages import Decline, DeclineReason, Revocations
+from fleetfed.shared.wire.revocations import extension_of
 
 AUTHORITY = SigningKey.from_seed(b"authority".ljust(32))
 YEAR = 365 * 24 * 3600 * 1000
@@ -146,6 +148,7 @@ def test_a_signature_does_not_pass_for_another_kind() -> None:
 
 def test_an_expired_message_is_refused() -> None:
     data = decline(lifetime=1000)
+    assert Verifier("fleet", AUTHORITY.public).head(parse_head(data), kind=MessageKind.DECLINE, now=NOW + 1000)
     assert refused(data, now=NOW + 1001) is RejectReason.EXPIRED
 
 
@@ -190,3 +193,68 @@ def test_the_site_that_a_certificate_claims_is_read_whatever_the_bytes(data: byt
     assert claimed_site(identity().encoded_certificate) == "north"
     site = claimed_site(data)
     assert site is None or len(site) <= 255
+
+
+@pytest.mark.parametrize(
+    ("now", "lead", "valid"),
+    [
+        (NOW + YEAR, 0, True),
+        (NOW + YEAR, 1, False),
+        (NOW + YEAR + 1, -1, True),
+        (NOW - YEAR - 300_000, -1, True),
+        (NOW - YEAR - 300_001, 1, True),
+        (NOW - YEAR - 300_001, 0, False),
+    ],
+)
+def test_a_certificate_expires_by_the_machines_clock_and_begins_by_either(now: int, lead: int, valid: bool) -> None:
+    verifier = Verifier("fleet", AUTHORITY.public)
+    verifier.expiry_lead = lambda: lead
+    with nullcontext() if valid else pytest.raises(RemoteProtocolError, match="expired_certificate"):
+        verifier.certificate(identity().encoded_certificate, now=now)
+
+
+def test_the_header_and_the_certificate_must_each_name_this_fleet() -> None:
+    ours, other = identity(), identity(fleet="other")
+    for header, carried in ((ours, other), (other, ours)):
+        mixed = dataclasses.replace(header, encoded_certificate=carried.encoded_certificate)
+        assert refused(decline(mixed)) is RejectReason.WRONG_FLEET
+
+
+def test_the_certificates_that_were_used_last_are_not_verified_again() -> None:
+    verifier = Verifier("fleet", AUTHORITY.public, cache=2)
+
+    def verified(name: str) -> Certificate:
+        return verifier.certificate(identity(name).encoded_certificate, now=NOW)
+
+    a, b, _, _ = map(verified, "abac")
+    verifier.trust([])
+    assert verified("a") is a
+    assert verified("b") is not b
+    verifier.trust([Authority(bytes(32), frozenset(Role))])
+    assert refused(decline(identity("a")), verifier=verifier, sender="a") is RejectReason.BAD_CERTIFICATE
+
+
+LIST = Revocations(version=2, serials=(8, 9), for_devices=(9,))
+
+
+def revocations(role: Role = Role.AUTHORITY, *, now: int = NOW) -> SignedMessage:
+    return signer(identity(role=role)).sign(MessageKind.REVOCATIONS, LIST, now=now, extension=extension_of(LIST))
+
+
+def test_the_head_of_a_revocation_list_is_enough_only_for_who_asks_for_it() -> None:
+    verifier, message = Verifier("fleet", AUTHORITY.public), revocations()
+    assert verifier.open_revocations(message.encode(), now=NOW, short=True)[0] == LIST
+    for read in (verifier.open_revocations, verifier.restore):
+        with pytest.raises(RemoteProtocolError):
+            read(message.head.encode(), now=NOW)
+    assert (verifier.has_list, verifier.revocations) == (False, Revocations(version=1))
+    verifier.restore(message.head.encode(), now=NOW, short=True)
+    assert (verifier.has_list, verifier.revocations) == (True, Revocations(version=2, serials=(9,)))
+
+
+@pytest.mark.parametrize(("issued", "now"), [(NOW, NOW + 2 * YEAR), (0, NOW)])
+def test_a_stored_list_is_verified_as_of_its_issue_and_an_enrollers_only_adds(issued: int, now: int) -> None:
+    verifier = Verifier("fleet", AUTHORITY.public)
+    verifier.revoke(Revocations(version=1, serials=(3, 4), for_devices=(3,)))
+    verifier.restore(revocations(Role.ENROLLER, now=issued).encode(), now=now)
+    assert verifier.revocations == Revocations(version=2, serials=(3, 4, 8, 9), for_devices=(3, 9))

@@ -39,3 +39,11 @@ def test_what_no_metadata_can_put_right_does_not_wait() -> None:
     refuse(waiting, "plan", b"6", RejectReason.BAD_SIGNATURE)
     waiting.prerequisite_arrived()
     assert waiting.ready() == []
+
+
+def test_one_premise_gives_one_more_attempt() -> None:
+    waiting = PendingBroadcasts()
+    waiting.prerequisite_arrived()
+    waiting.ready()
+    refuse(waiting, "plan", b"6", RejectReason.STALE_TRUST)
+    assert waiting.ready() == []

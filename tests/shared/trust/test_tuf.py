@@ -1,0 +1,56 @@
+"""What FleetFed demands of TUF's metadata in addition to the specification."""
+
+from __future__ import annotations
+
+import json
+from datetime import UTC, datetime
+
+import pytest
+from fleetfed_testing.trust_repository import Owners, key
+
+from fleetfed.shared.errors import RemoteProtocolError
+from fleetfed.shared.trust import tuf
+
+
+def test_a_key_keeps_its_name_or_is_named_after_its_id() -> None:
+    named = tuf.Ed25519Key.of(key("a").public, "alice")
+    assert tuf.Ed25519Key.from_dict(named.keyid, named.to_dict()).name == "alice"
+    named.unrecognized_fields.clear()
+    assert named.name == key("a").id.hex()[:8]
+
+
+def test_a_signature_of_other_bytes_does_not_count() -> None:
+    parts = Owners().parts()
+    root = tuf.parse(tuf.Root, parts.roots[0]).signed
+    timestamp = tuf.parse(tuf.Timestamp, parts.timestamp)
+    tuf.verify(timestamp, root, "timestamp")
+    timestamp.signed.version += 1
+    with pytest.raises(RemoteProtocolError, match="signed by 0/1 keys"):
+        tuf.verify(timestamp, root, "timestamp")
+
+
+def test_metadata_of_another_role_is_rejected() -> None:
+    with pytest.raises(RemoteProtocolError, match="snapshot where timestamp is expected"):
+        tuf.parse(tuf.Timestamp, Owners().parts().snapshot)
+
+
+@pytest.mark.parametrize("name", [None, tuf.TARGETS_META])
+def test_a_version_fits_into_63_bits(name: str | None) -> None:
+    snapshot = json.loads(Owners().parts().snapshot)
+    part = snapshot["signed"]["meta"][name] if name else snapshot["signed"]
+    part["version"] = 2**63 - 1
+    tuf.parse(tuf.Snapshot, json.dumps(snapshot).encode())
+    part["version"] = 2**63
+    with pytest.raises(RemoteProtocolError, match="version 9223372036854775808"):
+        tuf.parse(tuf.Snapshot, json.dumps(snapshot).encode())
+
+
+@pytest.mark.parametrize(("length", "algorithm"), [(None, "sha256"), (4, "sha512"), (4, None)])
+def test_a_file_needs_a_length_and_a_sha256(length: int | None, algorithm: str | None) -> None:
+    hashes = tuf.MetaFile.from_data(1, b"data", [algorithm]).hashes if algorithm else None
+    with pytest.raises(RemoteProtocolError, match="without length and SHA-256"):
+        tuf.check_file(tuf.MetaFile(1, length, hashes), b"data", "file")
+
+
+def test_times_are_whole_seconds_in_utc() -> None:
+    assert tuf.moment(1999) == datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
