@@ -75,6 +75,14 @@ test-slow: $(VENV)/.dev | .brokers ## Run the slow tests: whole fleets, other br
 soak: $(VENV)/.dev ## Search the simulated fleet exhaustively for faults; takes hours
 	FLEETFED_SOAK=1 $(BIN)/python -m pytest $(PARALLEL) -m slow tests/simulation/test_random.py tests/simulation/test_every_step.py
 
+$(VENV)/.mutants: $(VENV)/.dev
+	$(BIN)/python -m pip install --quiet --editable '.[mutants]'
+	@touch $@
+
+.PHONY: mutants
+mutants: $(VENV)/.mutants ## Run mutation tests of the security checks; ARGS=trust/metadata selects files
+	$(BIN)/python tests/mutants/run.py $(ARGS)
+
 # Each in one process: the tests share one fleet.
 .PHONY: test-docker test-containers test-ansible
 test-docker: test-containers test-ansible
