@@ -125,9 +125,9 @@ def parse_token(text: str) -> tuple[str, bytes]:
     Raises:
         ValueError: the text is not a token.
     """
-    owner, mark, rest = text.strip().lower().rpartition(_MARK)
+    owner, _, rest = text.strip().lower().rpartition(_MARK)
     letters = rest.replace("-", "").translate(str.maketrans("oil", "011"))
-    if not mark or not owner or len(letters) != _LETTERS or set(letters) - set(_ALPHABET):
+    if not owner or len(letters) != _LETTERS or set(letters) - set(_ALPHABET):
         raise ValueError("a token is OWNER.xxxxx-xxxxx-xxxxx-xxxxx-xxxxx-x; copy it whole")
     number = 0
     for letter in letters:
