@@ -13,7 +13,7 @@ from fleetfed_testing.documents import ROOT
 from fleetfed_testing.lone_gateway import manifest_of
 from fleetfed_testing.trust_repository import Owners
 
-from fleetfed.device.disclosure import FIELDS, Disclosure, allowed_disclosure, redact
+from fleetfed.device.disclosure import FIELDS, Disclosure, _classify, allowed_disclosure, redact
 from fleetfed.device.modes import PrivacySpending
 from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.clock import unix_ms
@@ -51,6 +51,11 @@ def test_every_field_that_a_device_sends_is_classified() -> None:
         assert set(levels) == names(message), message
     revealing = {name for levels in FIELDS.values() for name, level in levels.items() if level}
     assert not (revealing | names(Contribution)) - documented("What leaves a device")
+
+
+def test_a_field_has_the_level_of_the_list_that_names_it() -> None:
+    assert _classify("a b") == {"a": Disclosure.PARTICIPATION, "b": Disclosure.PARTICIPATION}
+    assert _classify("", amount="c", content="d") == {"c": Disclosure.AMOUNT, "d": Disclosure.CONTENT}
 
 
 def test_every_field_that_can_treat_devices_differently_is_classified() -> None:

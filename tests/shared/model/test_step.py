@@ -47,7 +47,9 @@ def large(bound: StepBound, far: float, versions: int = 1) -> bool:
 # --- What is measured -------------------------------------------------------------------------------------------------
 
 
-def test_it_is_the_root_mean_square_over_all_values() -> None:
+@pytest.mark.parametrize("at_once", [3, 1 << 16])
+def test_it_is_the_root_mean_square_over_all_values(monkeypatch: pytest.MonkeyPatch, at_once: int) -> None:
+    monkeypatch.setattr("fleetfed.shared.model.step._AT_ONCE", at_once)
     data = bytearray(FILE)
     rng = np.random.default_rng(1)
     change = rng.normal(size=TABLE.parameters).astype(np.float32)
@@ -88,10 +90,12 @@ def test_what_lies_around_the_weights_may_not_change() -> None:
     for at in (0, 9, len(FILE) - 1):
         data = bytearray(FILE)
         data[at] ^= 1
-        with pytest.raises(RemoteProtocolError, match="more than its weights"):
+        with pytest.raises(RemoteProtocolError, match="large_step: more than its weights"):
             step_rms(FILE, data, TABLE)
     with pytest.raises(RemoteProtocolError, match="more than its weights"):
         step_rms(FILE, FILE + bytes(4), TABLE)
+    with pytest.raises(RemoteProtocolError, match="malformed"):
+        step_rms(FILE[:20], FILE[:20], TABLE)
 
 
 # --- What is refused --------------------------------------------------------------------------------------------------
@@ -156,7 +160,7 @@ def test_a_whole_file_is_compared_with_the_one_held() -> None:
     way.check_whole(FILE, TABLE.layout_hash(), moved(1.9), TABLE, version=7)
     with pytest.raises(RemoteProtocolError, match="for each of 2 versions"):
         way.check_whole(FILE, TABLE.layout_hash(), moved(2.1), TABLE, version=7)
-    with pytest.raises(RemoteProtocolError, match="its tensors are not"):
+    with pytest.raises(RemoteProtocolError, match="large_step: its tensors are not"):
         way.check_whole(FILE, bytes(32), moved(0.1), TABLE, version=7)
 
 
@@ -185,3 +189,22 @@ def test_the_first_version_and_a_fleet_without_a_bound(way: VersionPath) -> None
 
 def test_a_version_above_what_is_offered_was_a_void_coordinators() -> None:
     assert not walk(TWO, held=2**50).needs_whole(6, THREE)
+
+
+def test_a_file_with_the_number_of_the_version_held_is_compared_too() -> None:
+    assert walk(TWO).needs_whole(5, THREE)
+
+
+@pytest.mark.parametrize(
+    ("largest", "far", "versions"), [(0.0, 9.0, 1), (0.5, 0.5, 1), (0.5, 1.0, 2), (0.5, 1.1, 3), (0.5, 1e9, MOST_STEPS)]
+)
+def test_a_long_step_spans_several_version_numbers(largest: float, far: float, versions: int) -> None:
+    assert StepBound(largest).versions_for(far) == versions
+
+
+def test_moving_statistics_count_as_unmoved() -> None:
+    every = range(len(TABLE.tensors))
+    way = VersionPath(StepBound(1.0), held=5, files=frozenset(), start=TWO, statistics=every)
+    way.step(FILE, moved(9.0), TABLE, base=5, target=6, sha256=THREE)
+    way.check_whole(FILE, TABLE.layout_hash(), moved(9.0), TABLE, version=6)
+    assert math.isnan(step_rms(FILE, with_value(math.inf), TABLE, every))

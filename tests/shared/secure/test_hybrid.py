@@ -7,9 +7,12 @@ import secrets
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import mlkem
 from fleetfed_testing.masked_round import MaskedRound, new_secret, random_words
 
 from fleetfed.shared.aggregate.lanes import LaneLayout
@@ -72,6 +75,8 @@ def test_a_hybrid_box_for_another_reader_or_header_does_not_open() -> None:
     assert reason_of(lambda: new_secret(HYBRID).open(box, Recipient.HELPER, BOUND)) is RejectReason.BAD_BOX
     for junk in (b"", box[:-1], bytes(len(box)), box + b"x", box[:113]):
         assert reason_of(partial(secret.open, junk, Recipient.HELPER, BOUND)) is RejectReason.BAD_BOX
+    with pytest.raises(ValueError, match="does not open"):
+        hybrid.decrypt(box, hybrid.key_pair(secret.encode())[0], b"other")
 
 
 def test_every_byte_of_a_hybrid_box_is_authenticated() -> None:
@@ -133,3 +138,9 @@ def test_where_the_library_is_missing_it_says_what_to_install(monkeypatch: pytes
     own = new_secret()
     assert own.open(seal(b"k" * 32, Recipient.GATEWAY, BOUND, own.public), Recipient.GATEWAY, BOUND) == b"k" * 32
     assert reason_of(lambda: check_suite(2)) is RejectReason.UNKNOWN_SUITE
+
+
+def test_a_library_that_was_built_without_ml_kem_fails_when_it_is_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(mlkem.MLKEM768PrivateKey, "from_seed_bytes", Mock(side_effect=UnsupportedAlgorithm("")))
+    with pytest.raises(UnsupportedAlgorithm):
+        hybrid._Library()

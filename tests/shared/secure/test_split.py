@@ -296,5 +296,5 @@ def test_the_hedge_alone_hides_a_seed_from_whoever_knows_the_randomness(rnd: Mas
 
 def test_a_secret_is_in_no_repr() -> None:
     secret = SealSecret.from_bytes(b"s" * 32)
-    assert secret.encode().hex() not in repr(secret)
+    assert repr(secret) == f"SealSecret({secret.public[:8].hex()})"
     assert SealSecret.from_bytes(secret.encode()).public == secret.public

@@ -151,6 +151,13 @@ def test_an_enroller_certifies_no_role_but_devices(role: Role) -> None:
     assert caught.value.reason is RejectReason.BAD_CERTIFICATE
 
 
+def test_an_identity_trusts_its_authority_and_for_devices_its_enrollers() -> None:
+    gateway = identity(DEVICE, Role.GATEWAY, AUTHORITY)
+    verifier = dataclasses.replace(gateway, enrollers=(ENROLLER.public,)).verifier()
+    verifier.certificate(gateway.encoded_certificate, now=NOW)
+    verifier.certificate(identity(DEVICE, Role.DEVICE, ENROLLER).encoded_certificate, now=NOW)
+
+
 @pytest.mark.parametrize("role", [Role.GATEWAY, Role.COORDINATOR])
 def test_neither_a_gateway_nor_the_coordinator_can_enrol_a_device(role: Role) -> None:
     member = SigningKey.from_seed(b"member".ljust(32))
@@ -199,6 +206,7 @@ def test_an_enroller_cannot_fill_the_memory_with_revocations() -> None:
         revoke(verifier, 3, (5,))
     assert caught.value.reason is RejectReason.TOO_LARGE
     assert verifier.revocations.version == 2
+    assert revoke(verifier, 3, (10**6,))
 
 
 def test_an_identity_folder_keeps_who_issued_it_and_what_is_spent(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import itertools
 import stat
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -70,8 +71,29 @@ def test_a_file_of_another_user_is_not_made_anew(saved: Path, name: str, monkeyp
         Identity.load(saved)
 
 
-def test_a_key_that_others_can_read_is_refused(saved: Path) -> None:
-    (saved / KEY_FILE).chmod(0o644)
+def test_a_pinned_root_survives_the_disk_and_is_never_silently_ignored(saved: Path) -> None:
+    identity = replace(Identity.load(saved), root=b"root", bundle=b"bundle")
+    identity.save(saved)
+    assert Identity.load(saved) == identity
+    (saved / "trust/root.json").unlink()
+    (saved / "trust/root.json").mkdir()
+    with pytest.raises(ConfigError, match=r"root\.json: Is a directory"):
+        Identity.load(saved)
+
+
+def test_the_fleet_file_may_begin_with_a_byte_order_mark_but_must_be_toml(saved: Path) -> None:
+    text = (saved / FLEET_FILE).read_text()
+    assert 'role = "device"' in text
+    (saved / FLEET_FILE).write_text(text, "utf-8-sig")
+    assert Identity.load(saved).spent == 0
+    (saved / FLEET_FILE).write_text("=")
+    with pytest.raises(ConfigError, match="Invalid statement"):
+        Identity.load(saved)
+
+
+@pytest.mark.parametrize("mode", [0o640, 0o604, 0o601])
+def test_a_key_that_others_can_read_is_refused(saved: Path, mode: int) -> None:
+    (saved / KEY_FILE).chmod(mode)
     with pytest.raises(ConfigError, match="chmod 600"):
         Identity.load(saved)
 
@@ -109,3 +131,16 @@ def test_a_corrupt_sequence_continues_above_all_earlier_numbers(tmp_path: Path, 
     path = tmp_path / "sequence"
     path.write_bytes(content)
     assert 10**12 < SequenceFile(path)() < SequenceFile(path)() < 2**63
+
+
+@pytest.mark.parametrize(("content", "first"), [(None, 1), (b"1" + b"0" * 17, 10**17), (b"corrupt", 5 * 1024)])
+def test_a_sequence_reserves_a_block_of_numbers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: bytes | None, first: int
+) -> None:
+    monkeypatch.setattr("fleetfed.shared.trust.sequence.unix_ms", lambda: 5)
+    path = tmp_path / "sequence"
+    if content:
+        path.write_bytes(content)
+    sequence = SequenceFile(path)
+    assert not content or int(path.read_bytes()) == first
+    assert (sequence(), sequence(), int(path.read_bytes())) == (first, first + 1, first + 1024)

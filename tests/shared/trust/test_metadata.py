@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.metadata import TrustSet
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import key_id
 from fleetfed.shared.wire.messages import Mode
