@@ -147,7 +147,7 @@ def warnings(trust: Trust, now: int) -> list[str]:
 
 
 def _warning(role: str, left: int) -> str:
-    if left > WARN_BEFORE.get(role, 0):
+    if left > WARN_BEFORE[role]:
         return ""
     cure = {
         "root": "run `fleetfed keys renew root`",
