@@ -110,7 +110,8 @@ def test_a_key_of_another_suite_is_no_way_to_a_weaker_seal() -> None:
     for size in (0, 33, 1215, 1217):
         assert reason_of(partial(check_key, HYBRID, bytes(size))) is RejectReason.BAD_BOX
         assert reason_of(partial(suite_of, bytes(size))) is RejectReason.BAD_BOX
-    assert reason_of(lambda: check_key(2, bytes(32))) is RejectReason.UNKNOWN_SUITE
+    assert reason_of(lambda: seal(b"k" * 32, Recipient.GATEWAY, BOUND, weak, 2)) is RejectReason.UNKNOWN_SUITE
+    assert reason_of(lambda: new_secret(2)) is RejectReason.UNKNOWN_SUITE
 
 
 def test_nothing_is_sealed_to_what_is_no_hybrid_key() -> None:

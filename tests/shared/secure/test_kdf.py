@@ -39,6 +39,14 @@ def test_rfc_5869(secret: bytes, salt: bytes, info: bytes, output: str) -> None:
     assert hkdf(secret, salt=salt, info=info, size=32) == expected[:32]
 
 
+def test_hkdf_returns_from_one_byte_to_255_blocks() -> None:
+    for size in (1, 255 * 32):
+        assert len(hkdf(b"secret", salt=b"", info=b"", size=size)) == size
+    for size in (0, 255 * 32 + 1):
+        with pytest.raises(AssertionError):
+            hkdf(b"secret", salt=b"", info=b"", size=size)
+
+
 def test_a_label_and_a_context_of_its_own_for_every_key() -> None:
     keys = [derive(b"s" * 32, label, context) for label, context in itertools.product(Label, (b"", b"a", b"ab"))]
     assert len(set(keys)) == len(keys)

@@ -87,6 +87,13 @@ def test_a_key_of_another_length_is_refused(library: str, size: int) -> None:
     assert not words.any()
 
 
+def test_a_vector_beyond_the_end_of_the_stream_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prg, "_MOST", 8 * 10)
+    stream(KEY, 10)
+    with pytest.raises(ValueError, match="11 words"):
+        stream(KEY, 11)
+
+
 @pytest.mark.parametrize("bit", [0, 7, 31, 32, 100, 255])
 def test_one_bit_of_the_key_changes_half_of_the_stream(bit: int) -> None:
     """A seed folded to 32 bits, as elsewhere, would give the same stream for bits 32 apart that change together."""

@@ -231,6 +231,13 @@ def test_a_body_of_another_length(rnd: MaskedRound, update: SignedMessage) -> No
     assert reason_of(opened) is RejectReason.WRONG_SHAPE
 
 
+def test_a_changed_body_fails_its_hash_and_its_tag(library: str, rnd: MaskedRound, update: SignedMessage) -> None:
+    body = flipped(update.body, 0)
+    assert reason_of(partial(rnd.opened, replace(update, body=body))) is RejectReason.BODY_MISMATCH
+    changed = signed_again(rnd, update.head, body, extension=update.head.extension, device="d-victim")
+    assert reason_of(partial(rnd.opened, changed)) is RejectReason.BAD_BOX
+
+
 def test_an_update_without_the_helpers_box(update: SignedMessage) -> None:
     rnd = MaskedRound.of(LAYOUT)
     single = rnd.update("d-1", random_words(LAYOUT, RNG))

@@ -213,7 +213,7 @@ def test_an_older_timestamp_of_the_same_snapshot() -> None:
 
 
 @pytest.mark.parametrize(
-    ("stated", "issued"), [(NOW + DAY, NOW + DAY), (NOW + DAY + 1, 0), (-1, 0), (True, 0), ("absent", 0)]
+    ("stated", "issued"), [(1, 1), (NOW + DAY, NOW + DAY), (NOW + DAY + 1, 0), (-1, 0), (True, 0), ("absent", 0)]
 )
 def test_the_time_of_issue_counts_only_if_it_is_valid(
     stated: Any, issued: int, monkeypatch: pytest.MonkeyPatch
@@ -455,19 +455,21 @@ def test_a_root_that_leaves_the_online_keys_alone_lets_no_version_fall() -> None
     owners = Owners()
     old = dict(owners.versions)
     owners.next()
-    trust = member(owners)
+    trust, bundle = member(owners), owners.bundle()
     owners.root_()
     owners.versions = old
     with pytest.raises(RemoteProtocolError, match="version 1 after 2"):
         trust.update(owners.bundle(), now=NOW)
     assert trust.trust is not None
     assert trust.trust.expires > 0, "the new root stands for all that is in force"
+    assert trust.bundle == bundle
 
 
 def test_a_kept_bundle_is_taken_up_after_a_restart_whatever_the_time() -> None:
     owners = Owners()
+    owners.root_()
     trust = member(owners)
-    again = TrustSet(trust.root)
+    again = TrustSet(owners.roots[0])
     again.load(trust.bundle)
     assert again.trust == trust.trust
     # And what it says is a floor, as before.

@@ -18,11 +18,12 @@ from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.policy import UNRESTRICTED, OtherCards
 from fleetfed.shared.trust.signer import SignedMessage
-from fleetfed.shared.trust.store import TrustStore, import_tuf, warnings
+from fleetfed.shared.trust.store import TrustStore, _read, _SavedTrust, import_tuf, warnings
 from fleetfed.shared.trust.verifier import Trust, Verifier
+from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Manifest, Mode, Outcome, Plan, Release, Revocations, RoundEnd
-from fleetfed.shared.wire.trust import Directory
+from fleetfed.shared.wire.trust import MAX_BUNDLE, MAX_ROOT, Directory
 
 
 def member(owners: Owners, name: str, role: Role = Role.DEVICE, *, bundle: bytes = b"") -> Identity:
@@ -176,13 +177,16 @@ def test_a_newer_root_is_kept_though_the_rest_was_refused(tmp_path: Path) -> Non
     identity = member(owners, "d-1")
     store, _ = opened(tmp_path / "t", identity)
     old = owners.parts()
+    with pytest.raises(RemoteProtocolError):
+        store.take(owners.bundle(timestamp=b""), now=NOW)
+    assert not (tmp_path / "t").exists()
     owners.targets_keys = [key("new-1"), key("new-2")]
     owners.root_()
     with pytest.raises(RemoteProtocolError):
         store.take(owners.bundle(targets=old.targets), now=NOW)
     again, _ = opened(tmp_path / "t", identity)
     with pytest.raises(RemoteProtocolError, match="bad_metadata"):
-        again.take(owners.bundle(roots=(owners.roots[0],), targets=old.targets), now=NOW)
+        again.take(codec.encode(old), now=NOW)
 
 
 @pytest.mark.parametrize("content", [b"", b"rubbish", b"\x83"])
@@ -192,6 +196,12 @@ def test_a_damaged_file_is_passed_over_and_the_identity_counts_again(tmp_path: P
     store, verifier = opened(tmp_path / "t", member(owners, "d-1", bundle=owners.bundle(snapshot=b"", timestamp=b"")))
     assert verifier.policy.version == 3
     assert store.take(owners.bundle(), now=NOW)
+
+
+def test_the_largest_state_file_is_read(tmp_path: Path) -> None:
+    largest = _SavedTrust(pinned=bytes(32), root=bytes(MAX_ROOT), bundle=bytes(MAX_BUNDLE))
+    (tmp_path / "t").write_bytes(codec.encode(largest))
+    assert _read(tmp_path / "t") == largest
 
 
 def test_an_identity_of_another_fleet_makes_what_was_kept_void(tmp_path: Path) -> None:
@@ -281,7 +291,7 @@ def test_a_store_without_metadata_reports_nothing(tmp_path: Path, pinned: bool) 
     owners = Owners()
     store, verifier = opened(tmp_path / "t", replace(member(owners, "d-1"), root=owners.roots[0] if pinned else b""))
     assert (store.bundle, store.kept, store.coordinators, store.issued, store.status(NOW)) == (b"", b"", set(), 0, {})
-    assert verifier.has_metadata is pinned
+    assert (verifier.has_metadata, verifier.policy) == (pinned, UNRESTRICTED)
     assert verifier.is_coordinator(key("anybody").id) is not pinned
     assert store.take(owners.bundle(), now=NOW) is pinned
 
@@ -305,14 +315,14 @@ def test_an_identity_with_another_root_of_the_chain_keeps_the_state(tmp_path: Pa
     assert again.trust == store.trust
 
 
-def test_tuf_is_imported_while_cryptography_is_hidden(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tuf_is_imported_while_cryptography_is_hidden(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     seen = {}
     monkeypatch.setattr(importlib, "import_module", lambda name: seen.update({name: sys.modules["cryptography"]}))
     monkeypatch.setitem(sys.modules, "cryptography", sys)
     import_tuf()
     assert not seen
     del sys.modules["cryptography"]
-    import_tuf()
+    opened(tmp_path / "t", member(Owners(), "d-1"))
     assert seen == {"securesystemslib.signer": None}
     assert "cryptography" not in sys.modules
 
