@@ -46,8 +46,16 @@ pytest_add_cli_args_test_selection = [
 """
 
 MESSAGE_CALL = m.Name(m.MatchRegex(r"\w+Error|bad")) | m.Attribute(m.Name("_log"))
-MESSAGE_VARIABLE = m.Name(m.MatchRegex("cure|detail|until|valid"))
-MESSAGE_ARGUMENT = {"_check_expiry": 1, "_not_older": 0, "_same": 0, "check_file": 2, "check_id": 1}
+MESSAGE_VARIABLE = m.Name(m.MatchRegex("cost|counts|cure|detail|until|valid"))
+MESSAGE_ARGUMENT = {
+    "_check_expiry": 1,
+    "_not_older": 0,
+    "_same": 0,
+    "check_file": 2,
+    "check_id": 1,
+    "least": 3,
+    "most": 3,
+}
 """The position of the argument that a function uses only in its error message."""
 
 
@@ -55,6 +63,7 @@ def wording(module):
     """Return the nodes that only make up the text of an error or of a log message. A `RejectReason` is not text."""
     found = [*m.findall(module, m.Assign([m.AssignTarget(MESSAGE_VARIABLE)]))]
     found += m.findall(module, m.Expr(m.Call(m.Attribute(m.Name("_log")))))
+    found += m.findall(module, m.Element(m.SimpleString(m.MatchRegex(r'".* .*"'))))  # A phrase in a table of rules.
     for call in m.findall(module, m.Call()):
         name = module.code_for_node(call.func).rpartition(".")[2]
         if m.matches(call.func, MESSAGE_CALL):

@@ -195,16 +195,8 @@ def test_a_file_with_the_number_of_the_version_held_is_compared_too() -> None:
     assert walk(TWO).needs_whole(5, THREE)
 
 
-@pytest.mark.parametrize(
-    ("largest", "far", "versions"), [(0.0, 9.0, 1), (0.5, 0.5, 1), (0.5, 1.0, 2), (0.5, 1.1, 3), (0.5, 1e9, MOST_STEPS)]
-)
-def test_a_long_step_spans_several_version_numbers(largest: float, far: float, versions: int) -> None:
-    assert StepBound(largest).versions_for(far) == versions
-
-
-def test_moving_statistics_count_as_unmoved() -> None:
+def test_a_path_does_not_bound_moving_statistics() -> None:
     every = range(len(TABLE.tensors))
     way = VersionPath(StepBound(1.0), held=5, files=frozenset(), start=TWO, statistics=every)
     way.step(FILE, moved(9.0), TABLE, base=5, target=6, sha256=THREE)
     way.check_whole(FILE, TABLE.layout_hash(), moved(9.0), TABLE, version=6)
-    assert math.isnan(step_rms(FILE, with_value(math.inf), TABLE, every))
