@@ -96,7 +96,7 @@ def step_rms(before: Data, after: Data, table: WeightTable, statistics: Collecti
     if len(before) != len(after) or table.graph_hash(before) != table.graph_hash(after):
         raise RemoteProtocolError(RejectReason.LARGE_STEP, "more than its weights differs from the model before")
     total = 0.0
-    with np.errstate(over="ignore", invalid="ignore"):
+    with np.errstate(invalid="ignore"):
         for index, slot in enumerate(table.tensors):
             old, new = _values(before, slot.offset, slot.size), _values(after, slot.offset, slot.size)
             for at in range(0, slot.size, _AT_ONCE):
