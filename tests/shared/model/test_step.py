@@ -77,6 +77,8 @@ def test_a_rollback_spans_the_versions_that_its_distance_needs(largest: float, f
 def test_weights_that_are_not_finite_are_never_within_a_bound(value: float) -> None:
     far = step_rms(FILE, with_value(value), TABLE)
     assert math.isnan(far)
+    with np.errstate(all="raise"):
+        assert math.isnan(step_rms(with_value(value), with_value(value), TABLE))
     assert large(StepBound(1e6), far)
     assert not large(StepBound(0.0), far)
 
@@ -104,7 +106,7 @@ def test_what_lies_around_the_weights_may_not_change() -> None:
 def test_a_step_of_just_the_bound_is_taken_and_a_hair_more_is_not() -> None:
     bound = StepBound(0.25)
     assert not large(bound, 0.25)
-    assert not large(bound, 0.25 * (1 + 1e-12)), "the last digits are the machine's"
+    assert not large(bound, 0.25 * (1 + 1e-9)), "the last digits are the machine's"
     assert large(bound, 0.25 * (1 + 1e-6))
     assert not large(bound, 0.75, versions=3)
     assert large(bound, 0.76, versions=3)
@@ -158,7 +160,7 @@ def test_a_whole_file_is_compared_with_the_one_held() -> None:
     way = walk(TWO)
     assert way.needs_whole(7, TWO)
     way.check_whole(FILE, TABLE.layout_hash(), moved(1.9), TABLE, version=7)
-    with pytest.raises(RemoteProtocolError, match="for each of 2 versions"):
+    with pytest.raises(RemoteProtocolError, match=r"version 7: .* for each of 2 versions"):
         way.check_whole(FILE, TABLE.layout_hash(), moved(2.1), TABLE, version=7)
     with pytest.raises(RemoteProtocolError, match="large_step: its tensors are not"):
         way.check_whole(FILE, bytes(32), moved(0.1), TABLE, version=7)
@@ -181,8 +183,9 @@ def test_what_it_had_before_it_may_have_again() -> None:
     assert not walk(TWO).needs_whole(9, ONE)
 
 
-@pytest.mark.parametrize("way", [walk(TWO, held=None), walk(TWO, largest=0.0)])
-def test_the_first_version_and_a_fleet_without_a_bound(way: VersionPath) -> None:
+@pytest.mark.parametrize(("held", "largest"), [(None, 1.0), (5, 0.0)])
+def test_the_first_version_and_a_fleet_without_a_bound(held: int | None, largest: float) -> None:
+    way = walk(TWO, held=held, largest=largest)
     way.step(FILE, with_value(math.nan), TABLE, base=5, target=6, sha256=THREE)
     assert not way.needs_whole(6, THREE)
 

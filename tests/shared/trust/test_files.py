@@ -25,7 +25,7 @@ def test_a_policy_is_read_as_it_was_written_and_what_it_omits_is_strict() -> Non
 def test_authorities_are_read_as_they_were_written() -> None:
     authority = Authority(bytes.fromhex(KEY), frozenset({Role.DEVICE, Role.GATEWAY}))
     assert render_authorities({"a": authority}) == AUTHORITY
-    assert parse_authorities(AUTHORITY) == (authority,)
+    assert parse_authorities(render_authorities({"a": authority, "b": authority})) == (authority, authority)
 
 
 @pytest.mark.parametrize(

@@ -78,6 +78,7 @@ def with_(part: str, **changes: Any) -> Plan:
 
 def test_a_plan_that_just_keeps_the_policy_is_good() -> None:
     check_plan(PLAN, POLICY)
+    check_plan(with_("split", bucket=10), POLICY)
 
 
 def test_the_unrestricted_policy_forbids_nothing() -> None:
@@ -93,11 +94,12 @@ def test_the_unrestricted_policy_forbids_nothing() -> None:
         (with_("quantization", lane_bits=9), "with minimum_lane_bits=9,"),
         (with_("quantization", bits=9), "with maximum_bits=9,"),
         (with_("quantization", weight_cap=101), "with weight_cap=101,"),
-        (with_("split", suite=9), "suite 9"),
+        (with_("split", suite=9), "suite 9 .* with suites=1,3,"),
         (with_("split", helper=b""), "with seed_holders=1,"),
         (with_("split", minimum_cohort=9), "with minimum_cohort=9,"),
         (with_("split", minimum_owners=2), "with minimum_owners=2,"),
         (with_("split", bucket=9), "buckets of 9"),
+        (with_("split", bucket=1), "buckets of 1"),
         (replace(PLAN, privacy=None), "no differential privacy"),
         (with_("privacy", mechanism=Mechanism.CENTRAL), "mechanism central"),
         (with_("privacy", noise_multiplier=1.9), "with privacy.noise_multiplier=1.9,"),
@@ -155,6 +157,10 @@ def test_which_architectures_may_run(others: OtherCards, first: bool, later: boo
     assert (policy.allows_card(other), policy.allows_change_to(other)) == (first, later)
 
 
+def test_the_rules_of_masking_do_not_apply_to_a_plain_round() -> None:
+    check_plan(replace(with_("split", minimum_cohort=2), mode=Mode.PLAIN), replace(POLICY, modes=tuple(Mode)))
+
+
 def test_a_stronger_plan_is_good() -> None:
     check_plan(with_("privacy", noise_multiplier=9.0, min_separation=8, epsilon=1.0), POLICY)
     check_plan(with_("split", minimum_cohort=20, minimum_owners=9, bucket=0), POLICY)
@@ -187,5 +193,5 @@ def test_the_same_work_for_all_forbids_plans_that_single_devices_out(changes: di
 def test_a_plan_cannot_ask_how_many_examples_a_device_has(plan: Plan, policy: Policy) -> None:
     asking = replace(plan, eligibility=Eligibility(minimum_examples=2))
     check_plan(asking, replace(policy, minimum_examples=2))
-    with pytest.raises(RemoteProtocolError, match="minimum_examples"):
+    with pytest.raises(RemoteProtocolError, match="with minimum_examples=2,"):
         check_plan(asking, policy)

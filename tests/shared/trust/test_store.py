@@ -260,7 +260,7 @@ def test_status_and_expiry_follow_the_machines_clock(tmp_path: Path) -> None:
     assert store.take(owners.bundle(), now=NOW - 1)
     with pytest.raises(RemoteProtocolError, match="stale_trust"):
         verifier.check_plan(plan(), now=NOW)
-    assert (store.issued, store.coordinators) == (NOW, {key("coordinator").id})
+    assert (store.issued, store.coordinators) == (NOW, frozenset({key("coordinator").id}))
     assert store.status(NOW - 1) == {
         "versions": {"root": 1, "targets": 1, "snapshot": 1, "timestamp": 1},
         "expiries": {role: NOW + days * DAY for role, days in owners.days.items() if role != "devices"},
@@ -290,7 +290,8 @@ def test_a_warning_names_the_time_left_and_the_remedy(role: str, left: int, text
 def test_a_store_without_metadata_reports_nothing(tmp_path: Path, pinned: bool) -> None:
     owners = Owners()
     store, verifier = opened(tmp_path / "t", replace(member(owners, "d-1"), root=owners.roots[0] if pinned else b""))
-    assert (store.bundle, store.kept, store.coordinators, store.issued, store.status(NOW)) == (b"", b"", set(), 0, {})
+    assert (store.bundle, store.kept, store.issued, store.status(NOW)) == (b"", b"", 0, {})
+    assert store.coordinators == frozenset()
     assert (verifier.has_metadata, verifier.policy) == (pinned, UNRESTRICTED)
     assert verifier.is_coordinator(key("anybody").id) is not pinned
     assert store.take(owners.bundle(), now=NOW) is pinned

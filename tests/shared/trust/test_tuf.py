@@ -7,6 +7,8 @@ from datetime import UTC, datetime
 
 import pytest
 from fleetfed_testing.trust_repository import Owners, key
+from securesystemslib.exceptions import UnverifiedSignatureError
+from securesystemslib.signer import Signature
 
 from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.trust import tuf
@@ -27,6 +29,13 @@ def test_a_signature_of_other_bytes_does_not_count() -> None:
     timestamp.signed.version += 1
     with pytest.raises(RemoteProtocolError, match="signed by 0/1 keys"):
         tuf.verify(timestamp, root, "timestamp")
+
+
+def test_a_signature_that_is_not_hexadecimal_is_only_a_wrong_signature() -> None:
+    """TUF then counts the other signatures."""
+    public = tuf.Ed25519Key.of(key("a").public, "")
+    with pytest.raises(UnverifiedSignatureError):
+        public.verify_signature(Signature(public.keyid, "zz"), b"data")
 
 
 def test_metadata_of_another_role_is_rejected() -> None:
