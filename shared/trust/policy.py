@@ -145,8 +145,10 @@ def _rules(plan: Plan, policy: Policy) -> Iterator[tuple[bool, str, str, str]]:
     def most(name: str, found: float, bound: float, cost: str) -> tuple[bool, str, str, str]:
         return found <= bound, f"{name} is {found}, expected at most {bound}", f"{name}={found}", cost
 
-    cost = _READS if plan.mode is Mode.PLAIN else "gateways cannot check single updates"
-    yield plan.mode in policy.modes, f"mode {plan.mode} is not allowed", "modes=plain,split", cost
+    # A plan without masks is plain, whatever mode it names.
+    mode = Mode.PLAIN if split is None else plan.mode
+    cost = _READS if mode is Mode.PLAIN else "gateways cannot check single updates"
+    yield mode in policy.modes, f"mode {mode} is not allowed", "modes=plain,split", cost
     yield least("minimum_lane_bits", quantization.lane_bits, policy.minimum_lane_bits, _DOMINATES)
     yield most("maximum_bits", quantization.bits, policy.maximum_bits, _DOMINATES)
     yield most("weight_cap", quantization.weight_cap, policy.weight_cap, _DOMINATES)

@@ -91,6 +91,7 @@ def test_the_unrestricted_policy_forbids_nothing() -> None:
     [
         (replace(PLAN, policy=2), "made under policy 2"),
         (replace(PLAN, mode=Mode.PLAIN, split=None), "mode plain"),
+        (replace(PLAN, split=None), "mode plain"),
         (with_("quantization", lane_bits=9), "with minimum_lane_bits=9,"),
         (with_("quantization", bits=9), "with maximum_bits=9,"),
         (with_("quantization", weight_cap=101), "with weight_cap=101,"),
