@@ -149,6 +149,19 @@ def test_patches_from_the_file_held_are_bound_one_by_one_and_need_no_more() -> N
         way.step(FILE, moved(1.1), TABLE, base=6, target=7, sha256=THREE)
 
 
+@pytest.mark.parametrize(
+    ("held", "patches", "whole"),
+    [(0, [(0, 1), (1, 2)], False), (5, [(3, 6)], True), (5, [(5, 6), (5, 6), (6, 7)], True)],
+)
+def test_patches_that_count_a_version_twice_do_not_replace_the_comparison(
+    held: int, patches: list[tuple[int, int]], whole: bool
+) -> None:
+    way = walk(ONE, held=held)
+    for base, target in patches:
+        way.step(FILE, FILE, TABLE, base=base, target=target, sha256=TWO)
+    assert way.needs_whole(7, TWO) is whole
+
+
 def test_patches_up_to_the_version_held_are_not_this_members_steps() -> None:
     way = walk(TWO)
     way.step(FILE, moved(9.0), TABLE, base=3, target=4, sha256=THREE)
