@@ -19,8 +19,8 @@ from fleetfed.shared.wire.messages import Command
 def release() -> None:
     """Decide which version of the model applications use.
 
-    Devices train from every version. Applications get one only if it is not worse than the releases before it. In masked
-    rounds, that check needs a validation set or three sums; without them, only each device's own check applies.
+    Devices train from every version. Applications get one only if it is not worse than the releases before it. In
+    masked rounds, that check needs a validation set or three sums; without them, only each device's own check applies.
     """
 
 

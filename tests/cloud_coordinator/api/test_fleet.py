@@ -57,9 +57,8 @@ async def test_a_fleet_and_a_simulation_make_the_same_file(tmp_path: Path, capsy
         kinds += [{"seconds": 60, "epochs": 4, "defence": {"outlier_score": 0.1, "minimum": 3}}]
         for settings in kinds:
             real = fleet.fit(1, **settings)
-            simulated = simulate(
-                simulated, parts, 1, server=SERVER, pace=pace, patience=0, **{"mode": "plain"} | settings
-            )
+            same: dict[str, Any] = {"mode": "plain", "patience": 0, **settings}
+            simulated = simulate(simulated, parts, 1, server=SERVER, pace=pace, **same)
             assert real.sha256 == simulated.sha256, settings
             (row,) = real.history
             # In plain rounds a gateway limits the weight of each device's held-out score.
