@@ -6,6 +6,11 @@
 # See docs/containers.md. Every secret is a file in a volume that is mounted, read-only, into its owner's container alone;
 # the one-shot service `keys` makes them. Images of FleetFed are built from ./Dockerfile.
 
+# The owners' policy, which `keys` signs. A site has only three devices here, so the cohort is below the default of five.
+x-policy: &policy
+  FLEETFED_POLICY: ${FLEETFED_POLICY:-modes=split minimum_cohort=3}
+  FLEETFED_MODEL: ${FLEETFED_MODEL:-}
+
 x-service: &service
   restart: unless-stopped
   read_only: true
@@ -66,6 +71,7 @@ services:
     mem_limit: 512m
     entrypoint: [python3, /compose/setup.py]
     command: []
+    environment: *policy
     logging: *logging
     volumes:
       - ./deploy/compose:/compose:ro
@@ -101,7 +107,10 @@ services:
     mem_limit: 1g
     cpus: 2.0
     pids_limit: 128
+    # A changed label makes `up` restart the coordinator, which then publishes the new policy.
+    labels: *policy
     depends_on:
+      keys: {condition: service_completed_successfully}
       cloud-broker: {condition: service_healthy}
       postgres: {condition: service_healthy}
 

@@ -3,6 +3,9 @@
 Runs as the one-shot service ``keys``, at every ``up``: identities, passwords and data that are there are kept; settings
 and access lists are written again, so that an edited file in ``deploy/compose`` is taken over. The volumes are mounted
 below ``/fleet``, one per container, and each container sees its own as ``/etc/fleetfed``.
+
+``FLEETFED_POLICY`` has arguments for ``fleetfed keys policy set``. ``FLEETFED_MODEL`` names another model to allow,
+a file in ``deploy/compose``.
 """
 
 from __future__ import annotations
@@ -10,6 +13,7 @@ from __future__ import annotations
 import os
 import secrets
 import shutil
+import subprocess
 import time
 from pathlib import Path
 
@@ -20,15 +24,18 @@ from fleetfed.broker.render import render
 from fleetfed.cloud_coordinator.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.keys.pki import BrokerPort, MemberRole
+from fleetfed.cloud_coordinator.keys.policy import first_policy
 from fleetfed.cloud_coordinator.keys.provision import make_trust, owners_of, update_trust
 from fleetfed.cloud_coordinator.models import zoo
 from fleetfed.shared.mqtt.tls import TlsFiles
+from fleetfed.shared.wire.messages import Mode
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
 FLEET = "demo"
 SITES = ("north", "south")
 DEVICES = 3
 COMPOSE, ROOT = Path("/compose"), Path("/fleet")
+FIRST_MODEL = Path(zoo.__file__).with_name("digits.tflite")
 SEEN_AT = Path("/etc/fleetfed")
 """Where a container finds what is its own folder here."""
 FLEETFED, MOSQUITTO = 10001, 1883
@@ -39,7 +46,13 @@ OTHERS = {"db": 999, "grafana": 472, "keys": 0}
 def main() -> None:
     """Do what is left to do."""
     keyring = issue(int(time.time() * 1000))
+    if settings := os.environ["FLEETFED_POLICY"].split():
+        change_policy("set", *settings)
+    if model := os.environ["FLEETFED_MODEL"]:
+        change_policy("allow-model", str(COMPOSE / model))
+        give_model(COMPOSE / model)
     give(keyring, "coordinator", "coordinator", "coordinator.toml")
+    follow_policy(keyring)
     give(keyring, "operator", "operator", "operator.toml")
     broker(keyring, "cloud-broker", CLOUD_SITE)
     for site in SITES:
@@ -76,12 +89,36 @@ def issue(now: int) -> Keyring:
     known = {member.id for member in keyring.members}
     members = keyring.issue([each for each in wanted if each.id not in known], now=now)
     if owners_of(keyring) is None:
-        make_trust(keyring, now=now)
+        make_trust(keyring, now=now, policy=first_policy(model=FIRST_MODEL))
     else:
         update_trust(keyring, members, now=now)
     keyring.write_crl(now=now)
     print(f"{len(known)} identities were there, {len(members)} are new")
     return keyring
+
+
+def change_policy(*arguments: str) -> None:
+    """Run ``fleetfed keys policy``, and exit if it fails."""
+    command = ["fleetfed", "keys", "policy", *arguments, "--dir", str(ROOT / "keys")]
+    if code := subprocess.call(command):
+        raise SystemExit(code)
+
+
+def follow_policy(keyring: Keyring) -> None:
+    """Give the coordinator the signed policy, and round settings that meet it."""
+    folder, owners = ROOT / "coordinator", owners_of(keyring)
+    assert owners is not None
+    shutil.copytree(keyring.identity_folder("coordinator"), folder / "identity", dirs_exist_ok=True)
+    mode = Mode.SPLIT if Mode.SPLIT in owners.policy.modes else Mode.PLAIN
+    rounds = f'[rounds]\nmode = "{mode}"\nminimum_cohort = {owners.policy.minimum_cohort}\n'
+    path = folder / "coordinator.toml"
+    path.write_text(path.read_text().replace("[rounds]\n", rounds))
+
+
+def give_model(model: Path) -> None:
+    """Give the coordinator a model file and its card."""
+    for path in (model, model.with_suffix(".card")):
+        shutil.copy(path, ROOT / "coordinator")
 
 
 def give(keyring: Keyring, member: str, container: str, settings: str) -> None:
@@ -119,8 +156,7 @@ def broker(keyring: Keyring, container: str, site: str) -> None:
 def model_and_data() -> None:
     """The first model, and 1797 handwritten digits: a fifth validates, the devices share the rest."""
     coordinator = ROOT / "coordinator"
-    for name in ("digits.tflite", "digits.card"):
-        shutil.copy(Path(zoo.__file__).with_name(name), coordinator / name)
+    give_model(FIRST_MODEL)
     with np.load(COMPOSE / "digits.npz") as digits:
         x, y = digits["x"], digits["y"]
     order = np.random.default_rng(0).permutation(len(x))

@@ -21,6 +21,11 @@ data:
     [model]
     file = "/run/fleetfed/model/model.tflite"
 
+    [rounds]
+    # What the policy of `fleetfed keys init` enforces. Anything weaker needs `fleetfed keys policy set` first.
+    mode = "split"
+    minimum_cohort = 5
+
     [monitoring]
     listen = "0.0.0.0:9464"
 ---
@@ -119,7 +124,7 @@ spec:
           secret: {secretName: coordinator-identity, defaultMode: 0440}
         - name: files
           emptyDir: {medium: Memory, sizeLimit: 8Mi}
-        # The first model and its card; later ones come by `fleetfed model publish`.
+        # The first model and its card; the policy pins them (`fleetfed keys init --model`).
         - name: model
           configMap: {name: coordinator-model}
         - name: tmp

@@ -21,7 +21,7 @@ def fleet() -> Iterator[ComposeFleet]:
     fleet.compose("down", "--volumes", "--remove-orphans")
     try:
         fleet.began = time.monotonic()
-        fleet.compose("up", "--detach", "--no-build")
+        fleet.up()
         yield fleet
     finally:
         fleet.compose("down", "--volumes", "--remove-orphans")

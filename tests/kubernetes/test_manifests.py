@@ -11,6 +11,7 @@ import subprocess
 import sys
 import tarfile
 import time
+import tomllib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.helper import config as helper_config
 from fleetfed.cloud_coordinator.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.keys.pki import BrokerPort, MemberRole
+from fleetfed.cloud_coordinator.keys.policy import first_policy
 from fleetfed.cloud_coordinator.keys.provision import make_trust
 from fleetfed.gateway import config as gateway_config
 
@@ -188,6 +190,13 @@ def test_the_settings_are_those_of_the_role(role: str, tmp_path: Path) -> None:
     assert settings.monitoring.listen == f"0.0.0.0:{container['ports'][0]['containerPort']}"
     mounts = {mount["mountPath"] for mount in container["volumeMounts"]}
     assert {str(settings.identity), str(settings.state), "/etc/fleetfed"} <= mounts
+
+
+def test_the_rounds_are_those_that_the_first_policy_enforces() -> None:
+    (text,) = (doc["data"]["coordinator.toml"] for doc in of_kind("ConfigMap") if "coordinator.toml" in doc["data"])
+    rounds, policy = tomllib.loads(text)["rounds"], first_policy(model=None)
+    assert (rounds["mode"],) == policy.modes == ("split",)
+    assert rounds["minimum_cohort"] == policy.minimum_cohort
 
 
 @pytest.mark.parametrize("document", sets())

@@ -94,6 +94,11 @@ class ComposeFleet:
             environment=settings,
         )
 
+    def up(self) -> None:
+        """Start the fleet, or replace the containers whose configuration has changed."""
+        self.compose("up", "--detach", "--no-build")
+        self._ids.clear()
+
     def container(self, service: str) -> str:
         if service not in self._ids:
             labels = f"label=com.docker.compose.project={PROJECT}", f"label=com.docker.compose.service={service}"

@@ -1,0 +1,53 @@
+"""Covers the signed policy of docker-compose.yml. These tests run last, because they change it."""
+
+from __future__ import annotations
+
+import tempfile
+import tomllib
+from pathlib import Path
+
+import pytest
+from fleetfed_testing.compose_fleet import ROOT, ComposeFleet
+
+from fleetfed.cloud_coordinator.models import zoo
+
+pytestmark = [pytest.mark.docker, pytest.mark.timeout(3600)]
+
+
+def test_rounds_are_masked_and_a_weaker_round_is_rejected(fleet: ComposeFleet) -> None:
+    fleet.until("the coordinator", lambda: fleet.health("coordinator") == "healthy")
+    fleet.pause()
+    status = fleet.round()
+    assert (status["settings"]["mode"], status["settings"]["minimum_cohort"]) == ("split", 3)
+    assert status["policy_gaps"] == []
+    for weaker in ("--mode=plain", "--minimum-cohort=2"):
+        assert "below_policy" in fleet.inside("operator", "fleetfed", "round", "start", weaker, "--json", check=False)
+    signed = policy(fleet)
+    assert (signed["cards"], signed["other_cards"]) == ([fleet.operator("model", "show")["card"]], "none")
+
+
+def test_one_up_allows_plain_rounds_and_another_architecture(
+    fleet: ComposeFleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other = zoo.load("wrist")
+    with tempfile.TemporaryDirectory(dir=ROOT / "deploy" / "compose") as folder:
+        Path(folder, "wrist.tflite").write_bytes(other.data)
+        Path(folder, "wrist.card").write_bytes(other.card.encode())
+        monkeypatch.setenv("FLEETFED_MODEL", f"{Path(folder).name}/wrist.tflite")
+        monkeypatch.setenv("FLEETFED_POLICY", "modes=plain")
+        fleet.up()
+    assert len(policy(fleet)["cards"]) == 2
+    fleet.inside("coordinator", "ls", "/etc/fleetfed/wrist.tflite", "/etc/fleetfed/wrist.card")
+    fleet.until("the coordinator", lambda: fleet.health("coordinator") == "healthy")
+    number = fleet.operator("round", "start")["round"] + 1
+    assert fleet.round()["settings"]["mode"] == "plain"
+    fleet.until(
+        "a plain round of all",
+        lambda: any(row["round"] >= number and row["contributors"] == 6 for row in fleet.round()["history"]),
+    )
+
+
+def policy(fleet: ComposeFleet) -> dict[str, list[str] | str]:
+    """Return the policy that the owners signed."""
+    path = "/fleet/keys/trust/policy.toml"
+    return tomllib.loads(fleet.compose("run", "--rm", "-T", "--no-deps", "--entrypoint", "cat", "keys", path))
