@@ -25,8 +25,12 @@ HERE: Final = Path(__file__).parent
 IMAGE: Final = "fleetfed-test/ansible-host"
 BASE: Final = "debian:bookworm-slim"
 SITE: Final = "north"
-HUB, GATEWAY, DEVICES = "hub", "g-north", ("d-1", "d-2")
-HOSTS: Final = (HUB, GATEWAY, *DEVICES)
+HUB, CLOUD, DEVICES = "hub", "cloud", ("d-1", "d-2")
+HOSTS: Final = (HUB, CLOUD, *DEVICES)
+TRAINERS: Final = (*DEVICES, CLOUD)
+"""The hosts that run a device. With a third one, a cohort of two is left when one is revoked."""
+GATEWAY: Final = "g-north"
+"""The id of the gateway, which runs on `HUB`."""
 SECRET: Final = "vaulted-pass:word"
 _CA: Final = Path("/etc/ssl/certs/ca-certificates.crt")
 _PACKAGES: Final = ("broker", "cloud_coordinator", "device", "gateway", "shared")
@@ -252,9 +256,9 @@ class Bed:
         """Eight by eight pictures of digits, a fifth for the coordinator, the rest dealt to the devices."""
         from fleetfed.cloud_coordinator.demo import sources
 
-        split = sources.load("digits", sources.Deal(devices=len(DEVICES), split="uniform"))
+        split = sources.load("digits", sources.Deal(devices=len(TRAINERS), split="uniform"))
         split.validation.save(self.folder / "validation.npz")
-        for name, part in zip(DEVICES, split.devices, strict=True):
+        for name, part in zip(TRAINERS, split.devices, strict=True):
             part.save(self.folder / f"{name}.npz")
         assert np.load(self.folder / "d-1.npz")["x"].shape[0] > 100
 
@@ -280,8 +284,8 @@ class Bed:
             ),
             "enrollers": group(hub),
             "brokers": group(hub),
-            "coordinators": group(hub),
-            "gateways": group(host(GATEWAY, gateway_site=SITE)),
+            "coordinators": group(host(CLOUD)),
+            "gateways": group(host(HUB, gateway_id=GATEWAY, gateway_site=SITE)),
             "monitoring": group(hub),
             "devices": group(
                 *(
@@ -291,7 +295,7 @@ class Bed:
                         device_owner=f"owner-{name}",
                         device_data=str(self.folder / f"{name}.npz"),
                     )
-                    for name in DEVICES
+                    for name in TRAINERS
                 )
             ),
         }
@@ -300,6 +304,7 @@ class Bed:
             "ansible_user": "root",
             "ansible_ssh_private_key_file": str(self.folder / "ssh"),
             "fleetfed_fleet": "bed",
+            "fleetfed_policy": {"minimum_cohort": 2},
             "fleetfed_broker_host": HUB,
             "fleetfed_enrolment_url": f"https://{HUB}:8443",
             "broker_hosts": [HUB, self.address(HUB)],

@@ -162,6 +162,14 @@ def test_no_secret_is_in_the_example() -> None:
         assert not re.search(r"(password|token):(?! *\"\{\{ vault_)", path.read_text()), path
 
 
+def test_the_example_keeps_the_default_policy_and_gives_the_coordinator_its_own_host() -> None:
+    inventory = COLLECTION / "inventories" / "example"
+    groups = _load(inventory / "hosts.yml")["all"]["children"]
+    (host,) = groups["coordinators"]["hosts"]
+    assert {name for name, group in groups.items() if host in group["hosts"]} == {"coordinators", "monitoring"}
+    assert "fleetfed_policy" not in _load(inventory / "group_vars" / "all" / "fleet.yml")
+
+
 def test_the_collection_has_the_packages_version() -> None:
     assert _load(COLLECTION / "galaxy.yml")["version"] == VERSION
 
@@ -180,6 +188,11 @@ _values = st.recursive(
 @given(st.dictionaries(_texts, _values, max_size=5))
 def test_settings_are_read_as_they_were_written(table: dict[str, Any]) -> None:
     assert tomllib.loads(_toml.to_toml(table)) == table
+
+
+def test_a_policy_becomes_arguments() -> None:
+    policy = {"modes": ["plain"], "same_work": False, "privacy": {"max_epsilon": 8}}
+    assert _toml.to_assignments(policy) == ['modes=["plain"]', "same_work=false", "privacy.max_epsilon=8"]
 
 
 def test_an_entry_that_is_none_is_left_out() -> None:

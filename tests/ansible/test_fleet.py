@@ -5,13 +5,14 @@ from __future__ import annotations
 import json
 import re
 import time
+import tomllib
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 from fleetfed_testing.waiting import PATIENCE
 
-from tests.ansible.bed import DEVICES, GATEWAY, HOSTS, HUB, SECRET, SITE, Bed, Play, why_not
+from tests.ansible.bed import CLOUD, DEVICES, GATEWAY, HOSTS, HUB, SECRET, SITE, Bed, Play, why_not
 
 pytestmark = [
     pytest.mark.docker,
@@ -20,8 +21,8 @@ pytestmark = [
 ]
 
 SERVICES = {
-    HUB: ("fleetfed-broker", "fleetfed-enroller", "fleetfed-coordinator"),
-    GATEWAY: ("fleetfed-gateway",),
+    HUB: ("fleetfed-broker", "fleetfed-enroller", "fleetfed-gateway"),
+    CLOUD: ("fleetfed-device", "fleetfed-coordinator"),
     **dict.fromkeys(DEVICES, ("fleetfed-device",)),
 }
 PROBE = """
@@ -73,14 +74,17 @@ def _nothing(play: Play) -> None:
         pytest.fail("\n".join(changed)[-6000:])
 
 
-def _round(bed: Bed, expected: int, seconds: float = 3 * PATIENCE) -> dict[str, Any]:
+def _round(bed: Bed, expected: int, seconds: float = 3 * PATIENCE, mode: str = "") -> dict[str, Any]:
     """Run one round as soon as so many devices are ready; the coordinator's facts about it."""
     end = time.monotonic() + seconds
     while (seen := bed.fleetfed("fleet", "list"))["devices_ready"] != expected:
         assert time.monotonic() < end, seen
         time.sleep(1)
     before: int = bed.fleetfed("round", "status")["round"]
-    bed.fleetfed("round", "start", "--rounds", "1", "--set", f"start_when={expected}")
+    bed.fleetfed(
+        "round", "start", "--rounds", "1", "--set", f"start_when={expected}", *(["--mode", mode] if mode else [])
+    )
+    assert bed.fleetfed("round", "status")["settings"]["mode"] == (mode or "split")
     while not (done := [e for e in bed.fleetfed("round", "status")["history"] if e["round"] > before]):
         assert time.monotonic() < end, bed.fleetfed("round", "status")
         time.sleep(1)
@@ -109,6 +113,16 @@ def _probe(bed: Bed, device: str) -> str:
 # --- From nothing -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("group", ["enrollers", "gateways"])
+def test_the_coordinators_host_may_not_enroll_or_aggregate(bed: Bed, group: str) -> None:
+    shared = bed.folder / "shared.json"
+    shared.write_text(json.dumps({group: {"hosts": {CLOUD: {}}}}))
+    play = bed.play("site", "-i", str(shared))
+    assert play.returncode
+    assert f"{CLOUD} runs the coordinator and also" in play.output
+    assert not any(play.changed.values())
+
+
 def test_a_host_that_does_not_suit_is_refused_before_anything_is_done_to_it(bed: Bed) -> None:
     play = bed.play("site", common_minimum_free_mb=10**9)
     assert play.returncode
@@ -129,14 +143,21 @@ def test_one_command_provisions_four_bare_hosts(bed: Bed) -> None:
 
 
 def test_a_round_runs_through_it(bed: Bed) -> None:
-    assert _round(bed, 2)["contributors"] == 2
+    assert _round(bed, 3)["contributors"] == 3
+
+
+def test_the_policy_pins_the_model_and_rejects_a_plain_round(bed: Bed) -> None:
+    assert bed.fleetfed("round", "status")["policy_gaps"] == []
+    assert "below_policy" in str(bed.fleetfed("round", "start", "--mode", "plain", check=False))
+    policy = tomllib.loads((bed.authority / "keys" / "trust" / "policy.toml").read_text())
+    assert (policy["cards"], policy["other_cards"]) == ([bed.fleetfed("model", "show")["card"]], "none")
 
 
 def test_an_application_is_told_of_each_release_and_reads_nothing_else(bed: Bed) -> None:
     device, home = DEVICES[0], "/var/lib/fleetfed-device"
     bed.shell(device, "cat > /etc/systemd/system/vision.service && systemctl start vision", stdin=APPLICATION)
     for _ in range(3):
-        _round(bed, 2)
+        _round(bed, 3)
         newest = bed.fleetfed("model", "list")["versions"][0]["version"]
         # Rounds release only some versions.
         bed.fleetfed("release", "promote", str(newest))
@@ -216,20 +237,20 @@ def test_the_enrolment_services_word_is_published_by_a_timer_and_a_failure_is_se
     assert exposure is not None, text
     assert float(exposure[1]) < 1.5
     try:
-        bed.shell(HUB, "systemctl stop fleetfed-coordinator")
+        bed.shell(CLOUD, "systemctl stop fleetfed-coordinator")
         bed.shell(HUB, f"systemctl start {unit}", check=False)
         assert bed.shell(HUB, f"systemctl is-failed {unit}") == "failed"
         assert "start it with" in bed.shell(HUB, f"journalctl -u {unit} --no-pager -o cat")
     finally:
-        bed.shell(HUB, "systemctl start fleetfed-coordinator")
+        bed.shell(CLOUD, "systemctl start fleetfed-coordinator")
     bed.shell(HUB, f"systemctl start {unit}")
     assert bed.shell(HUB, f"systemctl is-failed {unit}", check=False) == "inactive"
 
 
 def test_what_the_vault_holds_is_in_one_file_and_in_no_output(bed: Bed) -> None:
-    assert bed.shell(HUB, "stat -c '%U %a' /etc/fleetfed/pgpass") == "fleetfed-coordinator 600"
+    assert bed.shell(CLOUD, "stat -c '%U %a' /etc/fleetfed/pgpass") == "fleetfed-coordinator 600"
     # The format of that file escapes colons.
-    assert bed.shell(HUB, "cat /etc/fleetfed/pgpass") == "*:*:*:*:" + SECRET.replace(":", "\\:")
+    assert bed.shell(CLOUD, "cat /etc/fleetfed/pgpass") == "*:*:*:*:" + SECRET.replace(":", "\\:")
     for log in bed.folder.glob("*.log"):
         assert SECRET not in log.read_text()
     assert SECRET not in (bed.folder / "inventory" / "group_vars" / "all" / "vault.yml").read_text()
@@ -257,7 +278,7 @@ def test_an_upgrade_leaves_a_fleet_that_works(bed: Bed) -> None:
     play = _good(bed.play("upgrade", common_source=str(bed.folder / "source" / "0.2.0")))
     print(f"four hosts upgraded in {play.seconds:.0f} s")
     assert {_version(bed, host) for host in HOSTS} == {"0.2.0"}
-    assert _round(bed, 2)["contributors"] == 2
+    assert _round(bed, 3)["contributors"] == 3
     _nothing(bed.play("upgrade", common_source=str(bed.folder / "source" / "0.2.0")))
 
 
@@ -272,13 +293,13 @@ def test_a_release_that_fails_stops_at_the_first_device_which_goes_back(bed: Bed
     assert play.failed[first] == 1
     assert bed.shell(second, "ls -d /opt/fleetfed/0.3.0", check=False) == ""
     assert {_version(bed, device) for device in DEVICES} == {"0.2.0"}
-    assert _round(bed, 2)["contributors"] == 2
+    assert _round(bed, 3)["contributors"] == 3
 
 
 def test_an_upgrade_is_taken_back_without_fetching_anything(bed: Bed) -> None:
-    _good(bed.play("upgrade", "--limit", ":".join(("localhost", GATEWAY)), common_release="0.1.0"))
-    assert _version(bed, GATEWAY) == "0.1.0"
-    assert _round(bed, 2)["contributors"] == 2
+    _good(bed.play("upgrade", "--limit", ":".join(("localhost", HUB)), common_release="0.1.0"))
+    assert _version(bed, HUB) == "0.1.0"
+    assert _round(bed, 3)["contributors"] == 3
 
 
 # --- Keys -------------------------------------------------------------------------------------------------------------
@@ -286,12 +307,12 @@ def test_an_upgrade_is_taken_back_without_fetching_anything(bed: Bed) -> None:
 
 def test_rotation_gives_a_gateway_new_keys(bed: Bed) -> None:
     read = "sha256sum < /var/lib/fleetfed-gateway/identity/signing.key"
-    before = bed.shell(GATEWAY, read)
+    before = bed.shell(HUB, read)
     lists = bed.shell(HUB, "sha256sum < /var/lib/fleetfed-broker-files/current/crl.pem")
     _good(bed.play("rotate", rotate=GATEWAY))
-    assert bed.shell(GATEWAY, read) != before
+    assert bed.shell(HUB, read) != before
     assert bed.shell(HUB, "sha256sum < /var/lib/fleetfed-broker-files/current/crl.pem") != lists
-    assert _round(bed, 2)["contributors"] == 2
+    assert _round(bed, 3)["contributors"] == 3
     assert [gateway["id"] for gateway in bed.fleetfed("fleet", "list")["gateways"] if gateway["life"] == "ready"] == [
         f"{GATEWAY}-r1"
     ]
@@ -305,11 +326,17 @@ def test_a_revoked_device_is_shut_out_of_broker_and_round(bed: Bed) -> None:
     assert _probe(bed, out) == "out"
     bed.shell(out, "systemctl restart --no-block fleetfed-device")
     # The broker keeps its last word, that it is ready; its gateway knows better.
-    entry = _round(bed, 1)
-    assert entry["contributors"] == 1
+    entry = _round(bed, 2)
+    assert entry["contributors"] == 2
     assert entry["seconds"] < 60, "the deadline: the gateway waited"
     assert _probe(bed, DEVICES[0]) == "in"
     _nothing(bed.play("revoke", revoke=out))
+
+
+def test_one_variable_allows_plain_rounds(bed: Bed) -> None:
+    _good(bed.play("site", "--limit", "localhost", fleetfed_policy={"modes": ["plain", "split"]}))
+    assert bed.fleetfed("round", "status")["policy_gaps"]
+    assert _round(bed, 2, mode="plain")["contributors"] == 2
 
 
 def test_of_a_decommissioned_host_nothing_is_left(bed: Bed) -> None:

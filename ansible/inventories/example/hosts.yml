@@ -14,21 +14,23 @@ all:
     brokers:
       hosts:
         hub:
+    # Not on the host of the authority, the enrollment service or a gateway: that host could read single updates.
     coordinators:
       hosts:
-        hub:
+        cloud:
     gateways:
       hosts:
         g-north:
           gateway_site: north
+    # At least five per site, unless fleetfed_policy allows a smaller cohort.
     devices:
       hosts:
-        d-1:
+        d-[1:3]:
           device_site: north
           device_owner: ward-1
-        d-2:
+        d-[4:6]:
           device_site: north
           device_owner: ward-2
     monitoring:
       hosts:
-        hub:
+        cloud:

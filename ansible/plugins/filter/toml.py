@@ -1,4 +1,4 @@
-"""``to_toml``: what Ansible knows as a mapping, as the settings file of a FleetFed program."""
+"""Filters that turn a mapping into a configuration file (``to_toml``) or into arguments (``to_assignments``)."""
 
 from __future__ import annotations
 
@@ -19,6 +19,15 @@ def to_toml(value: Any) -> str:
     if not isinstance(value, Mapping):
         raise ValueError(f"to_toml needs a mapping, not {type(value).__name__}")
     return "\n".join(_table(value, ())) + "\n"
+
+
+def to_assignments(table: Mapping[str, Any], prefix: str = "") -> list[str]:
+    """Return ``NAME=VALUE`` for each entry, with TOML values and dotted names for nested entries."""
+    found = []
+    for name, value in table.items():
+        nested = isinstance(value, Mapping)
+        found += to_assignments(value, f"{prefix}{name}.") if nested else [f"{prefix}{name}={_scalar(value)}"]
+    return found
 
 
 def _table(table: Mapping[str, Any], path: tuple[str, ...]) -> Iterator[str]:
@@ -66,4 +75,4 @@ class FilterModule:
 
     def filters(self) -> dict[str, Callable[..., Any]]:
         """The filters by name."""
-        return {"to_toml": to_toml}
+        return {"to_toml": to_toml, "to_assignments": to_assignments}

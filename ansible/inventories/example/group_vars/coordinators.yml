@@ -1,8 +1,7 @@
 ---
 coordinator_settings:
   rounds:
-    start_when: 2
-    quorum_minimum: 2
+    start_when: 5
     deadline: 600.0
     expires: 900.0
 # With PostgreSQL:

@@ -1,5 +1,6 @@
 ---
 coordinator_shipped: "{{ common_prefix }}/current/lib/python3*/site-packages/fleetfed/cloud_coordinator/models/zoo"
+coordinator_policy: "{{ fleetfed_policy | default({}) }}"
 coordinator_base:
   identity: identity
   state: state
@@ -8,6 +9,9 @@ coordinator_base:
     port: "{{ coordinator_broker_port | int }}"
   model:
     file: model.tflite
+  rounds: >-
+    {{ coordinator_policy | dict2items | selectattr('key', 'in', ['minimum_cohort', 'minimum_owners']) | items2dict
+       | combine({'mode': 'split' if 'split' in coordinator_policy.modes | default(['split']) else 'plain'}) }}
 coordinator_held_out:
   validation:
     path: validation.npz

@@ -6,6 +6,9 @@ pki_python: "{{ ansible_playbook_python if pki_host == 'localhost' else 'python3
 pki_fleet: "{{ fleetfed_fleet }}"
 pki_root_keys: 2/3
 pki_targets_keys: 2/3
+pki_policy: "{{ fleetfed_policy | default({}) }}"
+pki_model: "{{ hostvars[groups['coordinators'][0]].coordinator_model | default('') }}"
+pki_allow_shared_host: false
 pki_days: 730
 pki_crl_days: 90
 pki_broker_host: "{{ fleetfed_broker_host }}"

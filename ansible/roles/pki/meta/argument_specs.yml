@@ -31,6 +31,22 @@ argument_specs:
         type: str
         default: 2/3
         description: Required signatures and number of targets keys.
+      pki_policy:
+        type: dict
+        default: "{{ fleetfed_policy | default({}) }}"
+        description: >-
+          Settings of the signed policy that differ from its strict defaults, such as C(minimum_cohort) or C(modes). Set
+          C(fleetfed_policy) for all hosts, so that the coordinator's rounds follow it.
+      pki_model:
+        type: str
+        default: "{{ hostvars[groups['coordinators'][0]].coordinator_model | default('') }}"
+        description: The model that the first policy pins, on the control node; empty for the built-in digits model.
+      pki_allow_shared_host:
+        type: bool
+        default: false
+        description: >-
+          Allow the coordinator on the host of the authority, the enrollment service or a gateway. Whoever controls that
+          host can then read single updates.
       pki_days:
         type: int
         default: 730

@@ -1,5 +1,17 @@
 ---
 # On the authority's machine, as whoever owns the key folder.
+- name: Check that the coordinator's host cannot read single updates
+  ansible.builtin.assert:
+    that: pki_allow_shared_host | bool or pki_shared | length == 0
+    fail_msg: >-
+      {{ pki_shared | join(', ') }} runs the coordinator and also the authority, the enrollment service or a gateway.
+      Whoever controls that host can read single updates. Move the coordinator, or set pki_allow_shared_host to true.
+    quiet: true
+  vars:
+    pki_shared: >-
+      {{ groups['coordinators'] | default([])
+         | intersect([pki_host] + groups['enrollers'] | default([]) + groups['gateways'] | default([])) }}
+
 - name: Make the folder
   ansible.builtin.file:
     path: "{{ pki_directory }}"
@@ -8,6 +20,24 @@
 
 - name: Install FleetFed for the authority
   ansible.builtin.include_tasks: software.yml
+
+- name: Copy the first model
+  ansible.builtin.copy:
+    src: "{{ pki_model | splitext | first }}.{{ item }}"
+    dest: "{{ pki_directory }}/model.{{ item }}"
+    mode: "0600"
+  loop:
+    - tflite
+    - card
+  when: pki_model | length > 0
+
+- name: Copy the built-in model
+  ansible.builtin.shell:
+    cmd: >-
+      set -eu; cd '{{ pki_software }}'/current/lib/python3*/site-packages/fleetfed/cloud_coordinator/models/zoo;
+      for each in tflite card; do install -m 0600 digits.$each '{{ pki_directory }}'/model.$each; done
+    creates: "{{ pki_directory }}/model.card"
+  when: pki_model | length == 0
 
 - name: Make the authority
   ansible.builtin.command:
@@ -21,11 +51,31 @@
       - "{{ pki_root_keys }}"
       - --targets-keys
       - "{{ pki_targets_keys }}"
+      - --model
+      - "{{ pki_directory }}/model.tflite"
       - --dir
       - "{{ pki_directory }}/keys"
       - --json
     creates: "{{ pki_directory }}/keys/fleet.toml"
   no_log: true
+
+- name: Sign the policy
+  ansible.builtin.command:
+    argv: >-
+      {{ [pki_software ~ '/current/bin/fleetfed', 'keys', 'policy', 'set', '--dir', pki_directory ~ '/keys', '--json']
+         + pki_policy | fleetfed.fleet.to_assignments }}
+  register: pki_signed
+  changed_when: pki_signed.rc == 0 and (pki_signed.stdout | from_json).changed
+  when: pki_policy | length > 0
+
+- name: Check that enough keys have signed it
+  ansible.builtin.assert:
+    that: (pki_signed.stdout | from_json).in_force
+    fail_msg: >-
+      The new policy lacks signatures: {{ (pki_signed.stdout | from_json).missing | to_json }}.
+      Run `fleetfed keys sign --key FILE` in {{ pki_directory }}, then this playbook again.
+    quiet: true
+  when: pki_signed is not skipped
 
 - name: Issue the identities
   ansible.builtin.include_tasks: issue.yml
