@@ -224,7 +224,7 @@ def import_(file: Path, out: Path, name: str, classes: int | None, class_names: 
 @model.command(epilog=output.example("fleetfed model publish models/cnn.tflite"))
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @click.option(
-    "--card", type=click.Path(path_type=Path, dir_okay=False), help="Model card.  [default: FILE with .card appended]"
+    "--card", type=click.Path(path_type=Path, dir_okay=False), help="Model card.  [default: FILE with the suffix .card]"
 )
 @control_options
 @output.json_option

@@ -1,4 +1,4 @@
-"""Mounts the backdoor that the threat model calls not stopped. `bench/backdoor.py` measures it in larger fleets."""
+"""Covers the backdoor that `docs/threat-model.md` calls not stopped, in a simulation with default settings."""
 
 from __future__ import annotations
 
