@@ -217,7 +217,7 @@ def has_intact_release(device: Path) -> bool:
     release = device / "state" / "release"
     with suppress(OSError, ValueError):
         expected = json.loads((release / "model.json").read_bytes())["sha256"]
-        return bool(hashlib.sha256((release / "model.tflite").read_bytes()).hexdigest() == expected)
+        return bool(hashlib.sha256((release / "model.safetensors").read_bytes()).hexdigest() == expected)
     return False
 
 
