@@ -17,6 +17,7 @@ from fleetfed_testing.waiting import PATIENCE
 from fleetfed.cloud_coordinator.coordinator.control.errors import RefusedError
 from fleetfed.cloud_coordinator.models import zoo
 from fleetfed.cloud_coordinator.operator.dashboard.feed import Feed
+from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.messages import Command
 
@@ -69,22 +70,26 @@ async def test_an_operator_cannot_read_one_device(fleet: LocalFleet) -> None:
     assert (await fleet.ask(Command.ROUND_STATUS))["version"] == 1
 
 
-async def test_large_steps_and_a_far_rollback_need_no_owners(fleet: LocalFleet) -> None:
-    await fleet.begin(3, stop_at_collapse=False, training={"optimizer": "adam", "learning_rate": 1.0, "epochs": 3})
-    assert (await fleet.finished(3))["mode"] == "split"
-    await fleet.until(lambda status: status.state == "finished")
+async def test_a_far_rollback_and_a_large_step_need_no_owners(fleet: LocalFleet, tmp_path: Path) -> None:
+    first, file, bound = await fleet.weights(), tmp_path / "moved.tflite", Policy().largest_step
+    file.with_suffix(".card").write_bytes(fleet.card.encode())
+    for version in (2, 3):
+        data = bytearray(fleet.model.read_bytes())
+        write_weights(data, fleet.card.table, first + np.float32(0.9 * bound * (version - 1)))
+        file.write_bytes(data)
+        await fleet.ask(Command.MODEL_PUBLISH, file=str(file))
+        await fleet.held_by_all(version)
+    assert (await fleet.ask(Command.MODEL_ROLLBACK, version=1))["version"] == 5
+    assert np.array_equal(await fleet.weights(5), first)
+
+    # The first step of Adam moves each weight by about the learning rate.
+    await fleet.begin(training={"optimizer": "adam", "learning_rate": 1.0})
+    row = await fleet.finished()
+    assert (row["mode"], row["contributors"]) == ("split", 5)
+    assert bound / 2 < np.sqrt(np.mean((await fleet.weights(6) - first) ** 2)) <= bound
     status = await fleet.ask(Command.ROUND_STATUS)
     assert status["policy_gaps"] == []
     assert any("largest_step" in warning for warning in status["warnings"])
-    first, last = await fleet.weights(), await fleet.weights(4)
-    assert 1 < np.sqrt(np.mean((last - first) ** 2)) / Policy().largest_step <= 3
-
-    version = (await fleet.ask(Command.MODEL_ROLLBACK, version=1))["version"]
-    assert version > 5
-    assert np.array_equal(await fleet.weights(version), first)
-    await fleet.begin()
-    assert (await fleet.finished(4))["contributors"] == 5
-    await fleet.held_by_all(version + 1)
 
 
 async def test_the_owners_allow_a_new_architecture_with_one_command(fleet: LocalFleet, tmp_path: Path) -> None:
