@@ -115,7 +115,7 @@ class SimulatedServer:
         try:
             check_plan(replace(plan, mode=settings.mode, split=split, policy=self._policy.version), self._policy)
         except RemoteProtocolError as error:
-            raise ConfigError(f"{error.detail}. The argument `policy` changes the policy") from None
+            raise ConfigError(f"{error.detail}. Pass that setting in the argument `policy`") from None
         return SignedPlan(plan, drawn)
 
     def debit(self, device: str, signed: SignedPlan) -> str:

@@ -153,7 +153,7 @@ class Owners:
 
     @property
     def next_policy(self) -> Policy:
-        """Return the staged policy, or else the one in force."""
+        """Return the staged policy, or the current one if none is staged."""
         return files.parse_policy(self._staged_or(files.POLICY).decode())
 
     @property

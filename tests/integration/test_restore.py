@@ -53,6 +53,16 @@ async def lose_three_rounds(fleet: LocalFleet, file: Path, *, broker: bool) -> s
     return newest
 
 
+async def lose_gateway_and_broker(fleet: LocalFleet) -> None:
+    """Restart both without their state, so that only devices have the latest model."""
+    (gateway,) = (each.id for each in fleet.tree.gateways)
+    for name in (gateway, BROKER):
+        await fleet.kill(name)
+        shutil.rmtree(fleet.folder.role(name) / "state")
+    for name in (BROKER, gateway):
+        await fleet.start_again(name)
+
+
 async def continues(fleet: LocalFleet, newest: str) -> dict[str, Any]:
     """Expect that the fleet's file is version 6, and that round 5 commits; return its row."""
     await fleet.until(lambda status: (status.state, status.version, status.round) == ("paused", 6, 4))
@@ -111,12 +121,7 @@ async def test_the_command_takes_trust_metadata_and_revocations_too(tmp_path: Pa
 async def test_a_model_that_only_devices_have_is_given_by_hand(tmp_path: Path) -> None:
     async with running(tmp_path / "fleet", devices=1) as fleet:
         newest = await lose_three_rounds(fleet, tmp_path / "fleet.tar", broker=False)
-        (gateway,) = (each.id for each in fleet.tree.gateways)
-        for name in (gateway, BROKER):
-            await fleet.kill(name)
-            shutil.rmtree(fleet.folder.role(name) / "state")
-        for name in (BROKER, gateway):
-            await fleet.start_again(name)
+        await lose_gateway_and_broker(fleet)
         file = fleet.folder.role("d-01") / "state" / "models" / f"{newest}.tflite"
         await coordinator(fleet, "catch-up", "--version", 5, "--round", 4, "--model", file, "--wait", 120)
         await fleet.start_again(COORDINATOR)
@@ -127,12 +132,7 @@ async def test_devices_under_a_step_bound_go_back_to_the_model_of_the_backup(tmp
     # Every round takes the largest step that is allowed.
     async with running(tmp_path / "fleet", devices=1, policy=replace(UNRESTRICTED, largest_step=1e-3)) as fleet:
         await lose_three_rounds(fleet, tmp_path / "fleet.tar", broker=False)
-        (gateway,) = (each.id for each in fleet.tree.gateways)
-        for name in (gateway, BROKER):
-            await fleet.kill(name)
-            shutil.rmtree(fleet.folder.role(name) / "state")
-        for name in (BROKER, gateway):
-            await fleet.start_again(name)
+        await lose_gateway_and_broker(fleet)
         await coordinator(fleet, "catch-up", "--version", 5, "--round", 4, "--wait", 120)
         await fleet.start_again(COORDINATOR)
         await fleet.held_by_all(8)

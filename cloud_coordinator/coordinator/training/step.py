@@ -530,7 +530,7 @@ def take_step(
 def scaled_down(scale: float) -> str:
     """Return the warning for a step that was scaled down."""
     return (
-        f"the step was scaled by {scale:.2g} to fit the policy's largest_step. If that goes on, lower the learning "
+        f"the step was scaled by {scale:.2g} to fit the policy's largest_step. If this recurs, lower the learning "
         "rate, standardize the data, or raise largest_step"
     )
 

@@ -61,7 +61,9 @@ def finish(keyring: Keyring, owners: Owners, missing: Sequence[MissingSignatures
     if missing:
         for each in missing:
             print(f"{each.role}: {each.needs} more of: {', '.join(each.by)}")
-        print("Not in force yet. Next: fleetfed keys sign --key FILE, or --export FILE for keys that are elsewhere.")
+        print(
+            "Signatures are missing. Next: fleetfed keys sign --key FILE, or --export FILE for keys that are elsewhere."
+        )
     elif not more.get("published"):
         print("In force here. Next: fleetfed keys publish --config operator.toml")
 

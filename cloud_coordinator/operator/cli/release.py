@@ -69,8 +69,8 @@ def promote(
 def rollback(reason: str, config: Path, timeout: float, as_json: bool) -> None:
     """Let applications use the release before the newest one again.
 
-    Devices use it even if they held it back before. Training goes on from the newest version; `fleetfed model rollback`
-    changes that.
+    Devices use it even if they held it back before. Training continues from the latest version;
+    `fleetfed model rollback` changes that.
     """
     _show(ask(config, Command.RELEASE_ROLLBACK, {"reason": reason}, timeout=timeout), as_json)
 
