@@ -193,25 +193,11 @@ class CoordinatorStore:
         found = self.document(_SCHEMA_KEY)
         if found is None:
             self.put_document(_SCHEMA_KEY, str(tables.SCHEMA).encode())
-            return
-        if found.isdigit():
-            found = self._migrate(int(found))
-        if found != str(tables.SCHEMA).encode():
+        elif found != str(tables.SCHEMA).encode():
             raise StorageError(
                 f"database {self._engine.url!r} has schema {found.decode(errors='replace')}, "
                 f"but this program uses {tables.SCHEMA}: start the version of FleetFed that wrote it"
             )
-
-    def _migrate(self, found: int) -> bytes:
-        """Migrate an older schema, each step in one transaction; return the resulting schema."""
-        binary = "BYTEA" if self._engine.dialect.name == "postgresql" else "BLOB"
-        while found in tables.MIGRATIONS:
-            with self.transaction():
-                for statement in tables.MIGRATIONS[found]:
-                    self._write(sa.text(statement.format(binary=binary)))
-                found += 1
-                self.put_document(_SCHEMA_KEY, str(found).encode())
-        return str(found).encode()
 
     def close(self) -> None:
         """Close the connection, without committing."""

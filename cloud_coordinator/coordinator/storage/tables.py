@@ -216,9 +216,6 @@ class DeviceRecord:
 SCHEMA: Final = 2
 """Version of this schema, which is stored in the database and checked at every start."""
 
-MIGRATIONS: Final = {1: ("ALTER TABLE exchanges ADD COLUMN result {binary}",)}
-"""Statements that migrate each schema to the next; new tables need none. ``binary`` is the column type for bytes."""
-
 
 class Packed(TypeDecorator[Any]):
     """A column of bytes that holds another value.

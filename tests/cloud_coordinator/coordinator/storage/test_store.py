@@ -9,9 +9,7 @@ from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
-import msgpack
 import pytest
-import sqlalchemy as sa
 from fleetfed_testing.postgresql import PostgreSQL
 
 from fleetfed.cloud_coordinator.coordinator.storage import tables
@@ -205,26 +203,6 @@ def test_what_a_reveal_came_to_comes_back_and_tells_who_contributed(store: Coord
     failed = RevealResult(failed="out_of_range")
     store.add_reveal(round=3, gateway="g", header=b"r" * 32, words=b"", receipt=b"", result=failed)
     assert store.exchanges(3)[0].contributors == ()
-
-
-def test_a_database_of_the_first_schema_is_brought_up_to_date(
-    store: CoordinatorStore, url: str, blobs: BlobStore
-) -> None:
-    store.open_round(ROUND)
-    store.add_exchange(EXCHANGE)
-    store.close()
-    engine = sa.create_engine(url, poolclass=sa.NullPool)
-    with engine.begin() as old:
-        old.exec_driver_sql("ALTER TABLE exchanges DROP COLUMN result")
-        old.exec_driver_sql("DROP TABLE seals")
-        old.execute(sa.text("UPDATE documents SET value = :one WHERE name = 'schema'"), {"one": b"1"})
-        members = msgpack.packb([["d", "s", b"m" * 16, b"h" * 32, 50]])
-        old.execute(sa.text("UPDATE exchanges SET members = :members"), {"members": members})
-    again = reopened(store, url, blobs)
-    assert again.exchange(3, "g") == EXCHANGE
-    assert again.document("schema") == str(tables.SCHEMA).encode()
-    again.add_seal(3, b"s" * 32)
-    again.close()
 
 
 def test_a_secret_is_kept_for_the_open_round_alone(store: CoordinatorStore) -> None:
