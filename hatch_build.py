@@ -1,4 +1,4 @@
-"""Build hook: make `pip install -e .` see the top-level packages as `fleetfed.*`.
+"""Build hooks: make `pip install -e .` see the top-level packages as `fleetfed.*`, and provide the project's URLs.
 
 hatchling rejects an editable install when a source path is renamed, so the editable install points at
 `.hatch/editable/fleetfed/`, a directory of links that this hook makes. The links stand under `.hatch/` because
@@ -9,11 +9,13 @@ The hook also provides `fleetfed/__init__.py`, which has no directory of its own
 
 from __future__ import annotations
 
+import os
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+from hatchling.metadata.plugin.interface import MetadataHookInterface
 
 _PACKAGE_FILES = {
     "sdk/exports.py": "fleetfed/__init__.py",
@@ -41,3 +43,21 @@ class EditableLinks(BuildHookInterface):  # type: ignore[type-arg]
             # Several environments may be installed at the same time.
             with suppress(FileExistsError):
                 link.symlink_to(wanted)
+
+
+class ProjectUrls(MetadataHookInterface):
+    """Fills ``[project.urls]`` from the GitHub repository whose workflow builds the release."""
+
+    def update(self, metadata: dict[str, Any]) -> None:
+        """Add the URLs. A build outside GitHub Actions has none."""
+        repository = os.environ.get("GITHUB_REPOSITORY")
+        if not repository:
+            return
+        owner, name = repository.split("/")
+        home = f"https://github.com/{repository}"
+        metadata["urls"] = {
+            "Documentation": f"https://{owner.lower()}.github.io/{name}/",
+            "Source": home,
+            "Issues": f"{home}/issues",
+            "Changelog": f"{home}/blob/HEAD/CHANGELOG.md",
+        }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 import tarfile
@@ -23,7 +24,8 @@ def run(*command: str | Path, cwd: Path, **environment: str) -> str:
 @pytest.fixture(scope="module")
 def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
     out = tmp_path_factory.mktemp("dist")
-    run(sys.executable, "-m", "hatchling", "build", "-t", "sdist", "-d", out, cwd=ROOT)
+    release = os.environ | {"GITHUB_REPOSITORY": "Example/fleetfed"}
+    run(sys.executable, "-m", "hatchling", "build", "-t", "sdist", "-d", out, cwd=ROOT, **release)
     (sdist,) = out.glob("*.tar.gz")
     with tarfile.open(sdist) as archive:
         archive.extractall(out, filter="data")
@@ -41,6 +43,13 @@ def test_every_module_and_data_file_is_in_the_wheel_and_nothing_else(wheel: zipf
     held -= {f"fleetfed/{name}" for name in moved.values()}
     assert all(name.split("/")[:2][0] == "fleetfed" and name.split("/")[1] in PACKAGES for name in held), held
     assert "fleetfed/models/zoo/digits.tflite" in held
+
+
+def test_the_wheel_links_to_the_repository_that_built_the_release(wheel: zipfile.ZipFile) -> None:
+    (name,) = (name for name in wheel.namelist() if name.endswith(".dist-info/METADATA"))
+    lines = wheel.read(name).decode().splitlines()
+    assert "Project-URL: Source, https://github.com/Example/fleetfed" in lines
+    assert "Project-URL: Documentation, https://example.github.io/fleetfed/" in lines
 
 
 def test_every_program_starts_from_the_wheel(wheel: zipfile.ZipFile, tmp_path: Path) -> None:
