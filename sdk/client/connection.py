@@ -73,9 +73,9 @@ class Connection:
         self._loop = _BlockingLoop()
         # After a lost connection aiomqtt leaves exceptions that nobody retrieves.
         self._loop.set_exception_handler(lambda _, context: _library_log.debug("%s", context))
-        self._serving = self._loop.create_task(self._serve(config))
+        self._closing: asyncio.Future[None] = self._loop.create_future()
         self.opened: asyncio.Future[None] = self._caller.create_future()
-        self.ended = in_daemon_thread(self._run)
+        self.ended = in_daemon_thread(partial(self._run, config))
 
     async def call(self, use: Callable[[aiomqtt.Client], Coroutine[Any, Any, T]]) -> T:
         """Use the client of an open connection. There is no timeout: keep-alive ends a dead connection.
@@ -99,14 +99,14 @@ class Connection:
 
     async def close(self) -> None:
         """Disconnect. An unfinished attempt is left to its thread, which ends it as soon as it can."""
-        _call_in(self._loop, self._serving.cancel)
+        _call_in(self._loop, self._closing.cancel)
         if self.opened.done():
             await asyncio.wait([self.ended], timeout=2 * _GOODBYE)
 
-    def _run(self) -> Exception:
+    def _run(self, config: ConnectionConfig) -> Exception:
         with self._held, asyncio.Runner(loop_factory=lambda: self._loop):
             try:
-                self._loop.run_until_complete(self._serving)
+                self._loop.run_until_complete(self._serve(config))
             except Exception as error:  # noqa: BLE001 - paho-mqtt passes on whatever a bad packet causes
                 return error
             except asyncio.CancelledError:
@@ -115,20 +115,27 @@ class Connection:
 
     async def _serve(self, config: ConnectionConfig) -> None:
         client = self._client = self._make_client(self._held.enter_context(own_client_id(config)))
+        # aiomqtt leaves its socket open if it is cancelled while it connects or disconnects. So `close` only ends this
+        # wait, and the task is cancelled with the loop, after the DISCONNECT.
+        receiving = self._loop.create_task(self._receive(client))
         try:
-            # ``async with`` would leave the socket open if the broker does not answer the CONNECT.
-            await client.__aenter__()
-            if self._serving.cancelling():
-                # In Python 3.11, aiomqtt loses a cancellation that comes together with the broker's answer.
-                return
-            client.timeout = math.inf
-            _resolve(self.opened, lambda: None)
-            async for message in client.messages:
-                _call_in(self._caller, self._on_message, message)
+            await asyncio.wait([receiving, self._closing], return_when=asyncio.FIRST_COMPLETED)
+            if receiving.done():
+                receiving.result()
         finally:
             client.timeout = _GOODBYE
             with contextlib.suppress(aiomqtt.MqttError):
                 await client.__aexit__(None, None, None)
+
+    async def _receive(self, client: aiomqtt.Client) -> None:
+        # ``async with`` would leave the socket open if the broker does not answer the CONNECT.
+        await client.__aenter__()
+        if self._closing.done():
+            return
+        client.timeout = math.inf
+        _resolve(self.opened, lambda: None)
+        async for message in client.messages:
+            _call_in(self._caller, self._on_message, message)
 
     def _close_at_end(self, tls: ssl.SSLSocket) -> None:
         # paho-mqtt leaves its socket open after a failed WebSocket handshake, and when the DISCONNECT cannot leave.

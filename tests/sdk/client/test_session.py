@@ -259,6 +259,17 @@ async def test_failed_attempts_leave_no_socket_and_no_thread(
             gc.enable()
 
 
+async def test_an_attempt_that_is_cancelled_before_the_connack_closes_its_socket() -> None:
+    gc.disable()
+    try:
+        with RawBroker([], silent=True) as silent:
+            async with process(ConnectionConfig(host="127.0.0.1", port=silent.port, client_id="a")):
+                await eventually(lambda: not silent.idle)
+            await eventually(lambda: silent.idle)
+    finally:
+        gc.enable()
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["interrupt", "timeout"])
 async def test_a_command_ends_while_its_handshake_still_hangs(tmp_path: Path, end: str) -> None:
