@@ -68,8 +68,8 @@ class StepBound:
         if not moved <= self.largest * steps * _SLACK:
             raise RemoteProtocolError(
                 RejectReason.LARGE_STEP,
-                f"{what}: weights moved by {moved:.6g}, but the limit is {self.largest:.6g} for each of {steps} "
-                "versions",
+                f"{what}: the weights moved by {moved:.6g}, but the limit is {steps} times the per-version limit of "
+                f"{self.largest:.6g}",
             )
 
 

@@ -111,7 +111,10 @@ class TrustSet:
         for data in roots[self._root.signed.version :]:
             old, new = self._root, tuf.parse(Root, data)
             if new.signed.version != old.signed.version + 1:
-                raise bad(f"root {new.signed.version} cannot follow root {old.signed.version}")
+                raise bad(
+                    f"expected version {old.signed.version + 1} of the root metadata, found version "
+                    f"{new.signed.version}"
+                )
             tuf.verify(new, old.signed, Root.type)
             tuf.verify(new, new.signed, Root.type)
             for role in (Timestamp.type, Snapshot.type):
@@ -150,7 +153,7 @@ class TrustSet:
         if old is not None:
             _not_older("timestamp", timestamp.signed.version, old.timestamp.signed.version)
             named = timestamp.signed.snapshot_meta.version
-            _not_older("timestamp's snapshot", named, old.timestamp.signed.snapshot_meta.version)
+            _not_older("snapshot listed in the timestamp", named, old.timestamp.signed.snapshot_meta.version)
         return timestamp
 
     def _verify(self, timestamp: Metadata[Timestamp], bundle: TrustBundle, now: int | None) -> tuple[_Current, Trust]:
@@ -165,8 +168,8 @@ class TrustSet:
         if old is not None:
             for name, meta in old.snapshot.signed.meta.items():
                 if name not in listed:
-                    raise bad(f"snapshot {snapshot.signed.version} no longer lists {name}")
-                _not_older(f"snapshot's {name}", listed[name].version, meta.version)
+                    raise bad(f"the snapshot metadata (version {snapshot.signed.version}) no longer lists {name}")
+                _not_older(f"{name} listed in the snapshot", listed[name].version, meta.version)
         _check_expiry(snapshot, "snapshot", now)
 
         targets = self._listed(snapshot, tuf.TARGETS_META, bundle.targets, root, Targets.type, now)
@@ -237,7 +240,9 @@ def _decode(data: bytes) -> TrustBundle:
 
 def _first_root(data: bytes) -> Metadata[Root]:
     if len(data) > MAX_ROOT:
-        raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the root is {len(data)} bytes, but the limit is {MAX_ROOT}")
+        raise RemoteProtocolError(
+            RejectReason.TOO_LARGE, f"the root metadata is {len(data)} bytes, but the limit is {MAX_ROOT}"
+        )
     root = tuf.parse(Root, data)
     tuf.verify(root, root.signed, Root.type)
     return root
@@ -247,19 +252,19 @@ def _check_expiry(part: _Part, name: str, now: int | None) -> None:
     if now is not None and now >= tuf.millis(part.signed.expires):
         raise RemoteProtocolError(
             RejectReason.STALE_TRUST,
-            f"{name} {part.signed.version} expired on {format_time(tuf.millis(part.signed.expires))} (this machine's "
-            f"clock reads {format_time(now)})",
+            f"the {name} metadata (version {part.signed.version}) expired on "
+            f"{format_time(tuf.millis(part.signed.expires))} (this machine's clock reads {format_time(now)})",
         )
 
 
 def _not_older(what: str, version: int, before: int) -> None:
     if version < before:
-        raise bad(f"{what}: version {version} is older than version {before}")
+        raise bad(f"{what}: version {version} is older than the active version ({before})")
 
 
 def _same(what: str, version: int, named: int) -> None:
     if version != named:
-        raise bad(f"{what}: found version {version}, expected {named}")
+        raise bad(f"{what}: expected version {named}, found version {version}")
 
 
 def _issued(timestamp: Metadata[Timestamp]) -> int:

@@ -112,7 +112,7 @@ UNRESTRICTED: Final = Policy(
 
 _ISOLATES: Final = "the coordinator can isolate one device's update"
 _READS: Final = "gateways can read every update"
-_SMALL_SUMS: Final = "each update is hidden among fewer others"
+_SMALL_SUMS: Final = "each update is aggregated with fewer others"
 _COLLUDES: Final = "a gateway and the coordinator together can read updates"
 _QUANTUM: Final = "a quantum computer could decrypt recorded traffic"
 _DOMINATES: Final = "one device can dominate or overflow a sum"

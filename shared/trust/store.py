@@ -169,7 +169,9 @@ def _open(path: Path, identity: Identity, pinned: bytes) -> TrustSet:
     try:
         pinned_set = TrustSet(identity.root)
     except RemoteProtocolError as error:
-        raise ConfigError(f"{TRUST_DIRECTORY}/root.json of the identity directory: {error}; issue it again") from error
+        raise ConfigError(
+            f"the identity directory's {TRUST_DIRECTORY}/root.json is invalid: {error}; issue the identity again"
+        ) from error
     kept = _read(path)
     if kept is not None and _same_fleet(kept, identity, pinned):
         try:

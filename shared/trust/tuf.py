@@ -126,7 +126,7 @@ def parse(cls: type[S], data: bytes) -> Metadata[S]:
     # JSON has numbers of any size and kind, and TUF any kind of key.
     for version in (signed.version, *(meta.version for meta in metas)):
         if type(version) is not int or not 1 <= version <= _MAX_VERSION:
-            raise bad(f"the {cls.type} metadata has the invalid version {version!r:.40}")
+            raise bad(f"the {cls.type} metadata has an invalid version ({version!r:.40})")
     for each in keys.values():
         if type(each) is not Ed25519Key:
             raise bad(f"{cls.type}: key {each.keyid!r:.40} is not an Ed25519 key")

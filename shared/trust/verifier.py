@@ -170,7 +170,8 @@ class Verifier:
             if revocations.version < self._revocations.version:
                 raise RemoteProtocolError(
                     RejectReason.REPLAYED,
-                    f"revocation list {revocations.version} cannot follow list {self._revocations.version}",
+                    f"the revocation list (version {revocations.version}) is older than the active version "
+                    f"({self._revocations.version})",
                 )
             if revocations.version == self._revocations.version:
                 return False
@@ -178,11 +179,12 @@ class Verifier:
             if revocations.version - self._revocations.version > MAX_VERSION_STEP:
                 raise RemoteProtocolError(
                     RejectReason.OUT_OF_RANGE,
-                    f"revocation list {revocations.version} cannot follow list {self._revocations.version}",
+                    f"the revocation list (version {revocations.version}) is too far ahead of the active version "
+                    f"({self._revocations.version})",
                 )
             every = self._revoked.union(revocations.serials)
             if len(every) > 2 * MAX_REVOKED:
-                raise RemoteProtocolError(RejectReason.TOO_LARGE, f"too many serials are revoked ({len(every)})")
+                raise RemoteProtocolError(RejectReason.TOO_LARGE, f"too many serial numbers are revoked ({len(every)})")
             needed = every.intersection((*self._revocations.for_devices, *revocations.for_devices))
             revocations = replace(revocations, serials=tuple(sorted(every)), for_devices=tuple(sorted(needed)))
         self._revocations = revocations
@@ -236,7 +238,9 @@ class Verifier:
         if certificate is None:
             certificate = self._issued(encoded)
             if certificate.fleet != self.fleet:
-                raise RemoteProtocolError(RejectReason.WRONG_FLEET, f"the sender is in fleet {certificate.fleet}")
+                raise RemoteProtocolError(
+                    RejectReason.WRONG_FLEET, f"the sender belongs to another fleet ({certificate.fleet})"
+                )
             self._known[encoded] = certificate
             if len(self._known) > self._cache:
                 self._known.popitem(last=False)
@@ -275,7 +279,8 @@ class Verifier:
             directory = self._trust.directory
             if directory is not None and self._revocations.version < directory.revocations:
                 raise RemoteProtocolError(
-                    RejectReason.STALE_TRUST, f"revocation list {directory.revocations} is being withheld"
+                    RejectReason.STALE_TRUST,
+                    f"the trust metadata requires revocation list {directory.revocations}, which has not arrived",
                 )
         check_plan(plan, self.policy)
 
@@ -287,7 +292,7 @@ class Verifier:
         """
         for card in (manifest.card, *(release.card for release in manifest.releases)):
             if not self.policy.allows_card(card.digest):
-                detail = f"the policy does not allow card {card.digest.hex()}"
+                detail = f"the policy does not allow the model card {card.digest.hex()}"
                 raise RemoteProtocolError(RejectReason.BELOW_POLICY, detail)
 
     def install(self, trust: Trust) -> None:
@@ -319,7 +324,8 @@ class Verifier:
         certificate = certificates.verify(encoded, authority.public_key)
         if certificate.role not in authority.roles:
             raise RemoteProtocolError(
-                RejectReason.BAD_CERTIFICATE, f"the certificate's issuer may not certify a {certificate.role.name}"
+                RejectReason.BAD_CERTIFICATE,
+                f"the certificate's issuer may not certify the role {certificate.role.name}",
             )
         return certificate
 
@@ -344,10 +350,12 @@ class Verifier:
         if certificate.key_id != fields.sender:
             raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the certificate belongs to a different key")
         if certificate.role not in ALLOWED_SENDERS[kind]:
-            raise RemoteProtocolError(RejectReason.WRONG_ROLE, f"a {certificate.role.name} may not send {kind.name}")
+            raise RemoteProtocolError(
+                RejectReason.WRONG_ROLE, f"the role {certificate.role.name} may not send {kind.name}"
+            )
         if certificate.role is Role.COORDINATOR and not self.is_coordinator(certificate.key_id):
             raise RemoteProtocolError(
-                RejectReason.WRONG_ROLE, f"trust metadata does not list {certificate.id} as a coordinator"
+                RejectReason.WRONG_ROLE, f"the trust metadata does not list {certificate.id} as a coordinator"
             )
         if sender is not None and sender != certificate.id:
             raise RemoteProtocolError(RejectReason.WRONG_SENDER, f"{certificate.id} published on the topic of {sender}")

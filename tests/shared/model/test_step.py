@@ -173,7 +173,7 @@ def test_a_whole_file_is_compared_with_the_one_held() -> None:
     way = walk(TWO)
     assert way.needs_whole(7, TWO)
     way.check_whole(FILE, TABLE.layout_hash(), moved(1.9), TABLE, version=7)
-    with pytest.raises(RemoteProtocolError, match=r"version 7: .* for each of 2 versions"):
+    with pytest.raises(RemoteProtocolError, match=r"version 7: .* 2 times the per-version limit"):
         way.check_whole(FILE, TABLE.layout_hash(), moved(2.1), TABLE, version=7)
     with pytest.raises(RemoteProtocolError, match="large_step: the model's tensors do not match"):
         way.check_whole(FILE, bytes(32), moved(0.1), TABLE, version=7)

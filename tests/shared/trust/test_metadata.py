@@ -458,7 +458,7 @@ def test_a_root_that_leaves_the_online_keys_alone_lets_no_version_fall() -> None
     trust, bundle = member(owners), owners.bundle()
     owners.root_()
     owners.versions = old
-    with pytest.raises(RemoteProtocolError, match="version 1 is older than version 2"):
+    with pytest.raises(RemoteProtocolError, match=r"version 1 is older than the active version \(2\)"):
         trust.update(owners.bundle(), now=NOW)
     assert trust.trust is not None
     assert trust.trust.expires > 0, "the new root stands for all that is active"

@@ -156,7 +156,7 @@ def test_only_cards_that_the_policy_names(tmp_path: Path) -> None:
     verifier.check_manifest(manifest)
     other = replace(manifest.card, digest=b"o" * 32)
     release = Release(version=1, sha256=manifest.sha256, card=other, file=manifest.full, decided=1)
-    with pytest.raises(RemoteProtocolError, match="does not allow card"):
+    with pytest.raises(RemoteProtocolError, match="does not allow the model card"):
         verifier.check_manifest(replace(manifest, releases=(release,)))
 
 
@@ -232,7 +232,7 @@ def test_an_identity_that_was_issued_again_brings_its_newer_root_and_loses_nothi
 
 
 def test_a_corrupt_pinned_root_says_what_to_do(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="issue it again"):
+    with pytest.raises(ConfigError, match="issue the identity again"):
         opened(tmp_path / "t", replace(member(Owners(), "d-1"), root=b"{}"))
 
 

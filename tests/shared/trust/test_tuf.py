@@ -50,7 +50,7 @@ def test_a_version_fits_into_63_bits(name: str | None) -> None:
     part["version"] = 2**63 - 1
     tuf.parse(tuf.Snapshot, json.dumps(snapshot).encode())
     part["version"] = 2**63
-    with pytest.raises(RemoteProtocolError, match="version 9223372036854775808"):
+    with pytest.raises(RemoteProtocolError, match=r"invalid version \(9223372036854775808\)"):
         tuf.parse(tuf.Snapshot, json.dumps(snapshot).encode())
 
 
