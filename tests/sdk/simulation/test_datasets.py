@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing.real_datasets import real_dataset
 
 from fleetfed.models import zoo
 from fleetfed.sdk.simulation import datasets
@@ -18,7 +19,6 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Input, Task
 
 pytest.importorskip("sklearn", reason="the digits come with scikit-learn")
-SHARED = Path(__file__).parents[4] / "shared" / "data"
 
 
 def test_digits_are_those_of_scikit_learn() -> None:
@@ -110,10 +110,7 @@ def test_an_archive_like_hmp_gives_one_volunteer_to_each_device(tmp_path: Path) 
 
 @pytest.mark.parametrize("name", ["mnist.npz", "hmp.npz"])
 def test_the_real_archives(name: str) -> None:
-    path = SHARED / name
-    if not path.exists():
-        pytest.skip(f"{path} is not here")
-    partition = datasets.load(str(path), PartitionConfig(devices=8))
+    partition = datasets.load(str(real_dataset(name)), PartitionConfig(devices=8))
     assert min(len(part) for part in partition.devices) >= datasets.MINIMUM
     assert partition.validation.y.max() == partition.devices[0].y.max() or name == "mnist.npz"
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing.real_datasets import real_dataset
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -182,8 +183,6 @@ def test_data_are_in_memory_once(tmp_path: Path, kind: str, monkeypatch: pytest.
 
 
 def test_the_real_digits_when_they_are_here() -> None:
-    path = Path(__file__).parents[4] / "shared" / "data" / "mnist.npz"
-    if not path.exists():
-        pytest.skip("no ../shared/data/mnist.npz")
+    path = real_dataset("mnist.npz")
     data = load(DataConfig(path=path, x="x_test", y="y_test"), zoo.load_card("fedkeeper_cnn"))
     assert len(dataset.split(data, holdout=0.1, seed=1)[1]) == pytest.approx(1000, abs=100)
