@@ -236,9 +236,12 @@ async def _set_up(
     starting = asyncio.create_task(fleet.start_broker(keyring, host=_EVERYWHERE if options.host else layout.HOST))
     # The broker starts while the other files are written, so it needs a chance to run.
     await asyncio.sleep(0)
-    sizes = write_data(partition, directory, tree)
+    try:
+        sizes = write_data(partition, directory, tree)
+    finally:
+        # The fleet cannot stop a broker that is still being started.
+        port = await starting
     settings = replace(_settings(options, recipe, directory, tree, private), listens=fleet.listens)
-    port = await starting
     layout.write_roles(directory, tree, settings, port=port, host=options.host or layout.HOST, helper=private.helper)
     if private.note:
         screen.say(private.note)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import hashlib
+import io
 import json
 import os
 import re
@@ -21,6 +23,9 @@ from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.sdk.client.control import OperatorConfig
 from fleetfed.sdk.client.models import fetch_model
+from fleetfed.sdk.local.display import Screen
+from fleetfed.sdk.local.run import Options, run_fleet
+from fleetfed.sdk.simulation.datasets import Examples
 
 pytest.importorskip("ai_edge_litert", reason="devices train in LiteRT")
 pytest.importorskip("sklearn", reason="the digits come with scikit-learn")
@@ -245,3 +250,17 @@ def test_a_page_shows_the_fleet_for_as_long_as_it_runs(tmp_path: Path, monkeypat
         fleet.wait_for("The fleet keeps running")
         with urllib.request.urlopen(urllib.request.Request(f"{place}view", headers={"X-Token": token})) as answer:
             assert json.load(answer)["parts"]["fleet"] == "demo"
+
+
+@pytest.mark.slow
+async def test_a_full_disk_during_the_setup_leaves_no_broker_running(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def save(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(Examples, "save", save)
+    with pytest.raises(OSError, match="No space left"):
+        await run_fleet(Options(devices=3, gateways=1, directory=tmp_path / "run"), Screen(io.StringIO()), print)
+    assert asyncio.all_tasks() == {asyncio.current_task()}
+    assert not survivors(tmp_path / "run")
