@@ -28,7 +28,7 @@ from fleetfed.shared.system.output import command_name
     show_default=True,
     help="A built-in model (digits, fedkeeper_cnn, fedkeeper_dense, wrist), or a .tflite file next to its .card.",
 )
-@click.option("--data", default="", help="Dataset to partition across the devices: 'digits' or a data file.")
+@click.option("--data", default="", help="'digits', a data file to partition, or a directory with one file per device.")
 @click.option(
     "--broker",
     type=click.Choice(["embedded", "mosquitto"]),

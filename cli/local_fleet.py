@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from fleetfed.cli import output
+from fleetfed.cli.options import reject_partitioning
 from fleetfed.sdk.local.display import Screen
 from fleetfed.sdk.local.privacy import Level
 from fleetfed.sdk.local.report import Report
@@ -133,7 +134,13 @@ def train(next_steps: Sequence[Step], *, keep: bool, as_json: bool, **given: Any
         given: the fields of `fleetfed.sdk.local.run.Options`. None selects a field's default.
     """
     from fleetfed.sdk.local.run import Options, run_fleet
+    from fleetfed.sdk.simulation import datasets
 
+    data = given["data"]
+    reject_partitioning(data)
+    if data and Path(data).is_dir():
+        names = tuple(datasets.files(Path(data)))
+        given |= {"devices": len(names), "names": names}
     options = Options(**{name: value for name, value in given.items() if value is not None})
 
     def show(report: Report) -> None:

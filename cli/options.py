@@ -37,3 +37,21 @@ def operator_option(purpose: str) -> Callable[[F], F]:
         envvar="FLEETFED_CONFIG",
         help=f"Path of operator.toml. If specified, {purpose}.",
     )
+
+
+def reject_partitioning(data: str) -> None:
+    """Reject the current command's options for partitioning one file, if ``data`` is a directory.
+
+    Raises:
+        click.UsageError: The command line has such an option.
+    """
+    if not data or not Path(data).is_dir():
+        return
+    context = click.get_current_context()
+    for option in context.command.params:
+        given = context.get_parameter_source(option.name or "") is click.core.ParameterSource.COMMANDLINE
+        if given and option.opts[0] in ("--devices", "--partition", "--alpha", "--per-device"):
+            raise click.UsageError(
+                f"{option.opts[0]} applies only to a single data file, but {data} is a directory with one file per "
+                "device. Omit the option."
+            )

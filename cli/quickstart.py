@@ -62,7 +62,6 @@ def quickstart(
     The fleet's keys and configuration are kept in --dir. Run the command without MODEL and DATA to resume training.
     """
     from fleetfed.sdk.local.layout import FleetDirectory
-    from fleetfed.sdk.simulation import datasets
     from fleetfed.shared.data.config import DataConfig
 
     if bool(model) != bool(data):
@@ -73,8 +72,6 @@ def quickstart(
         raise click.UsageError(
             f"{directory} already exists. Choose a different --dir, or omit MODEL and DATA to resume that fleet."
         )
-    if Path(data).is_dir() and (names := tuple(datasets.files(Path(data)))):
-        options |= {"devices": len(names), "names": names}
     flags = (("loss", loss), ("task", task), *(("class-name", name) for name in class_names))
     build = tuple(f"--{name}={value}" for name, value in flags if value)
     reading = DataConfig(label=labels[0] if len(labels) == 1 else labels or "label", ignore=ignore)

@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from fleetfed.cli import output
+from fleetfed.cli.options import reject_partitioning
 from fleetfed.cli.round import add_setting
 from fleetfed.shared.system import extras, plugins
 
@@ -21,7 +22,13 @@ from fleetfed.shared.system import extras, plugins
 @click.argument("model")
 @click.argument("data")
 @click.option("--rounds", type=click.IntRange(1), default=10, show_default=True, help="Number of rounds.")
-@click.option("--devices", type=click.IntRange(1), default=10, show_default=True, help="Number of simulated devices.")
+@click.option(
+    "--devices",
+    type=click.IntRange(1),
+    default=10,
+    show_default=True,
+    help="Number of simulated devices, if DATA is one file.",
+)
 @click.option(
     "--partition",
     "scheme",
@@ -78,6 +85,7 @@ def simulate(
         add_setting(given, text)
     plugins.search_in(Path())
     datasets.require(data)
+    reject_partitioning(data)
     start = models.as_run(model, seed=seed)
     if out is not None and out.suffix != start.card.suffix:
         raise click.UsageError(f"--out must end in {start.card.suffix}")

@@ -30,3 +30,9 @@ def test_a_wrong_output_file_is_noticed_before_the_training(tmp_path: Path, caps
     assert app.run(["simulate", "digits", "digits", f"--out={tmp_path / 'out.keras'}"]) == 2
     printed = capsys.readouterr()
     assert (printed.out, "--out must end in .tflite" in printed.err) == ("", True)
+
+
+@pytest.mark.parametrize("option", ["--devices", "--partition"])
+def test_a_directory_is_not_partitioned(tmp_path: Path, capsys: pytest.CaptureFixture[str], option: str) -> None:
+    assert app.run(["simulate", "digits", str(tmp_path), option, "10" if option == "--devices" else "iid"]) == 2
+    assert f"{option} applies only to a single data file" in capsys.readouterr().err

@@ -5,30 +5,15 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
-from fleetfed_testing.replies import reply
+from fleetfed_testing.local_report import small_report
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fleetfed.cli.local_fleet import summary
 from fleetfed.sdk.local import report
-from fleetfed.shared.control.replies import RoundRow
 from fleetfed.shared.model.metric import Metric
 
-FACTS = {
-    "tiers": 1,
-    "model": "digits",
-    "metric": Metric.ACCURACY,
-    "data": "digits",
-    "model_bytes": 5000,
-    "broker": "embedded",
-    "tls": True,
-    "auth": "certificates",
-    "seconds": 9.0,
-    "setup_seconds": 3.0,
-}
 REQUIRED = [
     "final_accuracy",
     "accuracy_by_round",
@@ -53,54 +38,9 @@ REQUIRED = [
 ]
 
 
-def entry(number: int, *, opened: int, closed: int, accuracy: float, outcome: str = "committed") -> RoundRow:
-    made = outcome == "committed"
-    return reply(
-        RoundRow,
-        round=number,
-        outcome=outcome,
-        version=number + 1 if made else 0,
-        accuracy=accuracy if made else None,
-        contributors=2 if made else 0,
-        update_bytes=100 if made else 0,
-        update_bytes_total=200 if made else 0,
-        patch_bytes=50 if made else 0,
-        opened=opened,
-        closed=closed,
-    )
-
-
-def device(digest: str, intervals: list[tuple[int, int]], *, sent: int, received: int) -> dict[str, Any]:
-    return {
-        "model_sha256": digest,
-        "wire": {"sent": sent, "received": received},
-        "rss_mb_max": 40.5,
-        "rejected": {"late": 1},
-        "rounds": [{"train_started": start, "train_ended": end} for start, end in intervals],
-    }
-
-
 @pytest.fixture
 def made() -> report.Report:
-    history = [
-        entry(1, opened=1000, closed=2000, accuracy=0.5),
-        entry(2, opened=2000, closed=2300, accuracy=0, outcome="aborted"),
-        entry(3, opened=3000, closed=3400, accuracy=0.9),
-    ]
-    rounds = [
-        report.facts(row, Metric.ACCURACY, wire_up=100 * n, wire_down=300 * n) for n, row in enumerate(history, start=1)
-    ]
-    return report.build(
-        rounds=rounds,
-        devices={
-            "d-1": device("aa", [(1100, 1500), (3100, 3200)], sent=1000, received=4000),
-            "d-2": device("aa", [(1400, 1700), (3300, 3500)], sent=500, received=4000),
-        },
-        gateways={"g-1": {"wire": {"sent": 70, "received": 80}}},
-        coordinator={"model_sha256": "aa"},
-        facts=FACTS,
-        parameters=1000,
-    )
+    return small_report()
 
 
 def test_every_promised_key_is_there(made: report.Report) -> None:
@@ -138,14 +78,6 @@ def test_one_device_on_another_file_is_seen(made: report.Report) -> None:
 def test_the_union_is_what_counting_moments_says(intervals: list[tuple[int, int]]) -> None:
     moments = sum(any(start <= t < end for start, end in intervals) for t in range(5, 30))
     assert report.union(intervals, within=(5, 30)) == moments
-
-
-def test_the_summary_compares_with_float32(made: report.Report) -> None:
-    text = "\n".join(summary(made, Path("runs/demo"), [("fleetfed demo", "run it again")]))
-    assert "0.9000" in text
-    assert "40.0x" in text
-    assert "late 2" in text
-    assert text.endswith("Next: fleetfed demo  run it again")
 
 
 def test_the_plot_is_a_picture(made: report.Report, tmp_path: Path) -> None:

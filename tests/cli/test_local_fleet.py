@@ -1,0 +1,44 @@
+"""What `fleetfed demo` and `fleetfed quickstart` share: their options, their exit code and their summary."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from fleetfed_testing.local_report import small_report
+
+from fleetfed.cli import app, local_fleet
+from fleetfed.cli.local_fleet import summary
+from fleetfed.cli.output import EXIT_INTERRUPTED
+from fleetfed.sdk.local.display import Screen
+
+
+def test_the_summary_compares_with_float32() -> None:
+    text = "\n".join(summary(small_report(), Path("runs/demo"), [("fleetfed demo", "run it again")]))
+    assert "0.9000" in text
+    assert "40.0x" in text
+    assert "late 2" in text
+    assert text.endswith("Next: fleetfed demo  run it again")
+
+
+@pytest.mark.parametrize("option", ["--devices=10", "--partition=iid", "--alpha=0.1", "--per-device=50"])
+@pytest.mark.parametrize("command", [("quickstart", "digits"), ("demo", "--data")], ids=["quickstart", "demo"])
+def test_a_directory_is_not_partitioned(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], command: tuple[str, ...], option: str
+) -> None:
+    assert app.run([*command, str(tmp_path), option, f"--dir={tmp_path / 'fleet'}"]) == 2
+    assert f"{option.partition('=')[0]} applies only to a single data file" in capsys.readouterr().err
+    assert not (tmp_path / "fleet").exists()
+
+
+def test_an_interrupted_fleet_names_its_logs_and_keeps_json_output_clean(capsys: pytest.CaptureFixture[str]) -> None:
+    async def interrupted(screen: Screen) -> None:
+        screen.say("starting")
+        raise asyncio.CancelledError
+
+    assert local_fleet.run(interrupted, Path("runs/demo"), as_json=True) == EXIT_INTERRUPTED
+    printed = capsys.readouterr()
+    assert printed.out == ""
+    assert "starting" in printed.err
+    assert "The logs are in runs/demo/logs" in printed.err
