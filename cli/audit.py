@@ -153,7 +153,7 @@ def _find(named: tuple[Path, ...]) -> dict[Path, Identity | None]:
     paths = named or tuple(path for path in _DEFAULTS if path.exists())
     if not paths:
         raise ConfigError(
-            "found neither coordinator.toml nor enroll/ in this directory. Specify a configuration file or a log."
+            "this directory contains neither coordinator.toml nor enroll/. Specify a configuration file or a log."
         )
     for path in paths:
         if path.suffix != ".toml":

@@ -106,7 +106,7 @@ class InstructionExecutor:
             result = dataclasses.replace(result, verdict=verdict)
         else:
             about = {"reason": str(result.reason), "round": result.plan.plan.round}
-            _log.warning("no update: %s: %s", result.reason, result.detail, extra=about)
+            _log.warning("the device sends no update: %s: %s", result.reason, result.detail, extra=about)
         self.handle(result)
 
     def on_round_lost(self, lost: RoundLost) -> None:

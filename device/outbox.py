@@ -89,7 +89,10 @@ class _File:
         except ValueError:
             raw = None
         if raw is None or digest(raw.data) != self.header.lost_digest:
-            _log.warning("%s is corrupt. Its quantization error is skipped, which costs a little accuracy", self.path)
+            _log.warning(
+                "%s is corrupt. The quantization residual in it is discarded, which slightly reduces accuracy",
+                self.path,
+            )
             return None
         return raw.view("<f4")
 

@@ -251,7 +251,7 @@ class Conditions:
         # The hours are local ones, such as those of a shop.
         now = datetime.fromtimestamp(self._clock() / 1000).astimezone().time()
         if not (begin <= now < end if begin < end else now >= begin or now < end):
-            raise _UnmetError(f"it is {now:%H:%M}, outside {self._config.hours}")
+            raise _UnmetError(f"the time is {now:%H:%M}, outside the allowed hours ({self._config.hours})")
 
     def _check_network(self) -> None:
         interface = self._hardware.network()

@@ -232,7 +232,9 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             if self.answer is not None and self.answer.plan == signed.hash:
                 return []
             reason = RejectReason.CONFLICT if round_ == latest else RejectReason.WRONG_ROUND
-            return [CountRejection(reason, f"received a plan of round {round_} after round {latest}")]
+            return [
+                CountRejection(reason, f"received a plan for round {round_}, but the latest round is already {latest}")
+            ]
         out = self._end_current_plan(now)
         self._plan = signed
         self._trust_deadline = now + TRUST_WAIT
@@ -303,7 +305,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
     def _on_cosign(self, event: CosignArrived, now: int) -> list[Instruction]:
         plan, answer, round_ = self._plan, self.answer, event.round
         if plan is not None and event.plan == plan.hash and round_ != plan.plan.round:
-            detail = f"the plan of round {plan.plan.round} was cosigned as round {round_}"
+            detail = f"the plan for round {plan.plan.round} was cosigned for round {round_}"
             return [CountRejection(RejectReason.WRONG_ROUND, detail)]
         if round_ <= self._last_ended_round or round_ < self._latest_round:
             return []

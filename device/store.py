@@ -285,7 +285,7 @@ class DeviceStore:
         if self.models and self.models[0].card == card:
             return self.models[0]
         if self.models and not policy.allows_change_to(card):
-            detail = f"the policy does not allow switching to card {card.hex()}"
+            detail = f"the policy does not allow switching to the model card {card.hex()}"
             raise RemoteProtocolError(RejectReason.LARGE_STEP, detail)
         return None
 
@@ -349,7 +349,7 @@ class DeviceStore:
         assert answer.size == len(header) + len(body)
         latest = max((a.round for a in self._all_answers()), default=0)
         if answer.round <= latest:
-            raise LocalProtocolError(f"cannot answer round {answer.round} after an answer to round {latest}")
+            raise LocalProtocolError(f"cannot answer round {answer.round}, because round {latest} was already answered")
         self._outbox.put(answer, header, body, lost=lost, layout=layout)
         self._compact_outbox()
 

@@ -182,7 +182,7 @@ class ModelSync:
             if known is not None and known.version == version:
                 if known.sha256 != manifest.sha256:
                     raise RemoteProtocolError(
-                        RejectReason.CONFLICT, "this version is already known with a different file"
+                        RejectReason.CONFLICT, "this version was already announced with a different file"
                     )
                 return True
         if max(manifest.size, manifest.full.raw_size) > self._largest:
@@ -191,7 +191,7 @@ class ModelSync:
                 f"the model has {manifest.size} bytes, but run.max_model_mib allows {self._largest}",
             )
         if manifest.full.raw_size != manifest.size:
-            raise RemoteProtocolError(RejectReason.MALFORMED, "it gives two different sizes for the model file")
+            raise RemoteProtocolError(RejectReason.MALFORMED, "it declares two different sizes for the model file")
         if manifest.full_sha256 != manifest.sha256 and not _chain(manifest, manifest.full_sha256):
             raise RemoteProtocolError(
                 RejectReason.MALFORMED, "no chain of patches leads from the full file to this version"

@@ -41,7 +41,9 @@ class TelemetryCache:
         """
         telemetry = codec.decode(Telemetry, payload, limit=MAX_TELEMETRY)
         if device not in self._reports and len(self._reports) >= self._limit:
-            raise RemoteProtocolError(RejectReason.OVERLOADED, f"{len(self._reports)} devices already send telemetry")
+            raise RemoteProtocolError(
+                RejectReason.OVERLOADED, f"the limit of {len(self._reports)} devices with telemetry has been reached"
+            )
         self._reports[device] = telemetry
 
     def keep_only(self, devices: Collection[str]) -> None:

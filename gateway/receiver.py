@@ -228,7 +228,9 @@ class GatewayReceiver:
     def _receive_from_member(self, where: MemberTopic, payload: bytes, *, live: bool) -> None:
         kind, member = where.kind, where.member
         if kind not in (MemberKind.DEVICE, MemberKind.GATEWAY):
-            raise RemoteProtocolError(RejectReason.WRONG_SITE, f"a gateway's site has no {kind.name.lower()}")
+            raise RemoteProtocolError(
+                RejectReason.WRONG_SITE, f"a gateway's site has no members of kind {kind.name.lower()}"
+            )
         self._check_member_limits(where, payload)
         match where.verb:
             case Verb.STATE:
@@ -302,7 +304,9 @@ class GatewayReceiver:
         else:
             limit = limits.max_proposal(rnd.record.plan.quorum.cohort_cap)
         if max(fields.body_size, fields.raw_size) > limit:
-            raise RemoteProtocolError(RejectReason.TOO_LARGE, f"{fields.raw_size} bytes exceed the limit of {limit}")
+            raise RemoteProtocolError(
+                RejectReason.TOO_LARGE, f"the message is {fields.raw_size} bytes, but the limit is {limit}"
+            )
         return True
 
     def _chunk(
@@ -361,7 +365,7 @@ class GatewayReceiver:
 
         def decode() -> ev.UpdateArrived:
             if total is None:
-                raise RemoteProtocolError(RejectReason.LATE, "the sum was revealed while the last bytes arrived")
+                raise RemoteProtocolError(RejectReason.LATE, "the sum was revealed before the update had fully arrived")
             opened = total.open(header, message.body)
             return ev.UpdateArrived(
                 member=sender.id,
@@ -578,4 +582,4 @@ class GatewayReceiver:
     def _admit_commit(self, header: SignedHeader) -> None:
         self._verifier.header(header, kind=MessageKind.COMMIT, now=self._clock())
         if header.message_size > 2 * limits.MAX_PROPOSAL:
-            raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the commit has {header.message_size} bytes")
+            raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the commit is too large ({header.message_size} bytes)")

@@ -161,12 +161,14 @@ class Relay:
         if latest is not None and self._is_coordinator(parse_header(latest.raw).fields.sender):
             if manifest.version < latest.manifest.version:
                 raise RemoteProtocolError(
-                    RejectReason.REPLAYED, f"received version {manifest.version} after {latest.manifest.version}"
+                    RejectReason.REPLAYED,
+                    f"received version {manifest.version}, which is older than the latest version "
+                    f"({latest.manifest.version})",
                 )
             if manifest.version == latest.manifest.version:
                 if manifest.sha256 != latest.manifest.sha256:
                     raise RemoteProtocolError(
-                        RejectReason.CONFLICT, f"received two different files of version {manifest.version}"
+                        RejectReason.CONFLICT, f"received two different files for version {manifest.version}"
                     )
                 if raw == latest.raw:
                     return

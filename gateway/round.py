@@ -240,10 +240,10 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         if self.state is not RoundState.OPEN or now >= close_time(self.record.plan, self.context.level):
             raise RemoteProtocolError(RejectReason.LATE, f"this gateway no longer accepts updates ({self.state})")
         if device in self.record.accepted:
-            raise RemoteProtocolError(RejectReason.DUPLICATE, "another update of this device was accepted")
+            raise RemoteProtocolError(RejectReason.DUPLICATE, "another update from this device was already accepted")
         # Senders choose their message ids, and journal and commit identify updates by these alone.
         if message_id in self._device_of or any(message_id in c.members for c in self.record.children.values()):
-            raise RemoteProtocolError(RejectReason.CONFLICT, "another device's update has this message id")
+            raise RemoteProtocolError(RejectReason.CONFLICT, "another device's update has the same message ID")
         if self._bytes + size > self.context.journal_limit:
             raise RemoteProtocolError(RejectReason.OVERLOADED, f"the journal is full ({self._bytes} bytes)")
 
@@ -287,11 +287,13 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         if old is not None and old.proposal == event.message_id:
             return self._answer_child_again(event)
         if old is not None:
-            return [ev.Reject(event, RejectReason.CONFLICT, "another proposal of this gateway was accepted")]
+            return [ev.Reject(event, RejectReason.CONFLICT, "another proposal from this gateway was already accepted")]
         if self.state is not RoundState.OPEN:
-            return [ev.Reject(event, RejectReason.LATE, f"the round is {self.state} here")]
+            return [ev.Reject(event, RejectReason.LATE, f"the round's state at this gateway is {self.state}")]
         if members & self._device_of.keys() or any(members & child.members for child in self.record.children.values()):
-            return [ev.Reject(event, RejectReason.CONFLICT, "some of its updates were accepted from elsewhere")]
+            return [
+                ev.Reject(event, RejectReason.CONFLICT, "some of its updates were already accepted from another sender")
+            ]
         if self.contributors + len(members) > self.record.plan.quorum.cohort_cap:
             return [
                 ev.Reject(
@@ -455,7 +457,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             if not ours or commit.proposal != proposal.header:
                 return [
                     ev.CountRejection(
-                        "commit", RejectReason.NOT_PROPOSED, f"it answers another proposal, of {commit.gateway}"
+                        "commit", RejectReason.NOT_PROPOSED, f"it refers to another proposal (from {commit.gateway})"
                     )
                 ]
             unknown = commit.members.difference(self._device_of, *(c.members for c in self.record.children.values()))
@@ -500,19 +502,21 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
     def _take_child_reveal(self, event: ev.ChildRevealArrived) -> list[ev.Instruction]:
         child, commit = self.record.children.get(event.member), self.record.commit
         if child is None or commit is None or event.commit != commit.header:
-            return [ev.Reject(event, RejectReason.NOT_PROPOSED, "it does not answer the commit of this round")]
+            return [ev.Reject(event, RejectReason.NOT_PROPOSED, "it does not refer to this round's commit")]
         if child.reveal == event.message_id:
             return [ev.Confirm(event)]
         if child.reveal is not None:
-            return [ev.Reject(event, RejectReason.CONFLICT, "another reveal of this gateway was accepted")]
+            return [ev.Reject(event, RejectReason.CONFLICT, "another reveal from this gateway was already accepted")]
         if self.state is not RoundState.COMMITTED:
-            return [ev.Reject(event, RejectReason.LATE, f"the round is {self.state} here")]
+            return [ev.Reject(event, RejectReason.LATE, f"the round's state at this gateway is {self.state}")]
         part = len(self.record.child_part(event.member))
         if event.reason is not None and part:
             # Without this part there is no sum over exactly the committed set.
             return [*self._abort(commit, event.reason, f"{event.member}: {event.detail}"), ev.Confirm(event)]
         if event.count != part or not part:
-            return [ev.Reject(event, RejectReason.OUT_OF_RANGE, f"the reveal has {event.count} of {part} members")]
+            return [
+                ev.Reject(event, RejectReason.OUT_OF_RANGE, f"the reveal has {event.count} members, expected {part}")
+            ]
         self.record.children[event.member] = replace(child, reveal=event.message_id)
         return [ev.StoreChildReveal(event), *self._reveal_if_whole()]
 

@@ -314,7 +314,9 @@ class Gateway(Service):
                 )
                 await self.executor.drain()
         except TimeoutError:
-            _log.warning("could not announce the shutdown without a connection. This gateway will appear as lost")
+            _log.warning(
+                "could not announce the shutdown, because there is no connection. This gateway will appear as lost"
+            )
 
     def workload(self, watch: IdleWatch) -> Workload:
         """Return what this gateway has to do; it stays until the site's broker has the latest model."""
@@ -491,10 +493,10 @@ class Gateway(Service):
         if not self._below.connected:
             return not_connected("the site's broker", self._below.trouble.cause)
         if not self._above.connected:
-            return not_connected("the broker upstream", self._above.trouble.cause)
+            return not_connected("the upstream broker", self._above.trouble.cause)
         if not self._bridge_up:
             return f"the bridge to site {self.upstream.site} is down"
-        if mismatch := format_mismatch("the node upstream", self.receiver.node):
+        if mismatch := format_mismatch("the upstream node", self.receiver.node):
             return mismatch
         if self.trust.status(self.clock()).get("stale"):
             return "the trust metadata has expired, so every plan is rejected. Ask the owners to sign it again"

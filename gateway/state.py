@@ -312,7 +312,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
     def _skip_closed_round(self, event: ev.UpstreamPlanArrived) -> list[ev.Instruction]:
         """Skip a round that the tier above has closed, since no version could hold its updates."""
         self.results.close(event.hash)
-        detail = f"site {self.site} was offline when the gateway above closed the round"
+        detail = f"site {self.site} was offline when the upstream gateway closed the round"
         return [*self._publish_results(), ev.CountRejection(f"plan {event.plan.round}", RejectReason.LATE, detail)]
 
     def _open_if_served(self, now: int) -> list[ev.Instruction]:

@@ -64,7 +64,10 @@ def federated_learning(
             (lists or None, "per-device epochs or num_samples. Label the devices, and use training_for"),
             (validation, "validation. Set [validation] in coordinator.toml"),
             (processing, "processing, because devices never run remote code. Set data.processing in device.toml"),
-            (aggregation, "aggregation, because it sees only sums. Set optimizer.factory in coordinator.toml"),
+            (
+                aggregation,
+                "aggregation, because the coordinator sees only sums. Set optimizer.factory in coordinator.toml",
+            ),
         ):
             if given is not None:
                 raise ConfigError(f"a running fleet does not accept {instead}")

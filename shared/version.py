@@ -27,4 +27,4 @@ def software_version(role: str) -> str:
 
 def other_format(what: str, found: object, expected: int = FORMAT) -> str:
     """Return the sentence that says that ``what`` has another format than this program uses."""
-    return f"{what} has format {found}, and FleetFed {VERSION} uses format {expected}"
+    return f"{what} has format {found}, but FleetFed {VERSION} uses format {expected}"

@@ -154,7 +154,7 @@ class Client:
         except SessionLostError as error:
             return Rejection(f"the connection ended: {error}", self._connection.lost_code, closed=True)
         except TimeoutError:
-            return Rejection(f"no answer within {seconds:g} s; on a slow link, raise --timeout")
+            return Rejection(f"the broker did not answer within {seconds:g} s; on a slow link, raise --timeout")
         return None
 
     def _take(self, message: Message) -> None:

@@ -133,7 +133,7 @@ class Features:
         async with client.connected():
             rejection = rejection or await client.subscribe(topic)
             if rejection is None and not await client.wait(lambda: topic in client.received):
-                rejection = Rejection("the will of a broken connection was not published")
+                rejection = Rejection("the broker did not publish the will after the connection broke")
         return self._judge(check, rejection, "published after a broken connection", "Allow retained wills at QoS 1")
 
     async def sessions(self) -> Finding:

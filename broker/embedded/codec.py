@@ -225,7 +225,9 @@ def _decode_connect(body: Buffer) -> Connect:
         raise malformed("the CONNECT packet is truncated")
     version, flags = body[at], body[at + 1]
     if name != "MQTT" or version not in (V3, V5):
-        raise PacketError(ReasonCode.UNSUPPORTED_PROTOCOL_VERSION, f"{name[:8]!r} level {version} is not supported")
+        raise PacketError(
+            ReasonCode.UNSUPPORTED_PROTOCOL_VERSION, f"protocol {name[:8]!r} (level {version}) is not supported"
+        )
     keepalive, at = read_short(body, at + 2)
     if flags & 1:
         raise malformed("the CONNECT packet sets a reserved flag")

@@ -294,7 +294,10 @@ class Connection:
                 self.send(PubRec(packet_id=packet.packet_id))
                 return
             if self.v5 and window >= limits.receive_maximum:
-                raise PacketError(ReasonCode.RECEIVE_MAXIMUM_EXCEEDED, f"{window + 1} messages are unacknowledged")
+                raise PacketError(
+                    ReasonCode.RECEIVE_MAXIMUM_EXCEEDED,
+                    f"the client has too many unacknowledged messages ({window + 1})",
+                )
         payload = packet.payload if owned else bytes(packet.payload)
         message = ApplicationMessage(packet.topic, payload, qos, packet.retain, encoded, expires_at)
         code, congested = router.publish(message, session)

@@ -369,7 +369,9 @@ class Broker:
         incidents = self.router.incidents
         if incidents.total() != self._reported:
             self._reported = incidents.total()
-            _LOG.warning("the broker has rejected or dropped: %s", ", ".join(f"{k} {n}" for k, n in incidents.items()))
+            _LOG.warning(
+                "the broker has rejected or dropped traffic: %s", ", ".join(f"{k} {n}" for k, n in incidents.items())
+            )
         self._timers.call_at(self.router.now + _SWEEP_SECONDS, self._sweep)
 
     # ------------------------------------------------------------------------------------------ durable state

@@ -91,7 +91,7 @@ class FleetAnalytics:
         tolerance, comparison = self.config.release.tolerance, _comparison(plan, meta)
         if comparison is not None and Report.COMPARISON in meta.unconfirmed:
             if releases.sure_gain(comparison, plan.metric) < -tolerance:
-                what = f"release {compared[0]} is worse on devices than release {compared[1]}, and was not rolled back"
+                what = f"release {compared[0]} is worse on devices than release {compared[1]}, but was not rolled back"
                 self.unconfirmed.add(Report.COMPARISON, what, round_=plan.round)
             tolerance = math.inf
         return releases.judge_scores(log, comparison, plan.metric, tolerance=tolerance, now=self.clock())
@@ -148,7 +148,7 @@ class FleetAnalytics:
         elif self.is_of_fleet(plan):
             self._unconfirmed_drift = after
             if after.alarm:
-                what = f"{'; '.join(after.last.changes)}, and no drift alarm was raised"
+                what = f"{'; '.join(after.last.changes)}, but no drift alarm was raised"
                 self.unconfirmed.add(Report.PROFILE, what, round_=plan.round)
         found[DRIFT] = asdict(after.last) | {"changes": list(after.last.changes), "alarm": self.drift.alarm}
         return found, followed

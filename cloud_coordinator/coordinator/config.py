@@ -211,7 +211,7 @@ class RoundConfig:
             )
         if self.quorum_minimum > self.cohort_cap:
             raise ConfigError(
-                f"quorum_minimum {self.quorum_minimum} is more than cohort_cap {self.cohort_cap}. Lower quorum_minimum."
+                f"quorum_minimum {self.quorum_minimum} exceeds cohort_cap {self.cohort_cap}. Lower quorum_minimum."
             )
         if self.update_bytes and self.error_feedback:
             raise ConfigError("update_bytes cannot be combined with error_feedback. Remove one of them.")
@@ -250,13 +250,13 @@ class RoundConfig:
             raise ConfigError(f"suite {self.suite} is unknown. Set it to 1 (X25519) or 3 (X25519 and ML-KEM-768).")
         if self.minimum_cohort > self.cohort_cap:
             raise ConfigError(
-                f"minimum_cohort {self.minimum_cohort} is more than cohort_cap {self.cohort_cap}, so no sum could "
-                "ever be revealed. Raise cohort_cap."
+                f"minimum_cohort {self.minimum_cohort} exceeds cohort_cap {self.cohort_cap}, so no sum could ever be "
+                "revealed. Raise cohort_cap."
             )
         if self.minimum_owners > self.minimum_cohort:
             raise ConfigError(
-                f"minimum_owners {self.minimum_owners} is more than minimum_cohort {self.minimum_cohort}, but a "
-                "cohort cannot have more owners than members. Raise minimum_cohort."
+                f"minimum_owners {self.minimum_owners} exceeds minimum_cohort {self.minimum_cohort}, but a cohort "
+                "cannot have more owners than members. Raise minimum_cohort."
             )
         if 0 < self.bucket < self.minimum_cohort:
             raise ConfigError(
@@ -264,7 +264,7 @@ class RoundConfig:
                 "is revealed. Raise bucket, or set it to 0 for a single sum."
             )
         if self.bucket > self.cohort_cap:
-            raise ConfigError(f"bucket {self.bucket} is more than cohort_cap {self.cohort_cap}. Lower bucket.")
+            raise ConfigError(f"bucket {self.bucket} exceeds cohort_cap {self.cohort_cap}. Lower bucket.")
         if self.robust is not Robust.NONE and not self.bucket:
             raise ConfigError(
                 f"robust = '{self.robust}' compares the sums of buckets, but bucket is 0. Set bucket to at least "
@@ -297,8 +297,8 @@ class RoundConfig:
         if privacy.mechanism is Mechanism.SKELLAM:
             if privacy.honest > self.minimum_cohort:
                 raise ConfigError(
-                    f"privacy.honest {privacy.honest} is more than minimum_cohort {self.minimum_cohort}, so the "
-                    "smallest sums would have too little noise. Raise minimum_cohort."
+                    f"privacy.honest {privacy.honest} exceeds minimum_cohort {self.minimum_cohort}, so the smallest "
+                    "sums would have too little noise. Raise minimum_cohort."
                 )
         elif self.robust is not Robust.NONE:
             raise ConfigError(

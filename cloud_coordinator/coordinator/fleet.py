@@ -155,8 +155,8 @@ class KnownFleet:
         if abs(middle) <= _DOUBT or 2 * agree <= len(offsets):
             return ""
         return (
-            f"this coordinator's clock says {format_time(now)}, and the clocks of {agree} of {len(offsets)} members "
-            f"say {format_time(now + middle)}: set this one, for example with NTP (timedatectl set-ntp true)"
+            f"this coordinator's clock reads {format_time(now)}, but the clocks of {agree} of {len(offsets)} members "
+            f"read {format_time(now + middle)}: correct this clock, for example with NTP (timedatectl set-ntp true)"
         )
 
     def newer_database(self, version: int) -> str:
@@ -174,8 +174,8 @@ class KnownFleet:
         if middle <= version:
             return ""
         return (
-            f"the fleet's newer model: gateways have version {middle} of the model, and the latest here is {version}. "
-            "If this lasts, stop the coordinator and see `fleetfed coordinator catch-up --help`"
+            f"the fleet's newer model: gateways have version {middle} of the model, but the coordinator's latest is "
+            f"{version}. If this persists, stop the coordinator and see `fleetfed coordinator catch-up --help`"
         )
 
     def update_progress(self, round: int) -> None:

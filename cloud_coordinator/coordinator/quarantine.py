@@ -18,7 +18,7 @@ from fleetfed.shared.wire.fields import Count, Id, Millis, Text
 
 QUARANTINE: Final = "quarantine"
 """Name of the stored document with all outliers and quarantined devices."""
-_BAD_SEAL: Final = "it signed an update with a seal that does not open, or with another's seed"
+_BAD_SEAL: Final = "it signed an update whose sealed box cannot be opened or contains another device's seed"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

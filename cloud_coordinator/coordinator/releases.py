@@ -193,7 +193,7 @@ class ReleaseLog:
     def keep_allowed(self, allows_card: Callable[[bytes], bool]) -> ReleaseLog:
         """Withdraw the earlier releases whose cards a new policy does not allow, so that no rollback leads to them."""
         records = (
-            replace(each, stage=ReleaseStage.WITHDRAWN, reason="the policy no longer allows its card")
+            replace(each, stage=ReleaseStage.WITHDRAWN, reason="the policy no longer allows its model card")
             if each.stage is ReleaseStage.REPLACED and not allows_card(each.release.card.digest)
             else each
             for each in self.records
@@ -288,7 +288,7 @@ class Verdict:
 
     def __str__(self) -> str:
         reasons = ", ".join(f"{reason} ({count})" for reason, count in sorted(self.held_back.items()))
-        return f"{sum(self.held_back.values())} of {self.devices} devices hold it back: {reasons}"
+        return f"{sum(self.held_back.values())} of {self.devices} devices are holding it back: {reasons}"
 
 
 def as_canary(release: Release, config: ReleaseConfig) -> Release:
@@ -312,7 +312,7 @@ def judge(log: ReleaseLog, lists: Iterable[DeviceList], now: int) -> ReleaseLog:
         _log.error(
             "the canary release of version %d matches no device. Check labels and sites.", record.release.version
         )
-        return log.roll_back(ReleaseStage.SKIPPED, "no connected device has its labels and site", now) or log
+        return log.roll_back(ReleaseStage.SKIPPED, "no connected device matches its labels and site", now) or log
     elif record.stage is ReleaseStage.CANARY:
         _log.info("version %d is released to all devices", record.release.version)
         return log.promote(now)
@@ -341,8 +341,8 @@ def judge_scores(
     if comparison is None or sure_gain(comparison, metric) >= -tolerance:
         return log
     reason = (
-        f"worse on {comparison.worse} of {comparison.devices} devices: "
-        f"{metric} {comparison.newer:.4g} after {comparison.older:.4g}"
+        f"worse on {comparison.worse} of {comparison.devices} devices: {metric} {comparison.newer:.4g}, previously "
+        f"{comparison.older:.4g}"
     )
     _log.error("the release of version %d is %s. Rolling back to the previous release.", record.release.version, reason)
     return log.roll_back(ReleaseStage.WORSE, reason, now) or log
@@ -386,8 +386,8 @@ def overdue(log: ReleaseLog, config: ReleaseConfig, latest: int) -> str:
     if used is None or log.held or not config.every or latest - used.release.version <= _long_time(config):
         return ""
     return (
-        f"applications still use version {used.release.version}, and the latest is {latest}: no later version passed "
-        f"its checks. See `fleetfed release list`, or release one with `fleetfed release promote {latest}`"
+        f"applications still use version {used.release.version}, although the latest is {latest}: no later version "
+        f"passed its checks. See `fleetfed release list`, or release one with `fleetfed release promote {latest}`"
     )
 
 

@@ -284,7 +284,7 @@ class Runtime(Service):
         if not self._session.connected:
             return not_connected("the broker", self._session.trouble.cause)
         if self.coordinator.trust.store.status(self._clock()).get("stale"):
-            return "the trust metadata has expired: no round counts"
+            return "the trust metadata has expired, so all rounds are rejected"
         return ""
 
     def status(self) -> dict[str, object]:

@@ -519,7 +519,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         if not round_.exchanges:
             return self._abort(f"{RejectReason.EXPIRED}: no gateway answered in time", now)
         have, need = round_.revealed, round_.minimum
-        return self._abort(f"{RejectReason.BELOW_MINIMUM}: {have} of at least {need} contributors", now)
+        return self._abort(f"{RejectReason.BELOW_MINIMUM}: only {have} of {need} required contributors", now)
 
     def _record_attendance(self, round_: Round, now: int) -> None:
         """Record which gateways answered and which the round waited for until it expired."""
@@ -541,11 +541,11 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def _abort_future_round(self, round_: Round, now: int) -> list[Instruction]:
         """Abort a round that was opened before the clock was set back: it would last until that time comes again."""
         return self._abort(
-            f"clock: opened at {format_time(round_.opened)} by this coordinator's clock, "
-            f"which now says {format_time(now)}",
+            f"clock: the round opened at {format_time(round_.opened)}, but this coordinator's clock now reads "
+            f"{format_time(now)}",
             now,
         )
 
 
 def _late(message: MessageReference) -> SendRejection:
-    return SendRejection(message=message, reason=RejectReason.LATE, detail="no such round is open")
+    return SendRejection(message=message, reason=RejectReason.LATE, detail="this round is not open")

@@ -62,7 +62,7 @@ class BadSeedsError(RemoteProtocolError):
     def __init__(self, reason: RejectReason, devices: Iterable[str]) -> None:
         found = sorted(devices)
         self.devices = tuple(found[:MAX_NAMED])
-        super().__init__(reason, f"{len(found)} devices, the first of them {', '.join(found[:3])}")
+        super().__init__(reason, f"{len(found)} devices, including {', '.join(found[:3])}")
 
 
 def _rejected(reason: RejectReason, detail: str) -> RemoteProtocolError:
@@ -109,7 +109,7 @@ def verify(
     if commit.plan != plan_hash or commit_header.fields.round != plan.round:
         raise _rejected(RejectReason.WRONG_PLAN, "the commit is for another plan")
     if commit.proposal != proposal_header.hash or commit.gateway != gateway.id:
-        raise _rejected(RejectReason.NOT_PROPOSED, "the commit answers another proposal")
+        raise _rejected(RejectReason.NOT_PROPOSED, "the commit refers to another proposal")
     members, left_out = _members(proposal, commit)
     quarantined = quarantined_by(plan, request.quarantine)
 
@@ -160,7 +160,7 @@ def _plan(
     plan, header, _ = verifier.open(request.plan, Plan, kind=MessageKind.PLAN, now=now)
     verifier.check_plan(plan, now=now)
     if plan.mode is not Mode.SECURE or plan.secure is None or not plan.secure.helper:
-        raise _rejected(RejectReason.WRONG_PLAN, "the plan has no second seed holder")
+        raise _rejected(RejectReason.WRONG_PLAN, "the plan names no second seed holder")
     if header.fields.round != plan.round:
         raise _rejected(
             RejectReason.WRONG_ROUND,
@@ -173,7 +173,9 @@ def _plan(
         raise _rejected(RejectReason.WRONG_PLAN, "the plan names a key that this helper does not hold")
     check_key(plan.secure.suite, own.public)
     if plan.expires > own.expires:
-        raise _rejected(RejectReason.EXPIRED, f"the round ends at {plan.expires}, but its key expires at {own.expires}")
+        raise _rejected(
+            RejectReason.EXPIRED, f"the round ends at {plan.expires}, but the helper's key expires at {own.expires}"
+        )
     return plan, header.hash, own
 
 
@@ -205,7 +207,7 @@ def _members(proposal: Proposal, commit: Commit) -> tuple[dict[MessageId, list[S
         meant = header.hash.hex() not in commit.excluded
         (found[header.fields.message_id] if meant and header.fields.message_id in found else left_out).append(header)
     if missing := sum(not headers for headers in found.values()):
-        raise _rejected(RejectReason.NOT_PROPOSED, f"{missing} members were not proposed")
+        raise _rejected(RejectReason.NOT_PROPOSED, f"{missing} members of the commit are not in the proposal")
     return found, left_out
 
 
@@ -222,7 +224,7 @@ def _verified(headers: Iterable[SignedHeader], check: Callable[[SignedHeader], C
         assert rejected is not None
         raise rejected
     if len({member.header.hash for member in good}) > 1:
-        raise _rejected(RejectReason.DUPLICATE, "two headers have the message id of the same member")
+        raise _rejected(RejectReason.DUPLICATE, "two different headers have the same member's message ID")
     return good[0]
 
 

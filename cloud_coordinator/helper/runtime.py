@@ -223,7 +223,7 @@ class Helper(Service):
         if mismatch := format_mismatch("the coordinator", self._coordinator):
             return mismatch
         if self.trust.status(self.clock()).get("stale"):
-            return "the trust metadata has expired: no round counts"
+            return "the trust metadata has expired, so all rounds are rejected"
         return ""
 
     async def _tick(self) -> None:
@@ -255,7 +255,7 @@ class Helper(Service):
             # The coordinator will repeat its request.
             pass
         except PublishRejectedError as error:
-            hint = "" if error.code in QUOTA_CODES else "; check that the broker's access list has this helper"
+            hint = "" if error.code in QUOTA_CODES else "; check that the broker's access list includes this helper"
             _log.error("%s%s", error, hint)
 
     async def _in_thread(self, action: Callable[[], T]) -> T:

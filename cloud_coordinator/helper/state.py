@@ -145,12 +145,12 @@ class HelperMachine(Machine[HelperState, ev.Event, ev.Instruction]):
         """Return the rejection of a claim that conflicts with earlier answers; None for one to answer."""
         if self._plans.get(claim.round, claim.plan) != claim.plan:
             return ev.RejectMasks(
-                RejectReason.CONFLICT, f"the helper has already answered another plan of round {claim.round}"
+                RejectReason.CONFLICT, f"the helper has already answered another plan for round {claim.round}"
             )
         if (claim.round, claim.gateway) in self._answers:
             return ev.RejectMasks(
                 RejectReason.CONFLICT,
-                f"the helper has already sent other masks for {claim.gateway} in round {claim.round}",
+                f"the helper has already sent different masks for {claim.gateway} in round {claim.round}",
             )
         taken = self._devices.get(claim.round, {})
         for device in sorted(claim.devices & taken.keys()):

@@ -254,7 +254,7 @@ def accept_answer(directory: Path, data: bytes) -> Identity:
     sealed = ANSWER.open(data)
     answer = sealed.body
     if answer.request != digest(request):
-        raise RemoteProtocolError(RejectReason.WRONG_SENDER, "the response belongs to another request")
+        raise RemoteProtocolError(RejectReason.WRONG_SENDER, "the response does not match the pending request")
     key, _ = _keys(directory)
     certificate = certificates.verify(answer.certificate, sealed.key)
     named = (certificate.fleet, certificate.id, certificate.site, certificate.owner)
@@ -300,7 +300,7 @@ def _check_tls(directory: Path) -> None:
         context.load_cert_chain(tls / "cert.pem", tls / "key.pem", password=lambda: b"")
     except (OSError, ssl.SSLError) as error:
         raise RemoteProtocolError(
-            RejectReason.BAD_CERTIFICATE, f"the TLS certificate does not work: {error}"
+            RejectReason.BAD_CERTIFICATE, f"the TLS certificate cannot be loaded: {error}"
         ) from error
 
 

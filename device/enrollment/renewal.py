@@ -120,5 +120,5 @@ class Renewal:
         bound = min(_RAREST, _FIRST * 2 ** min(self._failures, 16))
         self._failures += 1
         wait = self._rng.uniform(bound / 2, bound)
-        _log.warning("certificate not renewed, next attempt in %.0f min: %s", wait / 60, why)
+        _log.warning("the certificate was not renewed; retrying in %.0f min: %s", wait / 60, why)
         return wait

@@ -197,7 +197,7 @@ def _wait(future: Future[Reply], seconds: float, cancelled: Callable[[], bool]) 
 
 def _checked(reply: Reply) -> Reply:
     if reply.problem is not None:
-        raise DataError(reply.problem, f"in the function: {reply.text}")
+        raise DataError(reply.problem, f"the function reported: {reply.text}")
     if reply.declined is not None:
         raise TrainingDeclinedError(reply.declined, reply.text)
     return reply

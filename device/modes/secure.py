@@ -47,7 +47,7 @@ class MaskedSecrecy(NoSecrecy):
         try:
             signed, _, owner = verifier.open(self._secure.helper, SealKey, kind=MessageKind.SEAL_KEY, now=now)
         except RemoteProtocolError as error:
-            raise RemoteProtocolError(error.reason, f"the helper's key: {error}") from error
+            raise RemoteProtocolError(error.reason, f"the helper's key was rejected: {error}") from error
         if signed.helper != owner.id:
             raise RemoteProtocolError(RejectReason.WRONG_SENDER, f"helper {owner.id} signed the key of {signed.helper}")
         check_key(signed.seal_key, Recipient.HELPER, self.suite)

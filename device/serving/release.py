@@ -222,8 +222,8 @@ class Releases:
         except HeldBackError:
             return scores
         if len(old) == len(scores) and is_far_worse(old, scores, card.metric, tolerance=self._tolerance):
-            detail = f"{card.metric} {mean:.4g} on {len(old)} of this device's examples, where version "
-            raise HeldBackError(HeldBack.WORSE, f"{detail}{before.version} has {float(old.mean()):.4g}")
+            detail = f"{card.metric} is {mean:.4g} on {len(old)} of this device's examples, but version "
+            raise HeldBackError(HeldBack.WORSE, f"{detail}{before.version} scores {float(old.mean()):.4g}")
         return scores
 
     def _measure(self, card: ModelCard, path: Path, interrupted: Callable[[], bool]) -> Scores:
@@ -335,7 +335,7 @@ def check_file(model: Path, card: ModelCard) -> None:
         raise HeldBackError(HeldBack.UNUSABLE, str(error)[:300]) from error
     for slot, (_, values) in zip(card.tensors, iterate_weights(model, card), strict=True):
         if not np.isfinite(values).all():
-            raise HeldBackError(HeldBack.NOT_FINITE, f"its weights {slot.name} are not finite")
+            raise HeldBackError(HeldBack.NOT_FINITE, f"its tensor {slot.name} contains NaN or infinity")
 
 
 def is_far_worse(before: Scores, after: Scores, metric: Metric, *, tolerance: float) -> bool:

@@ -152,4 +152,4 @@ def _describe_range(expected: Input) -> str:
     if not expected.range:
         return ""
     (low, high), unit = expected.range, expected.unit
-    return f"; the model is made for {low:g} to {high:g}{f' ({unit})' if unit else ''}"
+    return f"; the model expects {low:g} to {high:g}{f' ({unit})' if unit else ''}"

@@ -51,7 +51,7 @@ def personal_tensors(card: ModelCard, config: PersonalConfig) -> list[str]:
         ConfigError: the file cannot be trained, or a pattern fits none of its tensors.
     """
     if card.signatures in ((), INFERENCE):
-        raise ConfigError(f"the file of {card.name} has no training graph. Remove [personal] from device.toml")
+        raise ConfigError(f"the model file of {card.name} has no training graph. Remove [personal] from device.toml")
     names = [slot.name for index, slot in enumerate(card.tensors) if index not in card.statistics]
     patterns = config.tensors or (f"{names[-1].rpartition('/')[0]}/*",)
     # A large kernel is stored in parts, such as "hidden/kernel[0:128]".

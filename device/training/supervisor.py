@@ -214,7 +214,7 @@ class TrainerProcess:
     def _failure(self, reason: DeclineReason, what: str, stack: str = "") -> ProcessFailedError:
         error = ProcessFailedError(reason, f"the training process {what}")
         frames = [line.strip() for line in stack.splitlines() if line.startswith("  File ")][:3]
-        _log.error("%s: %s%s", reason, error, f". It was in: {'; '.join(frames)}" if frames else "")
+        _log.error("%s: %s%s", reason, error, f". Stack: {'; '.join(frames)}" if frames else "")
         return error
 
 
@@ -261,7 +261,7 @@ class _Watch:
         if now - self._active > self._limit or (cancelled and now - self._progressed > self._limit_after_cancel):
             return f"made no progress for {now - self._progressed:.0f} s"
         if now - self._wanted > 5 * self._limit:
-            return f"did not stop within {now - self._wanted:.0f} s after its work was cancelled"
+            return f"did not stop within {now - self._wanted:.0f} s after its work was canceled"
         return ""
 
 

@@ -103,7 +103,9 @@ class MaskedRules(ModeRules):
             detail = f"the bucket size {secure.bucket} is below the minimum cohort of {secure.minimum_cohort}"
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
         if self._body_size > limits.MAX_UPDATE:
-            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, f"updates of {self._body_size} bytes are too large")
+            raise RemoteProtocolError(
+                RejectReason.WRONG_SHAPE, f"the updates would be too large ({self._body_size} bytes each)"
+            )
 
     def new_secrets(self, randomness: Callable[[int], bytes]) -> bytes:
         """Return new keys of the round, and this site's share of the draw of buckets."""
@@ -143,10 +145,14 @@ class MaskedRules(ModeRules):
             raise RemoteProtocolError(RejectReason.BELOW_OWNERS, detail)
         cap = self.plan.quorum.cohort_cap
         if count > cap:
-            raise RemoteProtocolError(RejectReason.COHORT_FULL, f"{count} contributors exceed the limit of {cap}")
+            raise RemoteProtocolError(
+                RejectReason.COHORT_FULL, f"the number of contributors ({count}) exceeds the limit of {cap}"
+            )
         left_out = proposed - count
         if not may_leave_out(left_out, proposed):
-            raise RemoteProtocolError(RejectReason.TOO_MANY_EXCLUDED, f"{left_out} of {proposed} updates are excluded")
+            raise RemoteProtocolError(
+                RejectReason.TOO_MANY_EXCLUDED, f"too many updates are excluded ({left_out} of {proposed})"
+            )
         if secure.bucket and count // secure.bucket * self._bucket_size > limits.MAX_PARTIAL:
             detail = f"{count // secure.bucket} buckets do not fit in one reveal"
             raise RemoteProtocolError(RejectReason.TOO_LARGE, detail)

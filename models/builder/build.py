@@ -121,7 +121,7 @@ def _check_names(name: str, class_names: Sequence[str], classes: int) -> None:
     if not 1 <= len(name) <= limits.MAX_ID or not set(name) <= set("abcdefghijklmnopqrstuvwxyz0123456789_-"):
         raise ConfigError(f"model name {name!r} must be 1 to {limits.MAX_ID} characters of a-z, 0-9, _ and -")
     if class_names and len(class_names) != classes:
-        raise ConfigError(f"got {len(class_names)} class names for {classes} classes")
+        raise ConfigError(f"expected {classes} class names, got {len(class_names)}")
     for number, each in enumerate(class_names):
         # A device's label 1 means class 1, whatever a class is called.
         if each.strip().isdigit() and int(each) != number:

@@ -124,7 +124,7 @@ def trace_model(model: Any, *, batch: int, loss: Any = None, task: str = "") -> 
             objective = _any_objective()
         if any(operation.type in RANDOM for operation in infer.operations):
             what = "the model draws random numbers during inference"
-            problems.append(Problem(what, "draw them only when it is called with training=True"))
+            problems.append(Problem(what, "draw them only when the model is called with training=True"))
         programs = Programs(interface, objective, infer, batch)
         known = {problem.layer for problem in problems if problem.layer}
         errors = (*rejected_operations(programs.train), *missing_rules(programs.train))
@@ -177,7 +177,7 @@ def _any_objective() -> Objective:
 
 def _find_other_weights(model: keras.Model) -> list[Problem]:
     others = sorted({each.dtype for each in model.trainable_weights if each.dtype != FLOAT32})
-    what = f"the model has weights of {', '.join(others)}"
+    what = f"the model has weights of type {', '.join(others)}"
     return (
         [Problem(what, "devices train in float32, so build the model with the float32 dtype policy")] if others else []
     )

@@ -79,7 +79,7 @@ def prove_equal(first: bytes, first_card: ModelCard, other: bytes, other_card: M
     if not error < _LOSSY:
         raise ConfigError(
             f"model {first_card.name}: {what} changes its output by {error:.0%}, but the limit is {_LOSSY:.0%}; store "
-            "them in a larger type"
+            "the frozen weights in a larger type"
         )
 
 

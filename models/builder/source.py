@@ -49,7 +49,7 @@ def load(source: str, *, compiled: bool = True) -> Any:
     # The function is the user's own, and may raise anything.
     except Exception as error:
         place = traceback.extract_tb(error.__traceback__)[1:2]
-        where = "".join(f" in line {frame.lineno} of {frame.filename}" for frame in place)
+        where = "".join(f" on line {frame.lineno} of {frame.filename}" for frame in place)
         raise ConfigError(f"{source} failed{where}: {reason_of(error)}") from error
 
 

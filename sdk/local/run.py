@@ -361,7 +361,8 @@ async def watch(
                 status = await anext(statuses)
         except TimeoutError:
             raise CommandFailedError(
-                f"no round in {FIRST_ROUND_SECONDS:g} s. See {_relative(fleet.directory.logs / 'coordinator.log')}"
+                f"no round was reported within {FIRST_ROUND_SECONDS:g} s. See "
+                f"{_relative(fleet.directory.logs / 'coordinator.log')}"
             ) from None
         for entry in history_of(status):
             if entry.round > last:

@@ -333,7 +333,7 @@ def volunteers(arrays: dict[str, NDArray[Any]], partitioning: PartitionConfig, r
     parts = {number: _join(entries) for number, entries in training.items() if entries}
     usable = sorted((number for number in parts if len(parts[number]) >= MINIMUM), key=lambda n: -len(parts[n]))
     if not (usable and held):
-        raise ConfigError(f"{len(starts)} recordings are too few for training and validation")
+        raise ConfigError(f"there are too few recordings ({len(starts)}) for training and validation")
     if partitioning.devices > len(usable):
         raise ConfigError(
             f"{partitioning.devices} devices were requested, but only {len(usable)} volunteers have enough recordings. "

@@ -84,7 +84,7 @@ class SimulatedRounds:
         needed = max(settings.quorum_minimum, settings.minimum_cohort * masked)
         if len(seconds) < needed:
             setting = "quorum_minimum" if needed == settings.quorum_minimum else "minimum_cohort"
-            shortage = f"{len(seconds)} of at least {needed} contributors ({setting})"
+            shortage = f"only {len(seconds)} of {needed} required contributors ({setting})"
             reason = "; ".join(filter(None, (shortage, tally(missing))))
             row |= {"outcome": Outcome.ABORTED.value, "reason": reason, "contributors": 0, "bytes_down": 0}
         else:

@@ -136,7 +136,9 @@ def simulate(
             )
         server = {"factory" if ":" in server else "name": server}
     if isinstance(server, type):
-        raise ConfigError(f"server: got a class. Pass an instance, {server.__name__}(), or 'module:{server.__name__}'")
+        raise ConfigError(
+            f"server: expected an instance, got a class. Pass {server.__name__}() or 'module:{server.__name__}'"
+        )
     strategy, optimizer = (None, server) if isinstance(server, Mapping) else (server, None)
     table = {"cohort_cap": max(RoundConfig().cohort_cap, len(devices))} | rounds_table(rounds, settings)
     tables = as_toml({"rounds": table, "optimizer": optimizer, "clips": clips, "patch": patch})

@@ -336,7 +336,7 @@ def check_range(values: Values, limit: int, *, secret: bool = False) -> None:
     """
     if values.size and (int(values.min()) < -limit or int(values.max()) > limit):
         span = "" if secret else f" ({values.min()} to {values.max()})"
-        raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, f"the values{span} go beyond ±{limit}")
+        raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, f"the values{span} exceed the limit of ±{limit}")
 
 
 def check_partial(partial: PartialSum) -> MetaSum:

@@ -112,8 +112,10 @@ def decode_analytics(
 def _decode_comparison(words: Sequence[int], count: int, metric: Metric) -> Comparison | None:
     devices, examples, newer, older, better, worse = words
     largest = examples * _UNIT if metric is Metric.ACCURACY else devices * (_BASE - 1)
-    _require(better + worse <= devices <= count, "the comparison counts more devices than contributed")
-    _require(devices <= examples <= devices * MAX_COMPARED, f"a comparison cannot have {examples} examples")
+    _require(better + worse <= devices <= count, "the comparison counts more devices than there are contributors")
+    _require(
+        devices <= examples <= devices * MAX_COMPARED, f"the comparison's example count ({examples}) is out of range"
+    )
     _require(max(newer, older) <= largest, "the score of a compared version is too large")
     if not devices:
         return None

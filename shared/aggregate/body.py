@@ -134,7 +134,9 @@ def unpack_symbols(packed: Bytes, peak: int, dimension: int) -> Values:
         RemoteProtocolError: OUT_OF_RANGE for a byte that is no symbol, MALFORMED for padding that is not zero.
     """
     if packed.size != packed_size(dimension, peak):
-        raise RemoteProtocolError(RejectReason.WRONG_SHAPE, f"{dimension} values do not pack into {packed.size} bytes")
+        raise RemoteProtocolError(
+            RejectReason.WRONG_SHAPE, f"the packed body has the wrong size ({packed.size} bytes) for {dimension} values"
+        )
     if peak == 0:
         return np.zeros(dimension, dtype=np.int8)
     if peak > _BYTE_PEAK:

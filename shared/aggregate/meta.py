@@ -307,7 +307,9 @@ class MetaLayout:
         most = (n if private.adaptive else 0) + private.slack
         if not -most <= said <= most:
             # The message does not say how far: the value has no noise yet, and errors end in logs and messages.
-            raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, f"the count of clipped updates is beyond ±{most}")
+            raise RemoteProtocolError(
+                RejectReason.OUT_OF_RANGE, f"the count of clipped updates exceeds the limit of ±{most}"
+            )
         return MetaSum(
             count=n,
             weight=n,

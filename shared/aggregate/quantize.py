@@ -67,7 +67,9 @@ class Grid:
     def __post_init__(self) -> None:
         levels(self.bits)
         if not self.sizes or min(self.sizes) < 1 or len(self.sizes) != len(self.clips):
-            raise ValueError(f"a grid needs one clip per nonempty tensor, got {len(self.clips)} for {len(self.sizes)}")
+            raise ValueError(
+                f"a grid needs one clip per nonempty tensor, got {len(self.clips)} clips for {len(self.sizes)} tensors"
+            )
         if self.weight_cap < 1:
             raise ValueError(f"weight_cap must be at least 1, not {self.weight_cap}")
         clips = tuple(float(np.float32(clip)) for clip in self.clips)
@@ -205,7 +207,8 @@ def mean_delta(total: Values, grid: Grid, *, weight: int) -> NDArray[np.float64]
     """
     if total.shape != (grid.dimension,) or weight < 1:
         raise ValueError(
-            f"an average needs {grid.dimension} values and a positive weight, got {total.shape} and {weight}"
+            f"an average needs {grid.dimension} values and a positive weight, got shape {total.shape} and weight "
+            f"{weight}"
         )
     mean = total.astype(np.float64)
     share = weight / grid.weight_cap

@@ -21,7 +21,7 @@ _LASTING: Final = frozenset(
 """Lasting reasons, for which the same devices decline the next round as well."""
 _SHORTAGES: Final = {
     RejectReason.BELOW_MINIMUM: "a site had fewer updates than minimum_cohort",
-    RejectReason.BELOW_OWNERS: "a site had updates of fewer owners than minimum_owners",
+    RejectReason.BELOW_OWNERS: "a site had updates from fewer owners than minimum_owners",
 }
 """Reasons to leave out a whole site, with the setting behind each."""
 
@@ -130,4 +130,4 @@ def why_no_plan(error: RemoteProtocolError) -> str:
         case RejectReason.UNKNOWN_SUITE:
             return f"the coordinator does not support this cipher suite: {error.detail}"
         case _:
-            return f"no plan can be made: {error.detail}. Change cohort_cap or the bits in [clips]"
+            return f"the round cannot be planned: {error.detail}. Change cohort_cap or the bits in [clips]"

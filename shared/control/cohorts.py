@@ -22,7 +22,7 @@ def shortage(site: ShortSite) -> str:
     if site.devices < site.needed:
         has = f"{site.devices} of the {site.needed} devices that secure aggregation needs"
     else:
-        has = f"devices of {site.owners} of the {site.owners_needed} owners that secure aggregation needs"
+        has = f"devices from {site.owners} of the {site.owners_needed} owners that secure aggregation needs"
     reasons = {reason: str(count) for reason, count in site.reasons.items()}
     if site.quarantined:
         unnamed = site.reasons.get("quarantined", 0) - len(site.quarantined)

@@ -131,7 +131,7 @@ def _check_bytes(x: Array, where: str) -> None:
     """Reject bytes that do not look like brightness from 0 to 255, for which the default factor is right."""
     most = int(x.max())
     if 0 < most <= _DARK:
-        message = f"{where}: byte values range from 0 to {most}, but the brightest value is expected to be 255"
+        message = f"{where}: byte values range from 0 to {most}, but the expected range is 0 to 255"
         cure = (
             f"set scale to the factor that maps them to the range 0 to 1 ({1 / most:.6g} if {most} is the brightest "
             "value)"

@@ -235,13 +235,13 @@ class ModelCard:
             raise _malformed("two inputs have the same name")
         for each in self.inputs:
             if each.dtype not in (FLOAT32, INT32):
-                raise _malformed(f"input {each.name!r} has the unsupported dtype {each.dtype!r}")
+                raise _malformed(f"input {each.name!r} has an unsupported dtype ({each.dtype!r})")
             if each.columns and not each.takes_columns(each.columns):
                 raise _malformed(
                     f"input {each.name!r} has {len(each.columns)} columns, which do not match its shape {each.shape}"
                 )
             if each.range and not each.range[0] < each.range[-1]:
-                raise _malformed(f"input {each.name!r} has the invalid range {each.range}")
+                raise _malformed(f"input {each.name!r} has an invalid range {each.range}")
         self._validate_classes()
         if self.kinds and len(self.kinds) != len(self.tensors):
             raise _malformed(f"there are {len(self.kinds)} tensor kinds for {len(self.tensors)} tensors")
@@ -262,7 +262,9 @@ class ModelCard:
             case Task.REGRESSION | Task.RECONSTRUCTION:
                 fits = not self.classes
         if not fits:
-            raise _malformed(f"a {self.task} with output shape {self.output_shape} cannot have {self.classes} classes")
+            raise _malformed(
+                f"a {self.task} model with output shape {self.output_shape} cannot have {self.classes} classes"
+            )
         if self.class_names and len(self.class_names) != self.classes:
             raise _malformed(f"there are {len(self.class_names)} class names for {self.classes} classes")
 

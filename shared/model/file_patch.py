@@ -40,7 +40,10 @@ def make_file_patch(base: bytes, target: bytes) -> bytes:
         ValueError: they differ in length.
     """
     if len(base) != len(target):
-        raise ValueError(f"cannot patch a file of {len(base)} bytes into one of {len(target)} bytes")
+        raise ValueError(
+            f"a patch needs files of the same size, but the base is {len(base)} bytes and the target is {len(target)} "
+            "bytes"
+        )
     words = len(base) // _WORD
     moved = np.frombuffer(target, dtype="<i4", count=words) - np.frombuffer(base, dtype="<i4", count=words)
     zigzag = ((moved << 1) ^ (moved >> 31)).astype("<i4")
@@ -65,7 +68,7 @@ def apply_file_patch(base: bytes | bytearray | memoryview, patch: bytes | bytear
         raise RemoteProtocolError(RejectReason.TRUNCATED, f"the patch is too short ({len(patch)} bytes)")
     magic, start, target = _HEADER.unpack_from(patch)
     if magic != MAGIC:
-        raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, f"the patch has the invalid magic number {magic!r}")
+        raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, f"the patch has an invalid magic number ({magic!r})")
     if hashlib.sha256(base).digest() != start:
         raise RemoteProtocolError(RejectReason.WRONG_MODEL, "the patch was made for a different base file")
     content = decompress(memoryview(patch)[_HEADER.size :], size=len(base))

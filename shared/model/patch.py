@@ -192,7 +192,7 @@ def read_info(patch: bytes | bytearray | memoryview) -> PatchInfo:
         raise RemoteProtocolError(RejectReason.TRUNCATED, f"the patch is too short ({len(patch)} bytes)")
     magic, bits, reserved, tensors, dimension, size, base, target, peak = _HEADER.unpack_from(patch)
     if magic != _MAGIC:
-        raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, f"the patch has the invalid magic number {magic!r}")
+        raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, f"the patch has an invalid magic number ({magic!r})")
     try:
         _check_bits(bits)
     except ValueError as error:

@@ -108,7 +108,9 @@ class WeightTable:
                 than float32, is not aligned, lies outside the file, overlaps another, or shares its name.
         """
         if not 1 <= len(self.tensors) <= limits.MAX_TENSORS:
-            raise RemoteProtocolError(RejectReason.TOO_LARGE, f"a model cannot have {len(self.tensors)} tensors")
+            raise RemoteProtocolError(
+                RejectReason.TOO_LARGE, f"the number of tensors ({len(self.tensors)}) is out of range"
+            )
         if file_bytes > limits.MAX_BLOB:
             raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the model file is too large ({file_bytes} bytes)")
         if self.parameters > limits.MAX_PARAMETERS:
@@ -117,9 +119,9 @@ class WeightTable:
             raise _malformed("two tensors have the same name")
         for slot in self.tensors:
             if slot.dtype != FLOAT32:
-                raise _malformed(f"{slot.name} has the unsupported dtype {slot.dtype}")
+                raise _malformed(f"{slot.name} has an unsupported dtype ({slot.dtype})")
             if not slot.shape or min(slot.shape) < 1:
-                raise _malformed(f"{slot.name} has the invalid shape {slot.shape}")
+                raise _malformed(f"{slot.name} has an invalid shape {slot.shape}")
             if slot.offset < 0 or slot.offset % _ITEM:
                 raise _malformed(f"the offset of {slot.name} ({slot.offset}) is not aligned")
             if slot.end > file_bytes:

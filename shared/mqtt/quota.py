@@ -175,4 +175,4 @@ class QuotaRejections:
 
     def status(self) -> str:
         """Return the number of rejections and the last one, for a status; empty if there was none."""
-        return f"{self._count} rejected; the last at {self._last}" if self._count else ""
+        return f"{self._count} rejected, most recently at {self._last}" if self._count else ""

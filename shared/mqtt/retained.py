@@ -200,7 +200,7 @@ class RetainedMessages:
         try:
             payload = message.payload if isinstance(message.payload, bytes) else message.payload()
         except StorageError as error:
-            _log.warning("%s: not published, because its file is missing: %s", topic, error)
+            _log.warning("%s was not published, because its file is missing: %s", topic, error)
             self._drop(topic, message)
             return
         try:

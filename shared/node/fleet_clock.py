@@ -143,10 +143,9 @@ class FleetClock:
             return ""
         own, fleet = self._own(), self()
         if self._guess:
-            return f"this machine's clock was never set: it says {format_time(own)}; set it, for example with NTP"
+            return f"this machine's clock was never set (it reads {format_time(own)}); set it, for example with NTP"
         side = "ahead of" if own > fleet else "behind"
         return (
-            f"this machine's clock says {format_time(own)}, {format_duration(own - fleet)} {side} the "
-            f"fleet's, which says {format_time(fleet)}: "
-            "set the one that is wrong, for example with NTP (timedatectl set-ntp true)"
+            f"this machine's clock reads {format_time(own)}, {format_duration(own - fleet)} {side} the fleet's "
+            f"({format_time(fleet)}): correct the clock that is wrong, for example with NTP (timedatectl set-ntp true)"
         )

@@ -115,7 +115,7 @@ def check_privacy(plan: Plan) -> None:
     secure = plan.secure if plan.mode is Mode.SECURE else None
     if privacy.mechanism in (Mechanism.SKELLAM, Mechanism.SECURE_CENTRAL) and secure is None:
         # In plain mode gateway and brokers read each update, and its compressed size depends on the data.
-        raise ValueError(f"the mechanism {privacy.mechanism} provides its guarantee only in secure mode")
+        raise ValueError(f"the {privacy.mechanism} mechanism provides its guarantee only in secure mode")
     if (
         privacy.mechanism is Mechanism.SKELLAM
         and secure is not None
@@ -134,7 +134,7 @@ def check_privacy(plan: Plan) -> None:
                 "the matrix mechanism needs a fixed clip, because its noise cancels only between equal scales"
             )
     elif privacy.band != 1:
-        raise ValueError(f"a band of {privacy.band} is not supported by the mechanism {privacy.mechanism}")
+        raise ValueError(f"the {privacy.mechanism} mechanism does not support a band of {privacy.band}")
     least = device_sigma(privacy)[0] or coordinator_sigma(privacy)[0]
     most = {Mechanism.SKELLAM: noise.MOST_SKELLAM, Mechanism.MATRIX: MOST_CORRELATED}.get(
         privacy.mechanism, noise.MOST_SIGMA

@@ -133,7 +133,7 @@ class RejectionLimit(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether to log ``record``; log first how many of the last minute were left out."""
         for (logger, why, sender), window in self._take_ended(record.created):
-            of = f" of {sender}" if sender else ""
+            of = f" from {sender}" if sender else ""
             logging.getLogger(logger).log(
                 window.level, "%d more messages%s were rejected within a minute: %s", window.left_out, of, why
             )

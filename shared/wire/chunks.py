@@ -197,7 +197,9 @@ class Assembler:
         start = chunk.index * self._stride
         expected = min(self._stride, len(self._buffer) - start)
         if chunk.count != self._count or chunk.size != len(self._buffer) or len(chunk.data) != expected:
-            raise RemoteProtocolError(RejectReason.MALFORMED, f"chunk {chunk.index} does not fit its message")
+            raise RemoteProtocolError(
+                RejectReason.MALFORMED, f"chunk {chunk.index} does not match its message's size or chunk count"
+            )
         self._buffer[start : start + expected] = chunk.data
         self._missing.discard(chunk.index)
         if self._missing:

@@ -98,7 +98,7 @@ def unpack(data: bytes | memoryview, *, limit: int) -> Any:
         RemoteProtocolError: `TOO_LARGE` or `MALFORMED`.
     """
     if len(data) > limit:
-        raise RemoteProtocolError(RejectReason.TOO_LARGE, f"{len(data)} bytes exceed the limit of {limit}")
+        raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the data is {len(data)} bytes, but the limit is {limit}")
     try:
         return msgpack.unpackb(
             data,

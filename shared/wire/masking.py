@@ -49,7 +49,7 @@ def suite_of(public_key: bytes) -> int:
     for suite, size in KEY_SIZES.items():
         if len(public_key) == size:
             return suite
-    raise RemoteProtocolError(RejectReason.BAD_BOX, f"no suite uses {len(public_key)}-byte keys")
+    raise RemoteProtocolError(RejectReason.BAD_BOX, f"no cipher suite uses {len(public_key)}-byte keys")
 
 
 def check_key(suite: int, public_key: bytes) -> None:

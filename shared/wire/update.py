@@ -105,7 +105,7 @@ class UpdateExtension:
             RemoteProtocolError: `MALFORMED`: not an update, or of another length.
         """
         if header.fields.kind is not MessageKind.UPDATE or len(header.extension) < EXTENSION_SIZE:
-            raise RemoteProtocolError(RejectReason.MALFORMED, "the header has no complete update extension")
+            raise RemoteProtocolError(RejectReason.MALFORMED, "the header's update extension is missing or incomplete")
         mode, suite, bits, lane_bits, dimension, meta_words, plan, model = _EXTENSION.unpack_from(header.extension)
         size = box_size(suite)
         count, rest = divmod(len(header.extension) - EXTENSION_SIZE, size)

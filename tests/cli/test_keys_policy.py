@@ -74,7 +74,12 @@ def test_the_active_policy_is_not_signed_again(keys: Path, tmp_path: Path, capsy
 
 @pytest.mark.parametrize(
     ("change", "told"),
-    [("same_works=false", "did you mean"), ("modes=open", "open"), ("version=7", "next number"), ("cards=1", "hex")],
+    [
+        ("same_works=false", "did you mean"),
+        ("modes=open", "open"),
+        ("version=7", "numbered automatically"),
+        ("cards=1", "hex"),
+    ],
 )
 def test_a_wrong_setting_changes_nothing(
     keys: Path, capsys: pytest.CaptureFixture[str], change: str, told: str

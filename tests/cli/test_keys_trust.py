@@ -53,7 +53,7 @@ def test_brokers_lists_that_end_soon_are_told_until_they_are_written_again(
     code, answer = call(capsys, "keys", "status", "--dir", keys)
     told = {row["role"]: row["warning"] for row in answer["roles"] if row["warning"]}
     assert (code, answer["soon"]) == (1, True)
-    assert told == dict.fromkeys(("crl-site", "crl-cloud"), "fleetfed keys crl, then bring it to the brokers")
+    assert told == dict.fromkeys(("crl-site", "crl-cloud"), "fleetfed keys crl, then copy the list to the brokers")
     assert call(capsys, "keys", "crl", "--dir", keys)[0] == 0
     assert call(capsys, "keys", "status", "--dir", keys)[0] == 0
 

@@ -27,7 +27,7 @@ MADE: dict[str, Any] = {
 }
 ABORTED: dict[str, Any] = {
     "outcome": "aborted",
-    "reason": "below_minimum: 0 of at least 2 contributors",
+    "reason": "below_minimum: only 0 of 2 required contributors",
     "declined": {"labels": 8},
     "contributors": 0,
     "expected": 8,
@@ -66,7 +66,7 @@ def test_devices_are_left_out_where_their_number_is_not_known(state: str, expect
 
 def test_the_line_of_an_aborted_round_says_why() -> None:
     shown = round.status_line(status(MADE, ABORTED | {"round": 8}, state="waiting", expected=8))
-    assert shown.startswith("waiting: round 8, version 8, 0 of 8 devices; round 8 aborted: 0 of at least 2")
+    assert shown.startswith("waiting: round 8, version 8, 0 of 8 devices; round 8 aborted: only 0 of 2")
     assert "8 declined: labels (8)" in shown
 
 
@@ -75,7 +75,7 @@ def test_equal_aborts_are_told_once(capsys: pytest.CaptureFixture[str]) -> None:
     round._show(full_status("waiting", history), as_json=False)
     shown = capsys.readouterr().out
     assert shown.count("labels (8)") == 1
-    assert "rounds 8 to 10 aborted: 0 of at least 2 contributors; 8 declined: labels (8)" in shown
+    assert "rounds 8 to 10 aborted: only 0 of 2 required contributors; 8 declined: labels (8)" in shown
     assert "look at the labels" in shown
     assert output.HELD_OUT in shown
 

@@ -386,7 +386,7 @@ async def test_a_second_different_update(scene: Scene) -> None:
     await gateway.quiet()
     assert gateway.facts() == scene.before
     assert [answer.reason for answer in gateway.receipts("d-good")] == [None, RejectReason.DUPLICATE]
-    assert gateway.receipts("d-good")[1].detail == "another update of this device was accepted"
+    assert gateway.receipts("d-good")[1].detail == "another update from this device was already accepted"
     assert gateway.rejections.snapshot() == {"duplicate": 1}
 
 

@@ -38,7 +38,7 @@ async def test_both_sides_name_another_format_and_rounds_do_not_wait(tmp_path: P
     async with running(tmp_path, devices=2, without=["d-02"], rounds={"start_when": 1}) as fleet:
         await start_next_version(fleet, "device", "d-02")
         assert "other_format: runs fleetfed-device 9.0.0" in await noted(fleet, Command.FLEET_DEVICES, "devices")
-        theirs = f"{VERSION}') has format {FORMAT}, and FleetFed 9.0.0 uses format {FORMAT + 1}"
+        theirs = f"{VERSION}') has format {FORMAT}, but FleetFed 9.0.0 uses format {FORMAT + 1}"
         await eventually(lambda: theirs in fleet.directory.status("d-02").get("not_ready_reason", ""))
         await fleet.begin(1)
         assert (await fleet.finished(1))["contributors"] == 1

@@ -45,5 +45,5 @@ def test_a_released_format_changes_only_with_the_version(heading: str, current: 
 
 def test_a_card_of_another_format_is_named_whatever_its_fields() -> None:
     current = small_model()[1].format
-    with pytest.raises(RemoteProtocolError, match=f"card has format 1, and FleetFed {VERSION} uses format {current}"):
+    with pytest.raises(RemoteProtocolError, match=f"card has format 1, but FleetFed {VERSION} uses format {current}"):
         ModelCard.decode(msgpack.packb({"format": 1, "name": 7}))

@@ -191,7 +191,7 @@ class Enroller:
             request = REQUEST.open(data)
             if purpose is not None and request.body.purpose is not purpose:
                 raise RemoteProtocolError(
-                    RejectReason.MALFORMED, f"this endpoint does not accept requests to {request.body.purpose}"
+                    RejectReason.MALFORMED, f"this endpoint does not accept {request.body.purpose} requests"
                 )
             key, tls_key = read_request(request.body.tls_request)
             with self._writing():
@@ -398,7 +398,9 @@ class Enroller:
         if not serials or (last is not None and last.version == latest and last.serials == serials):
             return own
         if len(serials) > MAX_REVOKED:
-            raise ConfigError(f"{len(serials)} serials are revoked, but a revocation list holds at most {MAX_REVOKED}")
+            raise ConfigError(
+                f"{len(serials)} serial numbers are revoked, but a revocation list holds at most {MAX_REVOKED}"
+            )
         signer = self.identity.signer(sequence=lambda: self._count("sequence"), randomness=os.urandom)
         needed = tuple(sorted({serial for each in known for serial in each.for_devices}.intersection(serials)))
         body = Revocations(version=latest + 1, serials=serials, for_devices=needed)

@@ -91,9 +91,9 @@ class NewMember:
             raise ConfigError(str(error)) from error
         sited = self.role in (MemberRole.DEVICE, MemberRole.GATEWAY, MemberRole.BRIDGE)
         if sited and self.site == CLOUD_SITE:
-            raise ConfigError(f"{self.id}: a {self.role} needs the site of its gateway; specify --site NAME")
+            raise ConfigError(f"{self.id}: every {self.role} needs the site of its gateway; specify --site NAME")
         if not sited and self.site != CLOUD_SITE:
-            raise ConfigError(f"{self.id}: a {self.role} always belongs to the site {CLOUD_SITE!r}; omit --site")
+            raise ConfigError(f"{self.id}: every {self.role} belongs to the site {CLOUD_SITE!r}; omit --site")
         if self.role is MemberRole.GATEWAY and self.upstream == self.site:
             raise ConfigError(f"{self.id}: a gateway cannot be upstream of itself; set --upstream to another site")
         if self.role is not MemberRole.GATEWAY and self.upstream != CLOUD_SITE:

@@ -63,7 +63,7 @@ def _members(table: TextTable, defaults: dict[str, Any]) -> list[NewMember]:
             raise ConfigError(str(error) if str(error).startswith(place) else f"{place}: {error}") from error
         if member.id in lines:
             raise table.error(
-                line, f"{member.id} already appears in line {lines[member.id]}; change or remove one of them"
+                line, f"{member.id} already appears on line {lines[member.id]}; change or remove one of them"
             )
         lines[member.id] = line
         members.append(member)

@@ -102,7 +102,8 @@ class OnlineTrust:
         if _version(new.targets) < _version(old.targets):
             if not newer:
                 raise tuf.bad(
-                    f"targets {_version(new.targets)} is older than the active version, {_version(old.targets)}"
+                    f"the targets metadata (version {_version(new.targets)}) is older than the active version "
+                    f"({_version(old.targets)})"
                 )
             directory = {path: data for path, data in new.files.items() if path == files.DIRECTORY}
             new = replace(new, targets=old.targets, files={**old.files, **directory})

@@ -118,8 +118,7 @@ class Owners:
         for role, (threshold, count) in zip(OFFLINE, (root, targets), strict=True):
             if not 1 <= threshold <= count:
                 raise ConfigError(
-                    f"{role}: a threshold of {threshold} of {count} keys is invalid; it must be between 1 and the "
-                    "number of keys"
+                    f"{role}: the threshold ({threshold}) must be between 1 and the number of keys ({count})"
                 )
         made = {
             role: [cls._new_key(directory, "offline", f"{role}-{number}") for number in range(1, count + 1)]

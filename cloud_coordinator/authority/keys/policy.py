@@ -71,7 +71,7 @@ def with_settings(policy: Policy, assignments: Iterable[str]) -> Policy:
         if not is_assignment:
             raise ConfigError(f"{assignment}: expected NAME=VALUE, such as minimum_cohort=10, or a single policy file")
         if name == "version":
-            raise ConfigError("version cannot be set: each new policy gets the next number")
+            raise ConfigError("version cannot be set, because policies are numbered automatically")
         if name == "privacy" and text == "none":
             table.pop(name, None)
             continue

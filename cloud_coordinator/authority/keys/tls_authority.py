@@ -166,14 +166,16 @@ def read_request(der: bytes) -> tuple[ClientKey, bytes]:
         key = request.public_key()
         proven = request.is_signature_valid
     except (ValueError, UnsupportedAlgorithm) as error:
-        raise RemoteProtocolError(RejectReason.MALFORMED, f"the TLS request is invalid: {error}") from error
+        raise RemoteProtocolError(RejectReason.MALFORMED, f"the TLS certificate request is invalid: {error}") from error
     if not isinstance(key, ed25519.Ed25519PublicKey) and not (
         isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1)
     ):
-        raise RemoteProtocolError(RejectReason.MALFORMED, "the TLS request is not for an Ed25519 or P-256 key")
+        raise RemoteProtocolError(
+            RejectReason.MALFORMED, "the TLS certificate request is not for an Ed25519 or P-256 key"
+        )
     if not proven:
         raise RemoteProtocolError(
-            RejectReason.BAD_SIGNATURE, "the TLS request is not signed by the key that it contains"
+            RejectReason.BAD_SIGNATURE, "the TLS certificate request is not signed by the key that it contains"
         )
     return key, key.public_bytes(serialization.Encoding.DER, serialization.PublicFormat.SubjectPublicKeyInfo)
 

@@ -62,7 +62,7 @@ def list_status(owners: Owners, keyring: Keyring, live: dict[str, Any] | None, *
         for role in (tuf.Snapshot.type, tuf.Timestamp.type, tuf.DEVICES):
             if role in live.get("expiries", {}):
                 expires = live["expiries"][role]
-                warning = "" if expires - now > WARN_BEFORE[role] else "is the coordinator running?"
+                warning = "" if expires - now > WARN_BEFORE[role] else "check that the coordinator is running"
                 found.append(_row(owners, role, live["versions"][role], expires, now, warning))
         behind = [role for role in OFFLINE if live.get("versions", {}).get(role, 0) < _version(owners, role)]
         if behind:
@@ -97,7 +97,7 @@ def _crl(keyring: Keyring, listener: BrokerPort, now: int) -> RoleStatus:
         expires = x509.earliest_end(path)
     except (OSError, ValueError) as error:
         raise StorageError(f"{path}: {error}; regenerate it with `fleetfed keys crl`") from error
-    warning = "fleetfed keys crl, then bring it to the brokers" if expires - now <= _CRL_WARNING else ""
+    warning = "fleetfed keys crl, then copy the list to the brokers" if expires - now <= _CRL_WARNING else ""
     return RoleStatus(
         role=f"crl-{listener}",
         version=0,

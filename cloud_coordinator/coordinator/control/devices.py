@@ -63,7 +63,7 @@ def member_notes(*, contested: int, clock_offset: int, now: int) -> list[str]:
     """Return notes for operators about a device or gateway; the arguments are fields of `DeviceSummary`."""
     found = []
     if _is_contested(contested, now):
-        found.append("two programs use this identity")
+        found.append("two processes use this identity")
     if abs(clock_offset) >= _CLOCK:
         found.append(f"clock {format_duration(clock_offset)} {'ahead' if clock_offset > 0 else 'behind'}")
     return found

@@ -69,7 +69,7 @@ class KeyCommands:
         if size > self.largest_retained:
             raise CommandError(
                 RejectReason.TOO_LARGE.value,
-                f"{what} needs {size} bytes, but [broker] profile and chunk_kib allow a retained message of "
+                f"{what} needs {size} bytes, but [broker] profile and chunk_kib limit a retained message to "
                 f"{self.largest_retained:.0f} bytes. Nothing has changed.",
             )
 

@@ -44,7 +44,7 @@ class QuarantineCommands:
         if len(quarantined) >= limits.MAX_QUARANTINED:
             raise CommandError(
                 "quarantine_full",
-                f"{len(quarantined)} devices are quarantined, which is the limit. Revoke and unquarantine some.",
+                f"the quarantine list is full ({len(quarantined)} devices). Revoke and unquarantine some of them.",
             )
 
         def apply() -> Quarantined:

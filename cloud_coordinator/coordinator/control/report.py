@@ -22,8 +22,8 @@ MAX_ROWS: Final = 500
 """Maximum number of rows in one page of a list."""
 
 NO_HELPER: Final = (
-    "no helper with a key that is of the rounds' suite and lasts until the round ends; start `fleetfed-helper run`, or "
-    "set seed_holders = 1"
+    "no helper has a key that matches the rounds' suite and is valid until the round ends; start "
+    "`fleetfed-helper run`, or set seed_holders = 1"
 )
 """The message for operators while rounds wait for the helper."""
 
@@ -43,8 +43,8 @@ def how_to_continue(machine: CoordinatorMachine) -> str:
     if machine.run.desired_state is not DesiredState.PAUSE:
         return ""
     if 0 < machine.run.config.rounds <= machine.made:
-        return "all rounds of this run are made: `fleetfed round start` begins new ones"
-    return "`fleetfed round resume` continues with the same settings, `fleetfed round start` with others"
+        return "all rounds of this run are complete: `fleetfed round start` starts a new run"
+    return "`fleetfed round resume` continues with the same settings, and `fleetfed round start` applies new ones"
 
 
 def what_is_missing(machine: CoordinatorMachine, fleet: KnownFleet) -> str:
@@ -59,9 +59,9 @@ def what_is_missing(machine: CoordinatorMachine, fleet: KnownFleet) -> str:
     if ready >= needed:
         return ""
     wanted = settings.start_when
-    why = f"start_when = {wanted}" + (f", less {wanted - needed} revoked or away" if needed < wanted else "")
+    why = f"start_when = {wanted}" + (f", minus {wanted - needed} revoked or absent" if needed < wanted else "")
     if needed == settings.quorum_minimum != wanted:
-        why = f"a version needs as many: quorum_minimum = {needed}"
+        why = f"a version needs quorum_minimum = {needed}"
     problems = aborts.tally(fleet.problems())
     not_ready = f"; not ready: {problems}, see `fleetfed fleet devices`" if problems else ""
     return f"devices: {ready} of {needed} are ready or asleep ({why}){not_ready}"

@@ -87,7 +87,7 @@ class MatrixState:
                 # The old format has floats on another grid. The noise starts without a history, which costs no privacy.
                 return cls(mechanism="")
             if version != _FORMAT:
-                raise StorageError(f"the stored noise state has the unknown format version {version}")
+                raise StorageError(f"the stored noise state has an unknown format version ({version})")
             history: list[Any] = [np.frombuffer(vector, dtype="<i4").astype(np.int32) for vector in vectors]
         except (ValueError, TypeError) as error:
             raise StorageError(f"the stored noise state is corrupt: {error}") from error

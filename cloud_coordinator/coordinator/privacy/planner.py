@@ -177,7 +177,7 @@ def warnings(config: PrivacyConfig, privacy: Privacy, fleet: PlannedFleet) -> li
     found = []
     least = fleet.devices**-_OWNERS
     if config.delta > least:
-        found.append(f"delta {config.delta:g} is more than {least:.1e}, devices to the power of -1.1")
+        found.append(f"delta {config.delta:g} exceeds {least:.1e}, which is the number of devices to the power of -1.1")
     mean = fleet.rounds * fleet.cohort / fleet.devices
     if privacy.max_participations < mean:
         found.append(
@@ -186,11 +186,11 @@ def warnings(config: PrivacyConfig, privacy: Privacy, fleet: PlannedFleet) -> li
         )
     if privacy.min_separation > max(fleet.devices // fleet.cohort, 1):
         found.append(
-            f"{fleet.devices} devices that rest {privacy.min_separation - 1} rounds cannot fill cohorts of "
-            f"{fleet.cohort}"
+            f"{fleet.devices} devices cannot fill cohorts of {fleet.cohort} if each must skip "
+            f"{privacy.min_separation - 1} rounds after it takes part"
         )
     if privacy.epsilon > 10:
-        found.append(f"epsilon {privacy.epsilon:.3g} is a bound of little meaning")
+        found.append(f"epsilon {privacy.epsilon:.3g} is too large to be a meaningful guarantee")
     return found
 
 

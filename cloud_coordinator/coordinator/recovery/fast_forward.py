@@ -35,8 +35,8 @@ from fleetfed.shared.wire.messages import Manifest, Outcome, Plan, RoundEnd
 _log = logging.getLogger(__name__)
 
 PAUSED: Final = (
-    "the database was older than the fleet. Quarantines, release holds and round settings since its backup are lost: "
-    "check `fleetfed fleet quarantine` and `fleetfed release list`, then run `fleetfed round start`"
+    "the database was older than the fleet. Changes to quarantines, release holds and round settings since the backup "
+    "are lost: check `fleetfed fleet quarantine` and `fleetfed release list`, then run `fleetfed round start`"
 )
 """Why rounds are paused after a catch-up."""
 
@@ -154,8 +154,8 @@ class Adoption:
             self.guard.restart(record)
             self.executor.handle(events.ModelStored(record.version))
             text = (
-                f"the fleet is at version {version}, and the database was at version {before}: "
-                f"continuing from the file {record.sha256.hex()[:12]} as version {record.version}"
+                f"the fleet is at version {version}, but the database was at version {before}: continuing from the "
+                f"file {record.sha256.hex()[:12]} as version {record.version}"
             )
             return self._record(text, from_version=before, fleet_version=version, version=record.version)
 

@@ -51,4 +51,7 @@ def cohort_warning(cohort: int) -> str:
     """Return the warning about a cohort that `cohort_for` has lowered; empty for the default cohort."""
     if cohort >= MINIMUM_COHORT:
         return ""
-    return f"Warning: the policy allows sums of only {cohort} devices; with larger sites it demands {MINIMUM_COHORT}"
+    return (
+        f"Warning: the policy allows sums of only {cohort} devices; with larger sites, the minimum would be "
+        f"{MINIMUM_COHORT}"
+    )

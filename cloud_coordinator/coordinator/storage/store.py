@@ -102,8 +102,8 @@ def _claim_postgresql(connection: Any, _record: Any) -> None:
     if not free:
         connection.close()
         raise StorageError(
-            "another coordinator uses this database, here or on another machine. Stop it first. If its machine has "
-            "crashed, the lock expires within a minute."
+            "another coordinator is using this database, here or on another machine. Stop it first. If its machine "
+            "has crashed, the lock expires within a minute."
         )
 
 
@@ -195,8 +195,8 @@ class CoordinatorStore:
             self.put_document(_SCHEMA_KEY, str(tables.SCHEMA).encode())
         elif found != str(tables.SCHEMA).encode():
             raise StorageError(
-                f"database {self._engine.url!r} has schema {found.decode(errors='replace')}, "
-                f"but this program uses {tables.SCHEMA}: start the version of FleetFed that wrote it"
+                f"database {self._engine.url!r} has schema {found.decode(errors='replace')}, but this version uses "
+                f"schema {tables.SCHEMA}; run the version of FleetFed that wrote it"
             )
 
     def close(self) -> None:
@@ -238,7 +238,7 @@ class CoordinatorStore:
             self._wipe_due = False
             if not self.wipe():
                 _log.warning(
-                    "another program reads the database, so the write-ahead log still holds the secret of the "
+                    "another program is reading the database, so the write-ahead log still holds the secret of the "
                     "finished round. Close that program. The log is emptied when the next round ends, or at the next "
                     "start."
                 )

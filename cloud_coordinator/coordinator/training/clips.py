@@ -74,7 +74,9 @@ def first_clips(
         ValueError: The sizes do not fit the weights, or these are not finite.
     """
     if weights.shape != (sum(sizes),) or not np.isfinite(weights).all():
-        raise ValueError(f"expected finite weights for tensors of sizes {tuple(sizes)}, got the shape {weights.shape}")
+        raise ValueError(
+            f"expected finite weights for tensors of sizes {tuple(sizes)}, got an array of shape {weights.shape}"
+        )
     rms, at = [], 0
     for size in sizes:
         part = weights[at : at + size].astype(np.float64)

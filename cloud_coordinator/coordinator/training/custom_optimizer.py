@@ -42,7 +42,9 @@ class CustomOptimizer:
         except (Exception, SystemExit) as error:
             raise ConfigError(f"{name} failed: {type(error).__name__}: {error}") from error
         if step.shape != mean.shape or not np.isfinite(step).all():
-            raise ConfigError(f"{name} must return {mean.size} finite numbers, but it returned the shape {step.shape}")
+            raise ConfigError(
+                f"{name} must return {mean.size} finite numbers, but it returned an array of shape {step.shape}"
+            )
         return step
 
     def state(self) -> bytes:

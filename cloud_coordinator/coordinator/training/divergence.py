@@ -135,12 +135,12 @@ def judge(standing: Standing, quality: Quality) -> DivergenceVerdict:
         return DivergenceVerdict(standing, f"the loss on {quality.on.value} is not finite")
     if standing.recent and loss > _EXPLODES * usual:
         return DivergenceVerdict(
-            standing, f"the loss on {quality.on.value} is {loss:.3g}, and was never above {usual:.3g}"
+            standing, f"the loss on {quality.on.value} is {loss:.3g}, but it had never exceeded {usual:.3g} before"
         )
     accuracy = quality.accuracy or 0.0
     low = quality.accuracy is not None and _is_low(standing, quality, accuracy)
     if low and (standing.level - accuracy > _BEYOND * standing.largest_fall or standing.low + 1 >= LOW):
-        fall = f"fell to {accuracy:.3f}, where the model had held {standing.level:.3f}"
+        fall = f"fell to {accuracy:.3f} from a stable level of {standing.level:.3f}"
         return DivergenceVerdict(standing, f"the accuracy on {quality.on.value} {fall}")
     recent = (*standing.recent, VersionScore(version=quality.version, accuracy=accuracy))[-SPAN:]
     held = min(each.accuracy for each in recent)

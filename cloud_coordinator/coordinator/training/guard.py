@@ -267,7 +267,7 @@ class DivergenceGuard:
         values: dict[str, str],
         round: int,
     ) -> Judgment:
-        now = f"Version {self._versions.recent[0].version} stays"
+        now = f"Version {self._versions.recent[0].version} remains the latest"
         if restored is not None:
             now = f"Version {restored.source} is published again, as version {restored.version}"
         again = f" for the {_ordinal(state.stops + 1)} time in a row" if state.stops else ""
@@ -302,22 +302,24 @@ def _blame_settings(names: Sequence[str], before: Settings, now: Settings) -> st
     local = [name for name in names if name.startswith("optimizer.")]
     if local:
         return (
-            f"Suspected: {found}. Correct coordinator.toml, restart the coordinator, then run `fleetfed round resume`"
+            f"Suspected cause: {found}. Correct coordinator.toml, restart the coordinator, then run "
+            "`fleetfed round resume`"
         )
     back = " ".join(f"--set {name}={before[name]}" for name in names)
     return (
-        f"Suspected: {found}. Continue with `fleetfed round start {back}`; `fleetfed round resume` tries the same again"
+        f"Suspected cause: {found}. Continue with `fleetfed round start {back}`, or retry the same settings with "
+        "`fleetfed round resume`"
     )
 
 
 def _blame_devices(longest: Mapping[str, float]) -> str:
     if longest:
         found = ", ".join(
-            f"{name} (its update was {times:.0f} times as long as usual)" for name, times in longest.items()
+            f"{name} (the norm of its update was {times:.0f} times the usual)" for name, times in longest.items()
         )
         first = next(iter(longest))
         return (
-            f"Suspected: {found}. To continue without it, run `fleetfed fleet quarantine {first}`, then "
+            f"Suspected cause: {found}. To continue without it, run `fleetfed fleet quarantine {first}`, then "
             "`fleetfed round resume`"
         )
     return (

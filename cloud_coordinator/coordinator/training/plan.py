@@ -95,12 +95,12 @@ def make_plan(
     """
     if card.signatures == INFERENCE:
         raise ConfigError(
-            f"the file of {card.name} supports only inference. To train, publish the model that it was exported from."
+            f"the model file of {card.name} supports only inference. To train, publish the original model."
         )
     if config.training.clip_norm and card.signatures and not card.clips:
         raise ConfigError(
-            f"training.clip_norm: the file of {card.name} cannot clip gradients. Build it with `fleetfed model build "
-            "--clip`, or set training.clip_norm = 0."
+            f"training.clip_norm: the model file of {card.name} cannot clip gradients. Build it with "
+            "`fleetfed model build --clip`, or set training.clip_norm = 0."
         )
     if card.metric is Metric.ACCURACY and config.target > 1:
         raise ConfigError(

@@ -165,8 +165,8 @@ class Versions:
         if not (policy.allows_change_to if changes else policy.allows_card)(card.digest):
             raise ConfigError(
                 f"the fleet's policy does not allow the architecture of model {name}, so devices would reject it. An "
-                "export counts as another architecture. The owners allow its .tflite with `fleetfed keys policy "
-                "allow-model FILE --config operator.toml`"
+                "exported model counts as a different architecture. The owners can allow its .tflite with "
+                "`fleetfed keys policy allow-model FILE --config operator.toml`"
             )
 
     def of_fleet(self, source: SourceModel, parent: int, now: int) -> VersionRecord:
@@ -207,7 +207,7 @@ class Versions:
         if needed > largest:
             raise ConfigError(
                 f"model {source.card.name} is too large for the broker: its manifest can grow to {needed} bytes, and "
-                f"[broker] profile and chunk_kib allow {largest:.0f}. Use a smaller model or another broker"
+                f"[broker] profile and chunk_kib allow only {largest:.0f}. Use a smaller model or another broker"
             )
         file, card_name, *_ = self._blobs.put(source.file, source.encoded_card, full.data, card.data)
         return VersionRecord(
@@ -406,8 +406,8 @@ def read_model(file: Path, card: Path) -> SourceModel:
     Raises:
         ConfigError: One is missing, too large, or does not fit the other.
     """
-    content = _read(file, limits.MAX_BLOB, "the .tflite that `fleetfed model build` made")
-    encoded = _read(card, limits.MAX_MANIFEST, "the card that `fleetfed model build` made")
+    content = _read(file, limits.MAX_BLOB, "the .tflite file created by `fleetfed model build`")
+    encoded = _read(card, limits.MAX_MANIFEST, "the card created by `fleetfed model build`")
     try:
         parsed = ModelCard.decode(encoded)
         parsed.check_file(content)
@@ -415,7 +415,7 @@ def read_model(file: Path, card: Path) -> SourceModel:
         raise ConfigError(f"{card}: {error}. Build the model again.") from error
     patch_file = file.with_suffix(".patch")
     patch = (
-        _read(patch_file, limits.MAX_BLOB, "the patch that `fleetfed model export` made")
+        _read(patch_file, limits.MAX_BLOB, "the patch created by `fleetfed model export`")
         if patch_file.exists()
         else b""
     )

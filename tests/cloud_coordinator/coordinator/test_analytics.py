@@ -91,7 +91,7 @@ async def test_devices_overrule_the_validation_set(tmp_path: Path) -> None:
         seen.append((*named(world), world.plan()[0].analytics is not None))
     assert seen == [(1, False), (3, True), (1, False)]
     latest = (await world.ask(Command.RELEASE_LIST)).result["releases"][0]
-    assert (latest["state"], latest["reason"]) == ("worse", "worse on 3 of 3 devices: accuracy 0.7 after 0.9")
+    assert (latest["state"], latest["reason"]) == ("worse", "worse on 3 of 3 devices: accuracy 0.7, previously 0.9")
     await world.close()
 
 

@@ -122,7 +122,7 @@ def test_a_database_that_is_older_than_the_fleet_is_noticed() -> None:
         fleet.update_device_count(f"g-{number}", replace(device_count("north"), model_version=version))
     # One gateway alone may say what it likes.
     assert fleet.newer_database(10) == ""
-    assert "have version 10 of the model, and the latest here is 1" in fleet.newer_database(1)
+    assert "have version 10 of the model, but the coordinator's latest is 1" in fleet.newer_database(1)
 
 
 def test_two_gateways_that_take_turns_with_one_identity_are_noticed() -> None:

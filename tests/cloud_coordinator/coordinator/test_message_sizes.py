@@ -53,7 +53,7 @@ async def test_a_model_whose_manifest_may_not_fit_is_rejected(
 async def test_a_document_that_cannot_be_retained_is_rejected(world: World, command: Command, name: str) -> None:
     await restart_with(world, Profile.AZURE_EVENT_GRID)
     response = await world.ask(command, lifetime=60_000, **{name: os.urandom(64_100)})
-    assert (response.error, "allow a retained message of 64000" in response.detail) == ("too_large", True)
+    assert (response.error, "limit a retained message to 64000" in response.detail) == ("too_large", True)
 
 
 async def test_a_response_that_does_not_fit_becomes_an_error(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

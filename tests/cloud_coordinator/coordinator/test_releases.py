@@ -67,7 +67,7 @@ def test_a_release_that_devices_hold_back_is_rolled_back() -> None:
     assert [each.version for each in back.named] == [1]
     worse = back.last(ReleaseStage.WORSE)
     assert worse is not None
-    assert worse.reason == "5 of 20 devices hold it back: model_worse (5)"
+    assert worse.reason == "5 of 20 devices are holding it back: model_worse (5)"
     assert not back.is_worse(score(0.9), 0.02), "a withdrawn release is no measure for later ones"
 
 

@@ -274,7 +274,7 @@ async def test_a_clock_behind_the_own_certificate_is_told(
     async with running(config):
         status = config.state / "status.json"
         await eventually(status.exists)
-        assert "clock was never set: it says 2001-09-09" in json.loads(status.read_bytes())["clock"]
+        assert "clock was never set (it reads 2001-09-09" in json.loads(status.read_bytes())["clock"]
         assert caplog.text.count("clock was never set") == 1
 
 

@@ -371,7 +371,7 @@ def test_too_few_contributors_abort_the_round_and_the_next_waits_longer_each_tim
     for number in range(1, 5):
         done = driver.feed(proposal("a", "x"), reveal("a", 1))
         (abort,) = [each for each in done if isinstance(each, events.StoreAbort)]
-        assert abort == events.StoreAbort(number, "below_minimum: 1 of at least 2 contributors")
+        assert abort == events.StoreAbort(number, "below_minimum: only 1 of 2 required contributors")
         deadline = driver.machine.next_deadline()
         assert deadline is not None
         waits.append(deadline - driver.now)

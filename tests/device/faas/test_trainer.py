@@ -105,7 +105,7 @@ def test_the_end_of_a_round_does_not_wait_for_the_function(server: FunctionServe
 
 
 def test_problems_with_the_data_keep_their_labels(server: FunctionServer) -> None:
-    with pytest.raises(DataError, match=r"in the function: .*d-02\.npz") as missing:
+    with pytest.raises(DataError, match=r"the function reported: .*d-02\.npz") as missing:
         remote(server, "d-02").prepare(MODEL.card)
     assert missing.value.problem is DataProblem.MISSING
     with pytest.raises(TrainingDeclinedError) as few:

@@ -134,7 +134,7 @@ def test_a_much_worse_version_is_held_back_until_a_good_one_comes(tmp_path: Path
     harness.offer(7, with_weights(weights))
     state = harness.offer(8, DIGITS.data)
     assert (state.version, state.held_back) == (7, HeldBack.WORSE)
-    assert "of this device's examples, where version 7 has" in state.detail
+    assert "of this device's examples, but version 7 scores" in state.detail
     assert harness.about["version"] == 7
     assert harness.offer(9, with_weights(weights * np.float32(1.01))) == ReleaseState(9)
     assert harness.about["version"] == 9

@@ -58,7 +58,7 @@ def test_a_person_reads_what_there_is(tmp_path: Path, caplog: pytest.LogCaptureF
         assert data.describe(CARD).splitlines() == [
             "10 training and 0 holdout examples of 8 x 8 x 1 values (float32)",
             "classes    3: 10 (examples of 1 of 10 classes)",
-            "values     0.5 to 0.5; the model is made for 0 to 1 (brightness)",
+            "values     0.5 to 0.5; the model expects 0 to 1 (brightness)",
             "columns    'p0', 'p1', 'p2', 'p3', 'p4', 'p5' and 58 more",
             "note       line 12 is incomplete and was skipped",
         ]
@@ -86,7 +86,7 @@ def test_numbers_to_learn_and_several_inputs_are_described_too(tmp_path: Path) -
         "2 training and 1 holdout examples of 2 x 2 values (image, float64) and 1 values (place, int64)",
         "targets    -2 to 7, 1 for each example",
         "values     image: 1 to 1",
-        "values     place: 2 to 2; the model is made for 0 to 9",
+        "values     place: 2 to 2; the model expects 0 to 9",
     ]
 
 

@@ -171,7 +171,7 @@ def test_wrong_arguments_and_sources_are_explained(tmp_path):
         ({"name": "Big Model"}, "model name"),
         ({"name": "x" * 49}, "model name"),
         ({"batch": 0}, "batch must be between 1 and 4096, not 0"),
-        ({"class_names": ["one"]}, "1 class names for 3 classes"),
+        ({"class_names": ["one"]}, "expected 3 class names, got 1"),
         ({"class_names": ["1", "2", "3"]}, "class 0 cannot be named '1', which is the index of another class"),
     ):
         with pytest.raises(ConfigError, match=message):

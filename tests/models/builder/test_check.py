@@ -102,7 +102,7 @@ def test_everything_is_said_at_once(problems):
         ("restless", "random numbers during inference"),
         ("two", "2 outputs"),
         ("whitened", "layer .*whitened uses Cholesky, which devices cannot compute.*move it into preprocessing"),
-        ("precise", "weights of float64"),
+        ("precise", "weights of type float64"),
         ("stateful", "stateful=False"),
         ("own_step", "custom train_step.*--loss mse"),
         ("text", "cannot compute.*move it into preprocessing"),

@@ -66,9 +66,12 @@ def test_an_aborted_round_has_all_columns_and_its_reason() -> None:
         1, quorum_minimum=6, pace=lambda device, number: None if (device, number) == ("d-02", 1) else 2
     ).history
     assert [tuple(row) for row in history] == [COLUMNS] * 2
-    assert [row["reason"] for row in history] == ["5 of at least 6 contributors (quorum_minimum); silent (1)", None]
+    assert [row["reason"] for row in history] == [
+        "only 5 of 6 required contributors (quorum_minimum); silent (1)",
+        None,
+    ]
     masked = run(1, mode="secure", minimum_cohort=6, pace=lambda device, _: None if device == "d-02" else 2, stop=bool)
-    assert "5 of at least 6 contributors (minimum_cohort)" in masked.history[0]["reason"]
+    assert "only 5 of 6 required contributors (minimum_cohort)" in masked.history[0]["reason"]
     with pytest.warns(UserWarning, match=r"10 aborted rounds in a row: .* labels \(6\)"):
         run(labels={"ward": "3"})
 

@@ -15,7 +15,7 @@ def row(**changes: Any) -> RoundRow:
     known = {
         "round": 12,
         "outcome": "aborted",
-        "reason": "below_minimum: 0 of at least 2 contributors",
+        "reason": "below_minimum: only 0 of 2 required contributors",
         "committed": 0,
         "declined": {"labels": 8},
         "expected": 8,
@@ -26,7 +26,7 @@ def row(**changes: Any) -> RoundRow:
 def test_every_reason_comes_with_its_count() -> None:
     found = explain(row(declined={"busy": 1, "labels": 8}, rejected={"late": 2}, excluded={"revoked": 1}, expected=13))
     assert found == (
-        "0 of at least 2 contributors; 9 declined: labels (8), busy (1); 2 rejected by gateways: late (2); "
+        "only 0 of 2 required contributors; 9 declined: labels (8), busy (1); 2 rejected by gateways: late (2); "
         "1 left out: revoked (1); 3 did not answer"
     )
 
@@ -73,4 +73,4 @@ def test_rounds_pause_where_every_device_declines_for_good(
 ) -> None:
     history = [row() for _ in range(9)] + [row(**changes)]
     why = lasting_failure(history, failures=failures)
-    assert why.startswith("10 rounds in a row were aborted: 0 of at least 2 contributors") if pauses else why == ""
+    assert why.startswith("10 rounds in a row were aborted: only 0 of 2 required contributors") if pauses else why == ""

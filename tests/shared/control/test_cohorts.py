@@ -24,7 +24,7 @@ def test_many_quarantined_devices_are_counted() -> None:
 
 def test_owners_are_counted_where_they_are_what_a_site_lacks() -> None:
     alike = ShortSite(site="north", devices=5, needed=5, owners=1, owners_needed=2)
-    assert "has devices of 1 of the 2 owners that secure aggregation needs" in shortage(alike)
+    assert "has devices from 1 of the 2 owners that secure aggregation needs" in shortage(alike)
     assert "--minimum-owners 1" in remedy(alike)
 
 

@@ -50,7 +50,7 @@ GRAVITY = np.random.default_rng(3).normal(0, 0.3, (50, 4)) + np.array([0, 0, 1, 
         (
             (PIXELS // 16).astype(np.uint8),
             (0, 1),
-            "byte values range from 0 to 15, but the brightest .*; set scale .*0.0666667",
+            "byte values range from 0 to 15, but the expected range .*; set scale .*0.0666667",
         ),
         ((PIXELS // 16).astype(np.uint8), (), None),
         (

@@ -48,7 +48,7 @@ def test_devices_apply_it_like_any_patch() -> None:
 
 
 def test_files_of_two_lengths_have_no_patch() -> None:
-    with pytest.raises(ValueError, match="8 bytes into one of 9"):
+    with pytest.raises(ValueError, match="the base is 8 bytes and the target is 9 bytes"):
         make_file_patch(bytes(8), bytes(9))
 
 

@@ -34,7 +34,7 @@ def test_every_mode_has_a_reason() -> None:
 @pytest.mark.parametrize(
     ("reason", "step", "expected"),
     [
-        ("below_minimum: 1 of at least 2 contributors", False, ("below_minimum", Failure.DROPOUT)),
+        ("below_minimum: only 1 of 2 required contributors", False, ("below_minimum", Failure.DROPOUT)),
         ("enough for today", False, ("operator", Failure.NONE)),
         ("late night", False, ("operator", Failure.NONE)),
         ("the round's sum cannot be applied: nan", True, ("step", Failure.DIVERGENCE)),

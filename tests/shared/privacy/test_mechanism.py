@@ -228,7 +228,7 @@ def test_without_an_adapting_clip_devices_say_nothing_of_theirs() -> None:
     ring = ring_of(privacy())
     assert ring.meta.encode_private(beyond=True).tolist() == [1, 0]
     assert ring.meta.decode(ring.meta.encode_private(beyond=True), count=1).beyond is None
-    with pytest.raises(RemoteProtocolError, match="beyond"):
+    with pytest.raises(RemoteProtocolError, match="the limit of ±"):
         ring.meta.decode(ring.meta.shift(1, 1), count=1)
     with pytest.raises(RemoteProtocolError, match="the sum counts"):
         ring.meta.decode(ring.meta.shift(2, 0), count=1)
@@ -236,7 +236,7 @@ def test_without_an_adapting_clip_devices_say_nothing_of_theirs() -> None:
 
 def test_a_claim_beyond_what_the_noise_explains_is_rejected() -> None:
     ring = ring_of(privacy(flag_noise=3.0))
-    with pytest.raises(RemoteProtocolError, match="beyond"):
+    with pytest.raises(RemoteProtocolError, match="the limit of ±"):
         ring.meta.decode(ring.meta.shift(5, 6), count=5)
     assert ring.meta.decode(ring.meta.shift(5, -5), count=5).beyond == 0.0
 

@@ -105,7 +105,7 @@ def test_the_first_rejections_are_logged_and_the_rest_counted_once_a_minute(limi
         say(f"rejected {number}", at=100, reason="late", device="d-1")
     assert limited.texts == [f"rejected {number}" for number in range(10)]
     say("round 7 is over", at=161)
-    assert limited.texts[10:] == ["990 more messages of d-1 were rejected within a minute: late", "round 7 is over"]
+    assert limited.texts[10:] == ["990 more messages from d-1 were rejected within a minute: late", "round 7 is over"]
 
 
 def test_one_member_does_not_hide_what_another_is_rejected_for(limited: Lines) -> None:

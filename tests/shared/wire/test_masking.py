@@ -16,7 +16,7 @@ def test_a_commit_may_exclude_two_or_one_in_twenty(proposed: int, most: int) -> 
 
 def test_the_length_of_a_key_identifies_its_suite() -> None:
     assert [suite_of(bytes(size)) for size in KEY_SIZES.values()] == list(KEY_SIZES)
-    with pytest.raises(RemoteProtocolError, match="no suite uses 33-byte keys"):
+    with pytest.raises(RemoteProtocolError, match="no cipher suite uses 33-byte keys"):
         suite_of(bytes(33))
 
 

@@ -266,5 +266,5 @@ def test_a_site_has_one_bridge(keyring: Keyring) -> None:
     bridged(keyring)
     with pytest.raises(ConfigError, match="site north already has the bridge b-north"):
         keyring.issue([NewMember(id="b-2", role=MemberRole.BRIDGE, site="north")], now=unix_ms())
-    with pytest.raises(ConfigError, match="a bridge needs the site"):
+    with pytest.raises(ConfigError, match="every bridge needs the site"):
         keyring.issue([NewMember(id="b-2", role=MemberRole.BRIDGE)], now=unix_ms())

@@ -58,7 +58,7 @@ def test_days_and_hosts(tmp_path: Path) -> None:
         ("id,role\n,device\n", "line 2: the id is missing"),
         ("id,role,days\nd-1,device,soon\n", "line 2, column 'days': 'soon' is not a number of days"),
         ("id,role,site\nD-1,device,north\n", "line 2: id 'D-1' is invalid: use 1 to 48 of the characters a-z"),
-        (LIST + "d-1,device,south\n", "line 4: d-1 already appears in line 2"),
+        (LIST + "d-1,device,south\n", "line 4: d-1 already appears on line 2"),
         ("PK\x03\x04\x14", "save it as CSV"),
     ],
 )

@@ -123,7 +123,9 @@ def test_the_enrollment_services_word_joins_beside_newer_targets_than_it_knows(
     mine.sign()
     coordinator = online(keyring, tmp_path)
     coordinator.offer(mine.bundle(), now=NOW)
-    with pytest.raises(RemoteProtocolError, match="targets 2 is older than the active version, 3"):
+    with pytest.raises(
+        RemoteProtocolError, match=r"targets metadata \(version 2\) is older than the active version \(3\)"
+    ):
         coordinator.offer(codec.encode(known), now=NOW)
     word, data = devices(1, NOW + 7 * DAY, Directory(revocations=9))
     tuf.sign(word, SigningKey.load(keyring.identity_directory("enroll") / "signing.key"))

@@ -38,7 +38,7 @@ def test_a_renewal_is_asked_for_in_time_and_no_sooner(keyring: Keyring, role: st
 def test_a_coordinator_that_stopped_signing_is_noticed(keyring: Keyring, tmp_path: Path) -> None:
     live = published(keyring, tmp_path)
     assert warnings_of(keyring, live) == {}
-    assert warnings_of(keyring, live, now=NOW + DAY) == {"timestamp": "is the coordinator running?"}
+    assert warnings_of(keyring, live, now=NOW + DAY) == {"timestamp": "check that the coordinator is running"}
 
 
 def test_what_the_coordinator_lacks_must_be_published(keyring: Keyring, tmp_path: Path) -> None:

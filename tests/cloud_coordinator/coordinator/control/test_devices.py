@@ -55,7 +55,7 @@ def test_devices_in_trouble_come_first_and_say_what_it_is() -> None:
     found = ask()
     assert names(found)[-2:] == ["a-well", "z-far"]
     assert {row.id: list(row.notes) for row in found.devices if row.notes} == {
-        "d-shared": ["two programs use this identity"],
+        "d-shared": ["two processes use this identity"],
         "e-late-clock": ["clock 93 s behind"],
         "f-aside": ["quarantined"],
         "g-no-data": ["not ready: data_missing", "download: 35 %"],

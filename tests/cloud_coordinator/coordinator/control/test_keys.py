@@ -59,7 +59,7 @@ async def test_rounds_for_all_devices_go_on_without_one_that_is_revoked_also_aft
     await world.hear("north", Verb.DEVICE_COUNT, north.device_count(now=world.clock.now, ready=1, devices=2))
     await world.pass_time(1_000)
     published, _ = world.opened(Status, world.sent.retained[world.topics.broadcast(Broadcast.STATUS)])
-    assert published.waiting_for == "devices: 1 of 2 are ready or asleep (start_when = 3, less 1 revoked or away)"
+    assert published.waiting_for == "devices: 1 of 2 are ready or asleep (start_when = 3, minus 1 revoked or absent)"
     assert status_line(published).endswith(f"; waiting for {published.waiting_for}")
     await world.join(ScriptedGateway(world.fleet, "north", left))
     assert state(world) is State.COLLECTING

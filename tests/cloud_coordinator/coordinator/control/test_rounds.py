@@ -148,6 +148,6 @@ async def test_rounds_that_every_device_declines_say_why_and_then_pause(
             await world.pass_time(60_000)
     assert answer["history"][-1]["declined"] == {"labels": 3}
     assert "fleetfed fleet devices --label class=pi5" in answer["history"][-1]["remedy"]
-    assert "round 10: aborted: 0 of at least 1 contributors; 3 declined: labels (3)" in caplog.text
+    assert "round 10: aborted: only 0 of 1 required contributors; 3 declined: labels (3)" in caplog.text
     assert state(world) is State.PAUSED
-    assert answer["waiting_for"].startswith("an operator: 10 rounds in a row were aborted: 0 of at least 1")
+    assert answer["waiting_for"].startswith("an operator: 10 rounds in a row were aborted: only 0 of 1")

@@ -31,7 +31,7 @@ async def test_no_round_opens_for_fewer_devices_than_a_version_needs(world: Worl
     await world.ask(Command.ROUND_START, quorum_minimum=9)
     status = (await world.ask(Command.ROUND_STATUS)).result
     assert (status["state"], status["round"]) == ("waiting", 0)
-    why = "a version needs as many: quorum_minimum = 9"
+    why = "a version needs quorum_minimum = 9"
     assert status["waiting_for"] == f"devices: 3 of 9 are ready or asleep ({why})"
     await world.ask(Command.ROUND_START, quorum_minimum=3)
     assert state(world) is State.COLLECTING

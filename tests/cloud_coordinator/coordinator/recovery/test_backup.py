@@ -47,7 +47,7 @@ async def test_a_backup_of_a_running_coordinator_restores_into_either_database(
 
     second = start("second", storage=storage(target))
     if target == "pg":
-        with pytest.raises(StorageError, match="another coordinator uses"):
+        with pytest.raises(StorageError, match="another coordinator is using"):
             restore_backup(second.config, file, now=T0)
     await second.close()
     (second.config.state / LOG).unlink()

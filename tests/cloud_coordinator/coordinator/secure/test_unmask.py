@@ -87,7 +87,7 @@ async def test_what_a_lost_bucket_leaves_is_judged_by_the_minimum(worlds: Any) -
     await world.join(gateway)
     await garbage(world, gateway, "d5")
     assert world.end().outcome is Outcome.ABORTED
-    assert world.end().reason == "below_minimum: 8 of at least 9 contributors"
+    assert world.end().reason == "below_minimum: only 8 of 9 required contributors"
 
 
 # --- While a thread works ---------------------------------------------------------------------------------------------

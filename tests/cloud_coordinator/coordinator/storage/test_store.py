@@ -142,7 +142,7 @@ def test_answers_are_forgotten_once_their_requests_have_expired(store: Coordinat
 
 def test_another_schema_is_rejected_by_its_number(store: CoordinatorStore, url: str, blobs: BlobStore) -> None:
     store.put_document("schema", b"99")
-    with pytest.raises(StorageError, match=f"has schema 99, but this program uses {tables.SCHEMA}"):
+    with pytest.raises(StorageError, match=f"has schema 99, but this version uses schema {tables.SCHEMA}"):
         reopened(store, url, blobs)
 
 
@@ -157,7 +157,7 @@ def test_a_file_that_is_no_database_is_rejected(url: str, tmp_path: Path, blobs:
 def test_a_second_coordinator_on_the_same_database_is_rejected_until_the_first_has_ended(
     store: CoordinatorStore, url: str, blobs: BlobStore
 ) -> None:
-    with pytest.raises(StorageError, match="another coordinator uses this database"):
+    with pytest.raises(StorageError, match="another coordinator is using this database"):
         CoordinatorStore(url, blobs)
     store.add_version(VERSION)
     again = reopened(store, url, blobs)

@@ -137,7 +137,7 @@ def test_a_model_that_was_good_from_the_start_is_missed_at_once() -> None:
 def test_a_slow_decay_is_divergence_too() -> None:
     decay = [0.95 - 0.02 * step for step in range(40)]
     verdict = play([0.95] * 5 + decay)
-    assert "where the model had held 0.950" in verdict.divergence
+    assert "from a stable level of 0.950" in verdict.divergence
 
 
 def test_where_versions_swing_it_takes_some_low_ones_in_a_row() -> None:
@@ -170,7 +170,7 @@ def test_with_losses_alone_an_explosion_is_seen() -> None:
 
     standing = judge(judge(Standing(), version(1, 3.0)).standing, version(2, 0.4)).standing
     assert not judge(standing, version(3, 20.0)).divergence
-    assert "never above 3" in judge(standing, version(3, 40.0)).divergence
+    assert "never exceeded 3" in judge(standing, version(3, 40.0)).divergence
 
 
 def test_scores_on_other_data_are_not_compared() -> None:

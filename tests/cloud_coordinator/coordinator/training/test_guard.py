@@ -70,7 +70,7 @@ async def test_a_version_that_diverged_on_the_validation_set_is_never_published(
     assert world.coordinator.machine.state is State.PAUSED
     assert world.end().outcome is Outcome.ABORTED
     told = await waiting_for(world)
-    assert "fell to 0.100, where the model had held 0.900" in told
+    assert "fell to 0.100 from a stable level of 0.900" in told
     assert "training.learning_rate = 1000.0 (before: 0.05)" in told
     assert "`fleetfed round start --set training.learning_rate=0.05`" in told
     assert world.coordinator.history[-1].reason in told
@@ -125,7 +125,7 @@ async def test_a_device_whose_update_was_far_longer_is_named(world: World, north
     north.correct, north.longest = 1, {"a": 2.0}
     await rounds(world, north, 1)
     told = await waiting_for(world)
-    assert "Suspected: b (its update was 4 times as long as usual)" in told
+    assert "Suspected cause: b (the norm of its update was 4 times the usual)" in told
     assert "`fleetfed fleet quarantine b`, then `fleetfed round resume`" in told
 
 
@@ -186,7 +186,7 @@ async def test_a_model_that_gives_numbers_is_judged_by_its_loss(
     errors.loss = 5.1
     await rounds(world, north, 1)
     assert world.manifest() == good
-    assert "the loss on the validation set is 5.1, and was never above 0.5" in await waiting_for(world)
+    assert "the loss on the validation set is 5.1, but it had never exceeded 0.5" in await waiting_for(world)
 
 
 def test_the_command_takes_back_every_setting_that_was_changed() -> None:

@@ -73,10 +73,10 @@ def test_a_few_lost_devices_of_a_large_site_are_no_news() -> None:
 
 
 def test_a_note_of_several_devices_is_one_sentence() -> None:
-    notes = ["two programs use this identity", "quarantined"]
+    notes = ["two processes use this identity", "quarantined"]
     devices = tuple(device(name, "north", notes=notes) for name in ("d-01", "d-02"))
     (found,) = trouble(devices=devices)
-    assert found.what == "d-01, d-02: two programs use this identity."
+    assert found.what == "d-01, d-02: two processes use this identity."
 
 
 def test_only_the_last_round_tells_who_was_missing() -> None:
