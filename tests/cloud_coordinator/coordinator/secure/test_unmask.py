@@ -63,7 +63,7 @@ async def test_garbage_without_buckets_and_nobody_else_aborts_the_round(worlds: 
     await world.join(bad)
     await garbage(world, bad, "d0")
     assert world.end().outcome is Outcome.ABORTED
-    assert world.end().reason.startswith("below_minimum: 0 of")
+    assert world.end().reason.startswith("below_minimum: only 0 of")
     assert last_round(world)["mode"] == "secure"
 
 

@@ -82,7 +82,7 @@ def test_a_plan_of_other_statistics_than_a_model_can_have_is_rejected(statistics
 
 
 def test_a_file_that_only_infers_is_not_trained() -> None:
-    with pytest.raises(ConfigError, match="publish the model that it was exported from"):
+    with pytest.raises(ConfigError, match="publish the original model"):
         plan_of(card=replace(CARD, signatures=INFERENCE))
 
 
