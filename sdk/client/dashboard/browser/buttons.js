@@ -38,7 +38,7 @@ function asksFirst(button, question, act) {
     }
     button.dataset.asked = "";
     button.textContent = question;
-    readOut(`${question} Press once more.`);
+    readOut(`${question} Press again to confirm.`);
     setTimeout(reset, 5000);
   };
 }

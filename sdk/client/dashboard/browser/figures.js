@@ -26,7 +26,7 @@ function scoreFigure() {
     ? `${Math.abs(100 * step).toFixed(1)} points`
     : Math.abs(step).toPrecision(2);
   const arrow = element("span", { class: better ? "better" : "worse" }, `${step >= 0 ? "▲" : "▼"} ${change}`);
-  return figure(name, scoreText(latest), arrow, " since the version before");
+  return figure(name, scoreText(latest), arrow, " since the previous version");
 }
 
 function devicesFigure() {
@@ -59,8 +59,8 @@ function privacyFigure() {
     return figure("Privacy spent", `ε ${spent} of ${privacy.epsilon}`, `with δ ${delta}${others}`);
   }
   const readers = {
-    secure: ["No one alone", "gateway and coordinator see sums"],
+    secure: ["No single party", "gateway and coordinator see sums"],
     plain: ["Its gateway", "plain rounds, without noise"],
   };
-  return figure("Who can read an update", ...(readers[mode] ?? ["–", "known once the coordinator answers"]));
+  return figure("Who can read an update", ...(readers[mode] ?? ["–", "known once the coordinator responds"]));
 }

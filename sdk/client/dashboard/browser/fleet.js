@@ -31,11 +31,11 @@ function drawFleet() {
   fill(
     byId("sites"),
     sites.map((site) => siteItem(site, devices.get(site.id) ?? [])),
-    left ? element("li", { class: "empty" }, `and ${left} more sites, none of them worse off`) : null,
+    left ? element("li", { class: "empty" }, `and ${left} more sites, none in a worse state`) : null,
     found.length ? null : element(
       "li",
       { class: "empty" },
-      wanted ? "Nothing by that name." : "No gateway has shown itself yet.",
+      wanted ? "No site or device has that name." : "No gateway has connected yet.",
     ),
   );
   markAwaited();

@@ -48,7 +48,7 @@ const pauseButton = () =>
     label: "Pause",
     line: "fleetfed round pause",
     command: "round.pause",
-    done: "No further round opens; one that is open goes on to its end.",
+    done: "Rounds are paused. An open round still finishes.",
   });
 
 const resumeButton = () =>
@@ -56,7 +56,7 @@ const resumeButton = () =>
     label: "Resume",
     line: "fleetfed round resume",
     command: "round.resume",
-    done: "Rounds go on.",
+    done: "Rounds have resumed.",
     kind: "main",
   });
 
@@ -89,7 +89,7 @@ function startButton(kind) {
     min: 1,
     max: 1000000,
     value: wantedRounds,
-    "aria-label": "Rounds to make",
+    "aria-label": "Number of rounds",
   };
   made.prepend(element("input", { ...attributes, oninput: write }));
   return made;
@@ -126,7 +126,7 @@ function remedyOf({ line, label, command, arguments: given }) {
     line,
     command,
     given: () => given,
-    done: "Done, from the next round on.",
+    done: "The change applies from the next round.",
     kind: "small",
   });
 }

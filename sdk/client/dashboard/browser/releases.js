@@ -13,7 +13,7 @@ function drawReleases() {
     canary && `Version ${canary.version} is a canary on ${plural(canary.devices, "device")}${heldBack(canary)}.`,
     held
       ? "Automatic releases are on hold."
-      : `Rounds release at most one of every ${plural(every, "version")}, if it is not worse.`,
+      : `At most one of every ${plural(every, "version")} is released automatically, unless it is worse.`,
   ].filter(Boolean).join(" ");
   const previous = canary ? current : before;
   const buttons = [
@@ -22,21 +22,21 @@ function drawReleases() {
       line: "fleetfed release promote",
       command: "release.promote",
       done: `All devices get version ${canary.version}.`,
-      sure: "To all devices?",
+      sure: "Release to all devices?",
     }),
     previous && commandButton({
       label: "Roll back the release",
       line: "fleetfed release rollback",
       command: "release.rollback",
       done: `Applications use version ${previous.version} again.`,
-      sure: `Back to release ${previous.version}?`,
+      sure: `Roll back to release ${previous.version}?`,
     }),
     commandButton({
       label: held ? "End the hold" : "Hold releases",
       line: `fleetfed release hold${held ? " --off" : ""}`,
       command: "release.hold",
       given: () => ({ held: held ? 0 : 1 }),
-      done: held ? "Rounds release versions again." : "Only operators release versions now.",
+      done: held ? "Automatic releases have resumed." : "Only operators release versions now.",
     }),
   ];
   fill(section.querySelector(".buttons"), mayAct() ? buttons.filter(Boolean) : []);

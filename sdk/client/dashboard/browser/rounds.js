@@ -15,7 +15,7 @@ function drawRounds() {
   const chart = measured(rows);
   const latest = rows.findLast((row) => row.version);
   const reached = `${chart.metric} ${scoreText(latest && scoreOf(latest))}`;
-  const label = `${plural(rows.length, "round")}; ${reached}. Arrow keys tell of each.`;
+  const label = `${plural(rows.length, "round")}; ${reached}. Use the arrow keys to inspect each round.`;
   const drawing = shape("svg", {
     viewBox: `0 0 ${chart.width} ${CHART.height}`,
     height: CHART.height,

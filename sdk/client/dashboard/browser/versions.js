@@ -80,6 +80,6 @@ const rollBackButton = (version) =>
     command: "model.rollback",
     given: () => ({ version }),
     done: `Training and applications go back to version ${version}.`,
-    sure: `Back to version ${version}?`,
+    sure: `Roll back to version ${version}?`,
     kind: "small",
   });

@@ -83,7 +83,7 @@ async def test_the_buttons_do_what_they_say(shown: Shown) -> None:
     title, actions, trouble = page.locator("#title"), page.locator("#actions"), page.locator("#trouble")
 
     shown.fleet.hold("d-02")
-    await page.get_by_label("Rounds to make").fill("2")
+    await page.get_by_label("Number of rounds").fill("2")
     await expect(actions).to_contain_text("fleetfed round start --rounds 2")
     await page.get_by_role("button", name="Start rounds").press("Enter")
     await expect(page.locator("#doing")).to_contain_text("2 of 3 devices answered")
@@ -106,7 +106,7 @@ async def test_the_buttons_do_what_they_say(shown: Shown) -> None:
     await expect(versions.nth(1).locator(".tag").first).to_have_text("released")
     releases = page.locator("#releases")
     await releases.get_by_role("button", name="Roll back the release").click()
-    await releases.get_by_role("button", name="Back to release 1?").click()
+    await releases.get_by_role("button", name="Roll back to release 1?").click()
     await expect(releases).to_contain_text("Version 1 is released")
     await versions.first.get_by_role("button", name="Release").click()
     await versions.first.get_by_role("button", name="Release version 3?").click()
@@ -116,7 +116,7 @@ async def test_the_buttons_do_what_they_say(shown: Shown) -> None:
 
     back = versions.nth(1).locator(".back button")
     await back.click()
-    await expect(back).to_have_text("Back to version 2?")
+    await expect(back).to_have_text("Roll back to version 2?")
     await back.click()
     await expect(versions.first).to_contain_text("rollback to version 2")
 
