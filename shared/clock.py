@@ -20,7 +20,7 @@ def unix_ms() -> int:
 
 
 def steady_ms() -> int:
-    """Return milliseconds of a clock that is never set, and that goes on while the machine is suspended."""
+    """Return milliseconds of a clock that is never set, and that keeps running while the machine is suspended."""
     return time.clock_gettime_ns(_STEADY) // 1_000_000
 
 

@@ -13,7 +13,7 @@
         └── CorruptStateError        a file's content is wrong; whoever runs the program adds the remedy
 
 One bad message is not an exception path of the program: a receiver catches `RemoteProtocolError`,
-counts its `reason` and goes on. Everything else stops the work at hand.
+counts its `reason` and continues. Everything else stops the work at hand.
 """
 
 from __future__ import annotations

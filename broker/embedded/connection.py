@@ -118,7 +118,7 @@ class Connection:
 
     @property
     def wants_read(self) -> bool:
-        """Whether the transport should go on reading."""
+        """Whether the transport should continue reading."""
         return not self._pauses and not self.closing
 
     @property

@@ -1,4 +1,4 @@
-"""Know who is in the fleet, as the direct gateways report it with their presence, device counts and device lists."""
+"""Track the fleet's members, as the direct gateways report it with their presence, device counts and device lists."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Know which devices may not take part, because their updates were outliers again and again. Pure.
+"""Track the devices that may not take part because their updates were repeatedly outliers. Pure.
 
 Gateways report the outliers that they left out with their proposals. A device that is one in ``strikes`` of its last
 ``window`` rounds is quarantined: later plans name it, so that it does not train, its gateway does not wait for it, and

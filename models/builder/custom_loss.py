@@ -66,7 +66,7 @@ def _tried(objective: Objective, output: Tensor, feeds: list[Tensor]) -> tuple[T
 
 
 def _apart(loss: Callable[[Tensor, Tensor], Tensor]) -> Callable[[Tensor, Tensor], Tensor]:
-    """Return the same loss for each example by itself."""
+    """Return the same loss for each example separately."""
 
     def of_each(target: Tensor, output: Tensor) -> Tensor:
         return tf.vectorized_map(lambda pair: loss(pair[0][None], pair[1][None]), (target, output))

@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 Tensor = Any
 
 _PRIME = 2861
-"""Two products of smaller whole numbers add up to less than 2**24, below which float32 is exact.
+"""Two products of smaller integers add up to less than 2**24, below which float32 is exact.
 
 Not every prime will do: `_remainder` rounds a quotient, which with many of them comes out one too large somewhere.
 """
@@ -57,7 +57,7 @@ class UniformNoise:
         return radius * tf.cos(2 * np.pi * self.uniform(shape))
 
     def _rows(self, rng: np.random.Generator, sizes: Sequence[int]) -> Tensor:
-        """Return a whole number below the prime for each row: a product over axes, cubed, which shuffles them."""
+        """Return an integer below the prime for each row: a product over axes, cubed, which shuffles them."""
         factors = [float(rng.integers(1, _PRIME)) for _ in range(2)]
         value = 1.0 + _remainder(_remainder(self._step * factors[0]) + _remainder(self._key * factors[1]))
         for size in sizes:

@@ -246,7 +246,7 @@ class Replay:
 
 
 class _Inspection(Replay):
-    """A pass that notes what cannot be trained, and goes on with zeros in its place."""
+    """A pass that notes what cannot be trained, and continues with zeros in its place."""
 
     def __init__(
         self,

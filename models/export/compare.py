@@ -46,7 +46,7 @@ class Comparison:
 
 
 def predict(file: bytes, x: Array) -> NDArray[np.float32]:
-    """Outputs of a file with the signature ``infer``, of float32 or of whole numbers.
+    """Outputs of a file with the signature ``infer``, of float32 or of integers.
 
     Args:
         file: the .tflite.

@@ -18,7 +18,7 @@ MOST_EXAMPLES: Final = 500
 
 
 def make_integer_file(data: bytes, examples: Array) -> bytes:
-    """Turn a model file into one that computes with whole numbers alone, from its inputs to its outputs.
+    """Turn a model file into one that computes with integers alone, from its inputs to its outputs.
 
     Args:
         data: a .tflite that infers and trains.

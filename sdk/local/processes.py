@@ -20,7 +20,7 @@ _TAIL_BYTES: Final = 8192
 _PR_SET_PDEATHSIG: Final = 1
 STOP_SECONDS: Final = 10.0
 _STOPPED_BY_SOMEBODY: Final = frozenset({0, -signal.SIGTERM, -signal.SIGINT, -signal.SIGKILL})
-"""Exit codes of a process that was stopped or killed from outside; it did not fail by itself."""
+"""Exit codes of a process that was stopped or killed from outside; it did not fail."""
 _MOST_RESTARTS: Final = 20
 """Restarts of one process until it counts as failed: the kernel kills processes too when memory is short."""
 

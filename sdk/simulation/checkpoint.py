@@ -1,4 +1,4 @@
-"""Keep a simulation's state in a file, so that the same call goes on after an interrupt."""
+"""Keep a simulation's state in a file, so that the same call resumes after an interrupt."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ class SimulatedServer:
     """Makes one version after the other.
 
     Args:
-        run: to go on from.
+        run: the run to continue.
         config: the settings; ``state`` is a temporary directory.
         store, blobs: empty; they hold the privacy account and the noise state.
         strategy: an own server optimizer; None for that of the settings.

@@ -215,8 +215,8 @@ def choose_arrays(
     for each in inputs:
         name = _named(names, each.name)
         if name is None:
-            cure = f"provide one array for each model input: {first_names([each.name for each in inputs])}"
-            raise _missing(where, names, each.name, cure)
+            remedy = f"provide one array for each model input: {first_names([each.name for each in inputs])}"
+            raise _missing(where, names, each.name, remedy)
         found[each.name] = name
     if not found:
         x = _named(names, config.x)
@@ -237,8 +237,8 @@ def _named(names: Sequence[str], name: str) -> str | None:
     return found[0] if len(found) == 1 else None
 
 
-def _missing(where: str, names: Sequence[str], name: str, cure: str) -> ConfigError:
-    return ConfigError(f"{where}: there is no array {name!r} among {first_names(sorted(names))}; {cure}")
+def _missing(where: str, names: Sequence[str], name: str, remedy: str) -> ConfigError:
+    return ConfigError(f"{where}: there is no array {name!r} among {first_names(sorted(names))}; {remedy}")
 
 
 def _read_npz(config: DataConfig, path: Path, targets: Targets) -> Content:

@@ -103,14 +103,14 @@ def _shaped(x: Array, shape: tuple[int, ...], where: str) -> Array:
         return fitting
     found, size = x.shape[1:], math.prod(shape)
     if math.prod(found) == size:
-        cure = "the axis order is ambiguous; reorder the axes in the file, or set a processing function"
+        remedy = "the axis order is ambiguous; reorder the axes in the file, or set a processing function"
     elif len(found) == 1:
         more = "if a column is not a model input (such as a timestamp or a row number), list it in ignore"
-        cure = more if found[0] > size else f"each example is missing {size - found[0]} values"
+        remedy = more if found[0] > size else f"each example is missing {size - found[0]} values"
     else:
-        cure = "crop or resample them in the file, or set a processing function"
+        remedy = "crop or resample them in the file, or set a processing function"
     raise DataError(
-        DataProblem.UNFIT, f"{where}: examples have the shape {found}, but the model expects {shape}: {cure}"
+        DataProblem.UNFIT, f"{where}: examples have the shape {found}, but the model expects {shape}: {remedy}"
     )
 
 
@@ -122,8 +122,8 @@ def _whole(x: Array, expected: Input, where: str) -> Array:
         wrong = int(np.argmin(good))
         found = f"{where}: example {wrong + 1} has values from {x[wrong].min():g} to {x[wrong].max():g}"
         limits = f" from {low:g} to {high:g}" if expected.range else ""
-        cure = "use the same token or category IDs that the model was trained with"
-        raise DataError(DataProblem.UNFIT, f"{found}, but the model expects integers{limits}; {cure}")
+        remedy = "use the same token or category IDs that the model was trained with"
+        raise DataError(DataProblem.UNFIT, f"{found}, but the model expects integers{limits}; {remedy}")
     return x
 
 
@@ -132,11 +132,11 @@ def _check_bytes(x: Array, where: str) -> None:
     most = int(x.max())
     if 0 < most <= _DARK:
         message = f"{where}: byte values range from 0 to {most}, but the expected range is 0 to 255"
-        cure = (
+        remedy = (
             f"set scale to the factor that maps them to the range 0 to 1 ({1 / most:.6g} if {most} is the brightest "
             "value)"
         )
-        raise DataError(DataProblem.UNFIT, f"{message}; {cure}")
+        raise DataError(DataProblem.UNFIT, f"{message}; {remedy}")
 
 
 def _note_raw_units(sample: Array, expected: Input) -> tuple[str, ...]:
@@ -177,13 +177,13 @@ def _compare_range(signed: Array, expected: Input, where: str) -> tuple[str, ...
     found = f"values reach ±{values.max():.4g}, but the model expects {low:g} to {high:g}{unit}"
     far = int((values > _FAR * largest).sum())
     if far > _PEAKS * np.count_nonzero(values):
-        cure = "set scale to the conversion factor between the two units"
+        remedy = "set scale to the conversion factor between the two units"
         bytes_too = f" ({_BYTE_SCALE:.8f} for 0 to 255)" if (low, high) == (0, 1) else ""
-        raise DataError(DataProblem.UNFIT, f"{where}: {found}; {cure}{bytes_too}")
+        raise DataError(DataProblem.UNFIT, f"{where}: {found}; {remedy}{bytes_too}")
     if low == 0 and np.count_nonzero(signed < -_BELOW * high) > _SHIFTED * signed.size:
         found = f"values range from {signed.min():.4g} to {signed.max():.4g}, but the model expects 0 to {high:g}{unit}"
-        cure = "provide the raw values, without standardizing or centering them"
-        raise DataError(DataProblem.UNFIT, f"{where}: {found}; {cure}")
+        remedy = "provide the raw values, without standardizing or centering them"
+        raise DataError(DataProblem.UNFIT, f"{where}: {found}; {remedy}")
     if far:
         return (f"{found}; check the {far} values that are far out of range",)
     # Only said: a sensor at rest is no mistake.

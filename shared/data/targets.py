@@ -44,7 +44,7 @@ class Targets:
         return self.card is None or self.card.task is Task.CLASSIFICATION
 
     def number(self, label: object) -> float:
-        """Return the class of one label: a whole number, also as ``5.0``, or a class's name.
+        """Return the class of one label: an integer, also as ``5.0``, or a class's name.
 
         Without a model it may be any other number too, which is returned as it is.
 
@@ -61,8 +61,8 @@ class Targets:
         if value != value or not value.is_integer():
             raise ValueError(f"the label {text!r} is not an integer; labels must be class indices")
         if not 0 <= value < self._classes:
-            cure = "if your labels start at 1, subtract 1 from each"
-            raise ValueError(f"the label {text} is not one of the model's classes 0 to {self._classes - 1}; {cure}")
+            remedy = "if your labels start at 1, subtract 1 from each"
+            raise ValueError(f"the label {text} is not one of the model's classes 0 to {self._classes - 1}; {remedy}")
         return int(value)
 
     def _named(self, text: str) -> int:
@@ -109,8 +109,8 @@ class Targets:
                     f"{where}: the data has targets with the shape of the model's output, but the model is an "
                     "autoencoder"
                 )
-                cure = "omit the targets if they equal the inputs, or build the model with --task regression"
-                raise DataError(DataProblem.UNFIT, f"{message}: {cure}")
+                remedy = "omit the targets if they equal the inputs, or build the model with --task regression"
+                raise DataError(DataProblem.UNFIT, f"{message}: {remedy}")
             return np.empty((examples, 0), dtype=np.float32)
         if y.dtype == object and all(isinstance(each, str) for each in y.flat):
             # pandas keeps text as objects.
@@ -160,8 +160,8 @@ class Targets:
             message = (
                 f"{where}: each example has labels of shape {y.shape[1:]}, but the model's output has the shape {shape}"
             )
-            cure = f"provide {wanted}. For a table, list all label columns in label"
-            raise DataError(DataProblem.UNFIT, f"{message}: {cure}")
+            remedy = f"provide {wanted}. For a table, list all label columns in label"
+            raise DataError(DataProblem.UNFIT, f"{message}: {remedy}")
         if several and not (good := passes(found, _is_binary)).all():
             wrong = int(np.argmin(good))
             message = f"{where}: example {wrong + 1}: the labels are {found[wrong].ravel()[:6].tolist()}"

@@ -1,7 +1,7 @@
 """Stream CSV files in the common encodings and with the common separators.
 
 What has one meaning is read: a byte order mark, semicolons, blank lines, comments, a header that stands there twice
-because files were joined, a last line that a power cut tore. All else is rejected with file, line, column and cure::
+because files were joined, a last line that a power cut tore. All else is rejected with file, line, column and remedy::
 
     with path.open("rb") as file, decoded(file) as text:
         table = TextTable(str(path), text, key="label")

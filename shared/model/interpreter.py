@@ -209,7 +209,7 @@ class Model:
         self.steps = 0
 
     def get_slots(self, optimizer: Optimizer) -> Floats:
-        """Return the optimizer's state, to go on with it later.
+        """Return the optimizer's state, to restore it later.
 
         Returns:
             float32 [parameters] for SGD, [2 * parameters] for Adam; 0 for what no gradient moves.
@@ -219,7 +219,7 @@ class Model:
         return flat
 
     def set_slots(self, optimizer: Optimizer, flat: Floats, steps: int) -> None:
-        """Go on with an optimizer's state; weights and anchor stay.
+        """Restore an optimizer's state. The weights and the anchor do not change.
 
         Args:
             optimizer: the rule that the state is of.

@@ -38,7 +38,7 @@ class RateLimiter:
         """Charge ``sender`` if it is within its limit; return whether it is. What is rejected costs nothing."""
         level = self._level(sender, now)
         if level > self._burst:
-            # A sender that goes on is not forgotten. After a clock was set back, time counts from now on.
+            # An active sender is not forgotten. After a clock was set back, time counts from now on.
             del self._levels[sender]
             self._levels[sender] = level, now
             return False

@@ -1,6 +1,6 @@
 """One device's contribution under differential privacy: integers with an exactly bounded L2 norm.
 
-The noise is measured against the norm of what is *sent*: whole numbers, on the plan's grid. Rounding stochastically
+The noise is measured against the norm of what is *sent*: integers, on the plan's grid. Rounding stochastically
 makes vectors longer, by chance without a bound that helps; so the device scales to a smaller norm first, rounds, checks
 the integers' norm in integer arithmetic and rounds again until it holds (Kairouz et al. 2021, "The Distributed Discrete
 Gaussian Mechanism", section 4.1). How much smaller follows from the number of coordinates alone: the rounded vector

@@ -20,7 +20,7 @@ ORDERS: Final = (*range(2, 513), 1024, 2048, 4096)
 _ROUNDING: Final = 2.5
 """Deviation of the rounding that makes a discrete Gaussian of a continuous one, in levels."""
 COEFFICIENT: Final = 1 << 16
-"""Units of the matrix' coefficients: whole numbers of them, so that correlated noise is exact."""
+"""Units of the matrix' coefficients: integers of them, so that correlated noise is exact."""
 _FINEST: Final = 16
 _WIDTH: Final = 27
 """Bits of a deviation of correlated noise: sixteen deviations fit 32 bits."""

@@ -9,7 +9,7 @@ matrix           -                       -                           Gaussian, c
 skellam          a share, Skellam        -                           -
 ===============  ======================  ==========================  ======================================
 
-All of it is in levels, whole numbers, drawn from a key (`noise`). Devices take a fresh key for their one update of a
+All of it is in levels, integers, drawn from a key (`noise`). Devices take a fresh key for their one update of a
 round, which they store before it leaves. Gateways and the coordinator derive theirs from a stored secret of the round
 and from the sum itself (`key_for`).
 """

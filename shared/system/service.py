@@ -118,7 +118,7 @@ class Service(ABC):
 
     @abstractmethod
     async def start(self) -> Iterable[Coroutine[Any, Any, None]]:
-        """Begin the work, and return the tasks that go on with it until they are cancelled."""
+        """Begin the work, and return the tasks that continue it until they are cancelled."""
 
     @abstractmethod
     async def say_goodbye(self) -> None:

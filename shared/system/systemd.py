@@ -74,7 +74,7 @@ class Notifier:
                 channel.setblocking(False)
                 channel.sendto("\n".join(lines).encode(), self._address)
         except OSError as error:
-            # The watchdog acts on missing notifications by itself, so a log line is enough.
+            # The watchdog acts on missing notifications automatically, so a log line is enough.
             _log.warning("cannot notify systemd, which may restart this service: %s", error)
 
 

@@ -16,15 +16,15 @@ from fleetfed.shared.wire.envelope import KeyId, key_id
 
 _SEED_SIZE = 32
 ISSUE_AGAIN: Final = "issue the identity again with `fleetfed keys issue`"
-"""The cure for a corrupt identity."""
+"""The remedy for a corrupt identity."""
 
 
 def unreadable(path: Path, error: OSError) -> ConfigError:
     """Return the error for a file of an identity that cannot be read."""
-    cure = "create it with `fleetfed keys issue`"
+    remedy = "create it with `fleetfed keys issue`"
     if isinstance(error, PermissionError):
-        cure = "make the user that runs this process the owner of the identity directory (`chown -R`)"
-    return ConfigError(f"{path}: {error.strerror}; {cure}")
+        remedy = "make the user that runs this process the owner of the identity directory (`chown -R`)"
+    return ConfigError(f"{path}: {error.strerror}; {remedy}")
 
 
 @dataclass(frozen=True, slots=True)

@@ -149,7 +149,7 @@ def warnings(trust: Trust, now: int) -> list[str]:
 def _warning(role: str, left: int) -> str:
     if left > WARN_BEFORE[role]:
         return ""
-    cure = {
+    remedy = {
         "root": "run `fleetfed keys renew root`",
         "targets": "run `fleetfed keys renew targets`",
         "devices": "run `fleetfed-enroll publish` from a timer on the enrollment service's machine",
@@ -159,7 +159,7 @@ def _warning(role: str, left: int) -> str:
         if left > 0
         else f"expired {-left / DAY:.1f} days ago, so all rounds are rejected"
     )
-    return f"{role} {days}; {cure}"
+    return f"{role} {days}; {remedy}"
 
 
 def _open(path: Path, identity: Identity, pinned: bytes) -> TrustSet:

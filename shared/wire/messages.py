@@ -488,7 +488,7 @@ class Proposal:
     """The signed headers of all updates that a gateway's subtree accepted in a round.
 
     Attributes:
-        nonces: of every leaf gateway in the subtree that deals masked updates into buckets, the hash of its nonce.
+        nonces: of every leaf gateway in the subtree that assigns masked updates to buckets, the hash of its nonce.
         outliers: devices whose updates were left out because they do not look like the others', with their scores.
         longest: in plain mode, devices whose updates are the longest for their weight, in units of the site's median;
             they count, and are suspected first if the model diverges.
@@ -515,7 +515,7 @@ class Commit:
         proposal: header hash of the proposal that it answers.
         members: message ids (16 bytes each) of the updates to add, sorted, end to end.
         excluded: header hash to reason, for what was proposed and is left out.
-        nonce: the coordinator's share of the coin that deals updates into buckets; drawn after the proposal came.
+        nonce: the coordinator's share of the coin that assigns updates to buckets; drawn after the proposal came.
     """
 
     plan: Bytes32

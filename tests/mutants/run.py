@@ -46,7 +46,7 @@ pytest_add_cli_args_test_selection = [
 """
 
 MESSAGE_CALL = m.Name(m.MatchRegex(r"\w+Error|bad")) | m.Attribute(m.Name("_log"))
-MESSAGE_VARIABLE = m.Name(m.MatchRegex("cost|counts|cure|detail|until|valid"))
+MESSAGE_VARIABLE = m.Name(m.MatchRegex("cost|counts|remedy|detail|until|valid"))
 MESSAGE_ARGUMENT = {
     "_check_expiry": 1,
     "_not_older": 0,

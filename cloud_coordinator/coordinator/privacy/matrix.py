@@ -7,7 +7,7 @@ Devices that stay a band apart from their last round meet disjoint rows, so that
 the number of its rounds times the squared norm of a column (Choquette-Choo et al. 2023, "(Amplified) Banded Matrix
 Factorization"). No sampling is assumed; devices enforce the separation themselves.
 
-Everything is whole numbers: noise comes in parts of a level (`cost.fineness`), coefficients in units of 2**-16, and
+Everything is integers: noise comes in parts of a level (`cost.fineness`), coefficients in units of 2**-16, and
 what is taken back of earlier noise is rounded to the noise's own grid. So a round's noise is an exact discrete Gaussian
 around a function of the rounds before, and what rounding adds to the sensitivity is known (`cost.gaussian_precision`).
 

@@ -28,7 +28,7 @@ def look_up(node: Node) -> Tensor:
 
 @forward("DenseBincount")
 def count(node: Node) -> Tensor:
-    """Count how often each whole number occurs, or whether it does."""
+    """Count how often each integer occurs, or whether it does."""
     weights, dtype, size = node.shapes[2], node.operation.outputs[0].dtype, node.operation.inputs[1]
     # TensorFlow compares the size that was asked for with the largest number there is.
     size = tf.get_static_value(size.op.inputs[0] if size.op.type in ("Maximum", "Minimum") else size)

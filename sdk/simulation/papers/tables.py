@@ -47,7 +47,7 @@ class Paper:
     Attributes:
         file: the usual name of its data.
         download: where to get them.
-        load: reads them from a path, and deals them by a seed.
+        load: reads them from a path, and partitions them by a seed.
         tables: by name.
     """
 
