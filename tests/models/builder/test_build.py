@@ -1,53 +1,21 @@
-"""Building: sources, determinism, what is shipped, and the proof that stands between the converter and the user."""
+"""Building a model: its weights, its card, determinism and the options."""
 
 from __future__ import annotations
 
 import sys
-from pathlib import Path
 
 import numpy as np
 import pytest
+from fleetfed_testing.keras_models import small
 
-from fleetfed.models import zoo
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model, Sgd
 from fleetfed.shared.model.table import read_weights
-from fleetfed.shared.wire import compression
 
 tensorflow = pytest.mark.tensorflow
 quiet = pytest.mark.filterwarnings("ignore")
 SOURCE = "fleetfed.models.zoo.models:digits"
-
-
-def small():
-    import keras
-
-    layers = [keras.layers.Dense(4, activation="relu"), keras.layers.Dense(3, activation="softmax")]
-    return keras.Sequential([keras.Input((5,)), *layers], name="small")
-
-
-@tensorflow
-@quiet
-@pytest.mark.parametrize("name", zoo.NAMES)
-def test_what_is_shipped_is_what_the_builder_builds(name):
-    from fleetfed.models.zoo.ship import shipped_files
-
-    directory = Path(zoo.__file__).parent
-    files = shipped_files(name)
-    ours, theirs = ModelCard.decode(files[f"{name}.card"]).builder, zoo.load_card(name).builder
-    if ours != theirs:
-        pytest.skip(f"the shipped files were built with {theirs}, and this is {ours}")
-    for file_name, built in files.items():
-        shipped = directory.joinpath(file_name).read_bytes()
-        if file_name.endswith(".zst"):
-            size = ModelCard.decode(directory.joinpath(f"{name}.card").read_bytes()).file_bytes
-            built, shipped = compression.decompress(built, size=size), compression.decompress(shipped, size=size)
-        if file_name.endswith(".card"):
-            same = ModelCard.decode(built) == ModelCard.decode(shipped)
-        else:
-            same = built == shipped
-        assert same, f"{file_name} is stale: run python -m fleetfed.models.zoo.ship"
 
 
 @tensorflow
@@ -97,38 +65,6 @@ def test_the_same_model_gives_the_same_file():
 
 @tensorflow
 @quiet
-@pytest.mark.parametrize("wrong", ["relu", "gradient", "optimizer", "metric"])
-def test_a_file_that_is_wrong_is_not_handed_out(monkeypatch, wrong):
-    from fleetfed.models.builder import build, signatures
-    from fleetfed.models.builder.rules import BACKWARD, FORWARD
-
-    if wrong == "relu":  # as if the converter had dropped it
-        monkeypatch.setitem(FORWARD, "Relu", lambda node: node[0])
-    elif wrong == "gradient":
-        original = BACKWARD["BiasAdd"]
-        monkeypatch.setitem(BACKWARD, "BiasAdd", lambda node, flow: original(node, flow * 1.01))
-    elif wrong == "optimizer":
-        original_step = signatures.Signatures._update
-        monkeypatch.setattr(
-            signatures.Signatures,
-            "_update",
-            lambda self, place, gradient, numbers: original_step(
-                self, place, gradient, numbers | {"decay": numbers["decay"] * 1.1}
-            ),
-        )
-    else:
-        original_evaluate = signatures.Signatures._evaluate
-        monkeypatch.setattr(
-            signatures.Signatures,
-            "_evaluate",
-            lambda self, *feeds: (result := original_evaluate(self, *feeds)) | {"score": result["score"] + 2.0},
-        )
-    with pytest.raises(ConfigError, match="the converted file is wrong"):
-        build(small(), batch=4)
-
-
-@tensorflow
-@quiet
 def test_the_first_graph_infers_for_programs_that_know_no_signatures():
     from ai_edge_litert.interpreter import Interpreter
 
@@ -164,8 +100,8 @@ def test_clipping_is_built_in_where_it_is_asked_for():
 
 @tensorflow
 @quiet
-def test_wrong_arguments_and_sources_are_explained(tmp_path):
-    from fleetfed.models.builder import build, build_from_source
+def test_wrong_arguments_are_explained():
+    from fleetfed.models.builder import build
 
     for options, message in (
         ({"name": "Big Model"}, "model name"),
@@ -176,26 +112,6 @@ def test_wrong_arguments_and_sources_are_explained(tmp_path):
     ):
         with pytest.raises(ConfigError, match=message):
             build(small(), **options)
-    for name in ("broken.keras", "broken.h5"):
-        (tmp_path / name).write_bytes(b"not a model")
-    (tmp_path / "mine.py").write_text("def fails():\n    return {}['data']\n\ndef forgets():\n    pass\n")
-    small().export(tmp_path / "exported", verbose=False)
-    for source, message in (
-        (str(tmp_path / "missing.keras"), "does not exist"),
-        (str(tmp_path / "broken.keras"), "corrupt.*save or copy it again"),
-        (str(tmp_path / "broken.h5"), "cannot load"),
-        ("nonsense", "must be a path"),
-        (f"{tmp_path}/exported", "SavedModel.*save the model as .keras"),
-        (f"{tmp_path}/mine.py:fails", "line 2 of .*mine.py: KeyError: 'data'"),
-        (f"{tmp_path}/mine.py:forgets", "is a NoneType: expected a Keras model"),
-        ("no_such_module:make", "No module named"),
-        ("math:no_such_function", "has no function"),
-        ("math:pi", "has no function"),
-        ("os:getcwd", "expected a Keras model"),
-        (f"{tmp_path}/missing.py:make", "does not exist"),
-    ):
-        with pytest.raises(ConfigError, match=message):
-            build_from_source(source)
 
 
 @tensorflow

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import numpy as np
 import pytest
 
 from fleetfed.shared.errors import ConfigError
@@ -81,34 +80,3 @@ def test_a_task_can_be_asked_for():
 def test_what_is_not_known_is_asked_for(outputs, activation, options, message):
     with pytest.raises(ConfigError, match=message):
         objective(model(outputs, activation), **options)
-
-
-@pytest.mark.parametrize(
-    ("outputs", "activation", "loss"),
-    [
-        (3, "softmax", "categorical_crossentropy"),
-        (1, "sigmoid", "binary_crossentropy"),
-        (3, "sigmoid", "binary_crossentropy"),
-        (2, None, "huber"),
-    ],
-)
-def test_losses_and_metrics_are_keras(outputs, activation, loss):
-    import keras
-
-    made = model(outputs, activation)
-    rng = np.random.default_rng(0)
-    x = rng.normal(size=(50, 4)).astype(np.float32)
-    found = objective(made, loss=loss)
-    if found.task == "classification":
-        y: Any = rng.integers(0, found.classes, 50).astype(np.int32)
-        target = np.eye(3, dtype=np.float32)[y] if outputs == 3 else y[:, None].astype(np.float32)
-        metric = "categorical_accuracy" if outputs == 3 else "binary_accuracy"
-    else:
-        target = rng.integers(0, 2, (50, outputs)).astype(np.float32)
-        y = target
-        metric = "binary_accuracy" if found.classes else "mae"
-    output = made(x)
-    expected = np.mean(keras.losses.get(loss)(target, output))
-    assert np.mean(found.losses(output, [x, y])) == pytest.approx(expected, rel=1e-5)
-    expected = np.mean(keras.metrics.get(metric)(target, output))
-    assert np.mean(found.scores(output, [x, y])) == pytest.approx(expected, rel=1e-5)

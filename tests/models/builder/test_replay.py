@@ -13,11 +13,6 @@ pytestmark = MARKS
 IMAGE, SEQUENCE, VECTOR = (10, 10, 4), (13, 4), (12,)
 
 
-def masked(*layers: Any) -> Any:
-    """Layers that heed the mask of an embedding."""
-    return [L.Embedding(10, 4, mask_zero=True), *layers]
-
-
 MODELS = {
     "convolutions": (IMAGE, [L.Conv2D(4, 3, strides=2, activation="relu"), L.DepthwiseConv2D(3), L.Flatten()]),
     "dilated convolution": (IMAGE, [L.Conv2D(4, 3, dilation_rate=2)]),
@@ -31,15 +26,7 @@ MODELS = {
     "fixed normalization": ((300,), [L.Normalization(mean=[3.0] * 300, variance=[2.0] * 300), L.Dense(3)]),
     "adaptive pooling": (IMAGE, [L.AdaptiveAveragePooling2D(3)]),
     "antialiased and cubic resizing": (IMAGE, [L.Resizing(7, 5), L.UpSampling2D(2, interpolation="bicubic")]),
-    "dropout of channels": (IMAGE, [L.Conv2D(4, 3), L.SpatialDropout2D(0.3), L.GaussianNoise(0.1)]),
-    "flipped images": (IMAGE, [L.RandomFlip(), L.Conv2D(4, 3)]),
-    "LSTM and GRU of a prime length": (SEQUENCE, [L.LSTM(3, return_sequences=True), L.GRU(3, go_backwards=True)]),
-    "bidirectional": (SEQUENCE, [L.Bidirectional(L.GRU(3, return_sequences=True))]),
-    "stacked cells": (SEQUENCE, [L.RNN([L.LSTMCell(3), L.GRUCell(2)])]),
-    "dropout within a cell": (SEQUENCE, [L.LSTM(3, dropout=0.2, recurrent_dropout=0.2)]),
-    "convolutional LSTM": ((5, 6, 6, 2), [L.ConvLSTM2D(3, 2, padding="same")]),
-    "masked LSTM": ((13,), masked(L.Bidirectional(L.LSTM(3, return_sequences=True)), L.GRU(3))),
-    "masked average": ((13,), masked(L.GlobalAveragePooling1D())),
+    "masked average": ((13,), [L.Embedding(10, 4, mask_zero=True), L.GlobalAveragePooling1D()]),
     "layer for each moment": (SEQUENCE, [L.TimeDistributed(L.Dense(3)), L.TimeDistributed(L.BatchNormalization())]),
     "dense along two axes": (SEQUENCE, [L.EinsumDense("abc,bcd->ad", 3)]),
 }

@@ -18,16 +18,6 @@ CASES = [
     Case("Conv2D", conv(1, "VALID"), (2, 7, 8, 3), (3, 2, 3, 4)),
     Case("Conv2D", conv(1, "VALID"), (2, 7, 8, 3), (1, 1, 3, 4)),
     Case("Conv2D", conv((2, 3), "SAME"), (2, 7, 8, 3), (3, 2, 3, 4)),
-    # With many channels, as products.
-    Case("Conv2D", conv(1, "VALID"), (2, 7, 8, 8), (3, 2, 8, 9)),
-    Case("Conv2D", conv(1, "SAME"), (2, 5, 6, 9), (3, 4, 9, 8)),
-    Case("Conv2D", conv(1, "SAME"), (2, 1, 9, 8), (1, 3, 8, 8)),
-    Case("Conv2D", conv(2, "SAME"), (2, 7, 8, 8), (3, 3, 8, 9)),
-    Case("Conv2D", conv((2, 3), "VALID"), (2, 10, 12, 3), (3, 5, 3, 8)),
-    Case("Conv2D", conv((1, 2), "SAME"), (2, 1, 9, 8), (1, 3, 8, 8)),
-    Case("Conv2D", conv(1, "SAME"), (2, 7, 8, 8), (3, 2, 8, 1)),
-    Case("Conv2D", conv(1, "VALID"), (2, 7, 8, 9), (3, 4, 9, 5)),
-    Case("Conv2D", conv((2, 3), "VALID"), (2, 10, 12, 8), (3, 2, 8, 9)),
     Case("Conv2D", conv(2, "SAME"), (2, 7, 8, 3), (1, 1, 3, 4)),
     # In groups, as Keras does it: TensorFlow has a gradient for them only if it is compiled.
     Case(

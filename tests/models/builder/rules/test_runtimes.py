@@ -22,8 +22,8 @@ TOLERANCE = 3e-6
 
 
 def cases() -> list[Any]:
-    """The cases of all test files beside this one."""
-    found = []
+    """Collect `CASES` from every other test file in this directory that defines it."""
+    found: list[Any] = []
     for path in sorted(Path(__file__).parent.glob("test_*.py")):
         if path != Path(__file__):
             spec = importlib.util.spec_from_file_location(f"{path.stem}_cases", path)
@@ -31,7 +31,7 @@ def cases() -> list[Any]:
             assert spec.loader is not None
             module = importlib.util.module_from_spec(spec)
             spec.loader.exec_module(module)
-            found += module.CASES
+            found += getattr(module, "CASES", [])
     return found
 
 

@@ -1,0 +1,40 @@
+"""A converted file that differs from the Keras model is rejected."""
+
+from __future__ import annotations
+
+import pytest
+from fleetfed_testing.keras_models import small
+
+from fleetfed.shared.errors import ConfigError
+
+pytestmark = [pytest.mark.tensorflow, pytest.mark.filterwarnings("ignore")]
+
+
+@pytest.mark.parametrize("wrong", ["relu", "gradient", "optimizer", "metric"])
+def test_a_file_that_is_wrong_is_not_handed_out(monkeypatch, wrong):
+    from fleetfed.models.builder import build, signatures
+    from fleetfed.models.builder.rules import BACKWARD, FORWARD
+
+    if wrong == "relu":  # as if the converter had dropped it
+        monkeypatch.setitem(FORWARD, "Relu", lambda node: node[0])
+    elif wrong == "gradient":
+        original = BACKWARD["BiasAdd"]
+        monkeypatch.setitem(BACKWARD, "BiasAdd", lambda node, flow: original(node, flow * 1.01))
+    elif wrong == "optimizer":
+        original_step = signatures.Signatures._update
+        monkeypatch.setattr(
+            signatures.Signatures,
+            "_update",
+            lambda self, place, gradient, numbers: original_step(
+                self, place, gradient, numbers | {"decay": numbers["decay"] * 1.1}
+            ),
+        )
+    else:
+        original_evaluate = signatures.Signatures._evaluate
+        monkeypatch.setattr(
+            signatures.Signatures,
+            "_evaluate",
+            lambda self, *feeds: (result := original_evaluate(self, *feeds)) | {"score": result["score"] + 2.0},
+        )
+    with pytest.raises(ConfigError, match="the converted file is wrong"):
+        build(small(), batch=4)

@@ -1,0 +1,51 @@
+"""Loading and naming a model from a file or a function."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+from fleetfed_testing.keras_models import small
+
+from fleetfed.models.builder import build_from_source
+from fleetfed.models.builder.source import name_of
+from fleetfed.shared.errors import ConfigError
+
+
+@pytest.mark.tensorflow
+@pytest.mark.filterwarnings("ignore")
+def test_wrong_sources_are_explained(tmp_path):
+    for name in ("broken.keras", "broken.h5"):
+        (tmp_path / name).write_bytes(b"not a model")
+    (tmp_path / "mine.py").write_text("def fails():\n    return {}['data']\n\ndef forgets():\n    pass\n")
+    small().export(tmp_path / "exported", verbose=False)
+    for source, message in (
+        (str(tmp_path / "missing.keras"), "does not exist"),
+        (str(tmp_path / "broken.keras"), "corrupt.*save or copy it again"),
+        (str(tmp_path / "broken.h5"), "cannot load"),
+        ("nonsense", "must be a path"),
+        (f"{tmp_path}/exported", "SavedModel.*save the model as .keras"),
+        (f"{tmp_path}/mine.py:fails", "line 2 of .*mine.py: KeyError: 'data'"),
+        (f"{tmp_path}/mine.py:forgets", "is a NoneType: expected a Keras model"),
+        ("no_such_module:make", "No module named"),
+        ("math:no_such_function", "has no function"),
+        ("math:pi", "has no function"),
+        ("os:getcwd", "expected a Keras model"),
+        (f"{tmp_path}/missing.py:make", "does not exist"),
+    ):
+        with pytest.raises(ConfigError, match=message):
+            build_from_source(source)
+
+
+@pytest.mark.parametrize(
+    ("source", "own", "expected"),
+    [
+        ("nets/cnn.keras", "mine", "mine"),
+        ("nets/My CNN (2).keras", "sequential_3", "my_cnn_2_"),
+        ("nets.py:make_cnn", "functional", "make_cnn"),
+        ("x" * 60 + ".h5", "model", "x" * 48),
+    ],
+    ids=["named", "file", "function", "long"],
+)
+def test_a_model_with_a_default_name_is_named_after_its_source(source, own, expected):
+    assert name_of(source, SimpleNamespace(name=own)) == expected

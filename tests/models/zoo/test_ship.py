@@ -1,0 +1,34 @@
+"""The shipped files are up to date with the builder."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from fleetfed.models import zoo
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.wire import compression
+
+pytestmark = [pytest.mark.tensorflow, pytest.mark.filterwarnings("ignore")]
+
+
+@pytest.mark.parametrize("name", zoo.NAMES)
+def test_what_is_shipped_is_what_the_builder_builds(name):
+    from fleetfed.models.zoo.ship import shipped_files
+
+    directory = Path(zoo.__file__).parent
+    files = shipped_files(name)
+    ours, theirs = ModelCard.decode(files[f"{name}.card"]).builder, zoo.load_card(name).builder
+    if ours != theirs:
+        pytest.skip(f"the shipped files were built with {theirs}, and this is {ours}")
+    for file_name, built in files.items():
+        shipped = directory.joinpath(file_name).read_bytes()
+        if file_name.endswith(".zst"):
+            size = ModelCard.decode(directory.joinpath(f"{name}.card").read_bytes()).file_bytes
+            built, shipped = compression.decompress(built, size=size), compression.decompress(shipped, size=size)
+        if file_name.endswith(".card"):
+            same = ModelCard.decode(built) == ModelCard.decode(shipped)
+        else:
+            same = built == shipped
+        assert same, f"{file_name} is stale: run python -m fleetfed.models.zoo.ship"
