@@ -1,4 +1,4 @@
-"""Build well-known architectures (`bench/architectures`), prove them, and compare their training with TensorFlow's.
+"""Build well-known architectures (`bench/architectures`), verify them, and compare their training with TensorFlow's.
 
 Each is built as users do it, `fleetfed model build FILE:FUNCTION`, which proves the file against Keras or rejects it.
 Then a process with NumPy and a TFLite runtime trains it, and LiteRT's training step and TensorFlow's own compiled one
@@ -67,7 +67,7 @@ def run(command: list[Any]) -> tuple[str, float]:
 
 
 def build(make: Callable[[], Any], directory: Path) -> dict[str, Any]:
-    """Build one architecture by the command line; its proof is part of it."""
+    """Build one architecture by the command line; this includes its verification."""
     name = make.__name__
     source = f"{make.__code__.co_filename}:{name}"
     command = [sys.executable, "-m", "fleetfed.cli", "model", "build", source, "--name", name]

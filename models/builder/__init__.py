@@ -7,7 +7,7 @@ How a model becomes a file, in this order:
    `layout` makes the weight table.
 3. `signatures` replays the traces with variables of its own, backwards too (`replay`, `rules`, `recurrent`, `noise`).
 4. `convert` runs the TFLite converter and finds each weight in the file; `flatfile` and `encoding` rework the file.
-5. `prove` compares the file with Keras. A conversion that merely succeeds proves nothing.
+5. `verify` compares the file with Keras. A conversion that merely succeeds proves nothing.
 
 Example::
 

@@ -82,8 +82,8 @@ def build(
     from fleetfed.models.builder.layout import cut
     from fleetfed.models.builder.precision import computing_in
     from fleetfed.models.builder.programs import trace_model
-    from fleetfed.models.builder.prove import prove, prove_equal
     from fleetfed.models.builder.statistics import steady
+    from fleetfed.models.builder.verify import verify, verify_equal
 
     if not 1 <= batch <= 4096:
         raise ConfigError(f"batch must be between 1 and 4096, not {batch}")
@@ -99,7 +99,7 @@ def build(
         builder = f"fleetfed {VERSION}, tensorflow {version}"
         card = _card(programs, name, class_names, clip, file_fields(data, slots), builder)
         tell("Comparing the file with Keras …")
-        prove(programs, data, card)
+        verify(programs, data, card)
         values = [np.asarray(variable) for variable in model.weights]
     flat = np.concatenate([cut(values, piece).astype(np.float32).reshape(-1) for piece in programs.pieces])
     built = _with_weights(data, card, flat)
@@ -107,7 +107,7 @@ def build(
         return built
     data, slots = store(data, slots, frozen)
     smaller = _with_weights(data, replace(card, **file_fields(data, slots)), flat)
-    prove_equal(built.data, built.card, smaller.data, smaller.card, what=f"storing frozen weights as {frozen}")
+    verify_equal(built.data, built.card, smaller.data, smaller.card, what=f"storing frozen weights as {frozen}")
     return smaller
 
 

@@ -46,7 +46,7 @@ _FLOOR = 1e-2
 gradient of zero, and rounding errors in its place."""
 
 
-def prove(programs: Programs, data: bytes, card: ModelCard) -> None:
+def verify(programs: Programs, data: bytes, card: ModelCard) -> None:
     """Compare a file with the Keras model that it came from.
 
     Args:
@@ -60,12 +60,12 @@ def prove(programs: Programs, data: bytes, card: ModelCard) -> None:
     model = programs.interface.model
     kept = model.get_weights()
     try:
-        _Proof(programs, data, card).run()
+        _Verification(programs, data, card).run()
     finally:
         model.set_weights(kept)
 
 
-def prove_equal(first: bytes, first_card: ModelCard, other: bytes, other_card: ModelCard, *, what: str) -> None:
+def verify_equal(first: bytes, first_card: ModelCard, other: bytes, other_card: ModelCard, *, what: str) -> None:
     """Compare the outputs of two files of one model, of which the second has lost precision.
 
     Raises:
@@ -83,7 +83,7 @@ def prove_equal(first: bytes, first_card: ModelCard, other: bytes, other_card: M
         )
 
 
-class _Proof:
+class _Verification:
     def __init__(self, programs: Programs, data: bytes, card: ModelCard) -> None:
         self._programs = programs
         self._card = card
