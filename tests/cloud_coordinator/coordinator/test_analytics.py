@@ -11,7 +11,7 @@ from fleetfed_testing.coordinator_harness import World
 from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.control.states import State
 from fleetfed.shared.wire.messages import Command
-from tests.cloud_coordinator.coordinator.test_releases import named, started
+from tests.cloud_coordinator.coordinator.releasing import named, started
 from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by, rounds
 
 INPUTS = (0.0,) * 12 + (1.0,) * 12

@@ -7,13 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleetfed_testing.coordinator_harness import World, plain_rounds
-from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_models import write_model
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
 from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, ReleaseStage, Verdict, judge, judge_scores
 from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.model.metric import Metric, Score
@@ -21,6 +18,7 @@ from fleetfed.shared.system.on_demand import Workload
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import BlobRef, Command, MemberState, Release
 from fleetfed.shared.wire.topics import Verb
+from tests.cloud_coordinator.coordinator.releasing import named, started
 from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by, rounds
 
 REF = BlobRef(digest=bytes(32), size=1, raw_size=1, chunk=1, parts=bytes(16))
@@ -128,19 +126,6 @@ def test_a_stage_for_no_device_does_not_go_to_all() -> None:
     assert [each.version for each in judge(log, devices(20, held_back=0), 100).named] == [1]
 
 
-def named(world: World) -> list[int]:
-    return [each.version for each in world.manifest().releases]
-
-
-async def started(directory: Path, **policy: Any) -> tuple[World, ScriptedGateway]:
-    settings: dict[str, Any] = {"tolerance": 0.02} | policy
-    release = ReleaseConfig(**settings)
-    world = World(directory, autostart=False, rounds=plain_rounds(weight_cap=50), release=release)
-    north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
-    await world.join(north)
-    return world, north
-
-
 async def test_rounds_release_good_versions_and_the_last_one(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=2)
     assert named(world) == [1]
@@ -153,32 +138,6 @@ async def test_rounds_release_good_versions_and_the_last_one(tmp_path: Path) -> 
         seen += named(world)
     # Versions 2, 4 and 7 come too soon, 5 is worse than 3, and 8 is the last one.
     assert seen == [1, 3, 3, 3, 6, 6, 8]
-    await world.close()
-
-
-async def test_an_operator_decides(tmp_path: Path) -> None:
-    world, north = await started(tmp_path, every=100)
-    judged_by(world, ScriptedEvaluator(0.9, 0.91, 0.92))
-    await rounds(world, north, 3)
-    assert named(world) == [4], "no round follows: the last version is released"
-    assert (await world.ask(Command.RELEASE_PROMOTE)).error == "no_canary"
-    assert (await world.ask(Command.RELEASE_PROMOTE, version=9)).error == "no_such_version"
-    await world.ask(Command.RELEASE_PROMOTE, version=3, percent=10)
-    assert named(world) == [3, 4]
-    await world.restart()
-    await world.ask(Command.RELEASE_PROMOTE)
-    assert named(world) == [3]
-    result = (await world.ask(Command.RELEASE_ROLLBACK, reason="doors jam")).result
-    assert named(world) == [4]
-    assert [(row["version"], row["state"]) for row in result["releases"]] == [
-        (3, "withdrawn"),
-        (4, "active"),
-        (1, "replaced"),
-    ]
-    assert (await world.ask(Command.RELEASE_HOLD)).result["held"]
-    judged_by(world, ScriptedEvaluator(0.99))
-    await rounds(world, north, 1)
-    assert named(world) == [4]
     await world.close()
 
 
@@ -262,11 +221,4 @@ async def test_a_coordinator_on_demand_stays_until_it_has_judged_a_stage(tmp_pat
     assert world.coordinator.workload() is Workload.BUSY
     await world.pass_time(31_000)
     assert (named(world), world.coordinator.workload()) == ([2], Workload.NONE)
-    await world.close()
-
-
-async def test_without_releases_applications_use_every_version(tmp_path: Path) -> None:
-    world, _ = await started(tmp_path, every=0)
-    assert named(world) == []
-    assert (await world.ask(Command.RELEASE_ROLLBACK)).error == "no_releases"
     await world.close()

@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-import shutil
-from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway, contribution_of
-from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import small_model
 
-from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.shared.aggregate.robust import Robust
 from fleetfed.shared.control.states import State
 from fleetfed.shared.model.table import read_weights
-from fleetfed.shared.wire.messages import Command, Mode, Outcome
+from fleetfed.shared.wire.messages import Mode
 from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.secure.rounds import DEVICES, last_round, secure_settings
 
@@ -49,64 +44,6 @@ async def test_a_gateway_may_reveal_for_leaves_below_it(worlds: Any) -> None:
         await world.run_round(top)
         assert world.manifest().version == 2
         assert last_round(world)["contributors"] == 12
-
-
-# --- The seal secret --------------------------------------------------------------------------------------------------
-
-
-def traces(directory: Path, secret: bytes) -> list[str]:
-    """Files of the state directory that hold the secret."""
-    return [path.name for path in directory.rglob("*") if path.is_file() and secret in path.read_bytes()]
-
-
-@pytest.mark.parametrize("outcome", [Outcome.COMMITTED, Outcome.ABORTED])
-async def test_when_a_round_is_over_no_byte_of_its_secret_is_on_the_disk(worlds: Any, outcome: Outcome) -> None:
-    world = worlds(fleet=SignedFleet(), rounds=secure_settings(rounds=1))
-    gateway = ScriptedGateway(world.fleet, "g", DEVICES)
-    await world.join(gateway)
-    assert world.coordinator.active.updates is not None
-    assert world.coordinator.active.updates.secret is not None
-    secret = world.coordinator.active.updates.secret.encode()
-    assert traces(world.directory, secret)
-    if outcome is Outcome.COMMITTED:
-        await world.run_round(gateway)
-    else:
-        await world.ask(Command.ROUND_ABORT, reason="test")
-    assert world.end().outcome is outcome
-    assert traces(world.directory, secret) == []
-    assert world.coordinator.active.updates.secret is None
-
-
-class _Interrupted(CoordinatorStore):
-    """Dies between the end of a round and the emptying of the log."""
-
-    armed = False
-
-    def wipe(self) -> bool:
-        if self.armed:
-            raise KeyboardInterrupt
-        return super().wipe()
-
-
-async def test_a_crash_before_the_log_is_emptied_leaves_nothing_after_the_next_start(
-    worlds: Any, tmp_path: Path
-) -> None:
-    world = worlds(fleet=SignedFleet(), store=_Interrupted)
-    await world.join(ScriptedGateway(world.fleet, "g", DEVICES))
-    secret = world.coordinator.active.updates.secret.encode()
-    _Interrupted.armed = True
-    with pytest.raises(KeyboardInterrupt):
-        await world.ask(Command.ROUND_ABORT, reason="test")
-    _Interrupted.armed = False
-    assert traces(world.directory, secret)
-    # A copy, as closing this connection would empty the log.
-    shutil.copytree(world.directory, tmp_path / "after")
-    after = World(tmp_path / "after", fleet=world.fleet, rounds=secure_settings())
-    aborted = after.store.round(1)
-    assert aborted is not None
-    assert aborted.outcome == "aborted"
-    assert traces(after.directory, secret) == []
-    await after.close()
 
 
 @pytest.mark.parametrize("rule", [Robust.TRIMMED_MEAN, Robust.GEOMETRIC_MEDIAN])

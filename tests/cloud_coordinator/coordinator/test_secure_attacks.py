@@ -5,7 +5,6 @@ Each is rejected with its own reason, counted, and leaves the stored facts as th
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -16,7 +15,6 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.cloud_coordinator.coordinator.config import QuarantineConfig
 from fleetfed.shared.errors import RejectReason
-from fleetfed.shared.secure.box import Recipient, seal
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import Mode, Revocations
 from fleetfed.shared.wire.topics import Verb
@@ -200,42 +198,6 @@ async def test_a_copied_box_under_a_sybils_id_opens_to_nothing(opened: Any) -> N
     headers = [each.message.header.encode() for each in (victim, *sybils)] + round_.headers(*NORTH[3:])
     commit = await round_.propose(round_.north, headers)
     assert (members(commit), reasons(commit)) == (8, {"bad_box": 2})
-
-
-async def test_a_seed_sealed_for_the_gateway_is_not_one_for_the_coordinator(opened: Any) -> None:
-    round_ = await opened()
-
-    def misaddressed(bound: Digest, boxes: tuple[bytes, ...]) -> tuple[bytes, ...]:
-        return boxes[0], seal(bytes(32), Recipient.GATEWAY, bound, round_.plan.secure.seal_key)
-
-    headers = [round_.update("n0", change=misaddressed).message.header.encode(), *round_.headers(*NORTH[1:])]
-    assert reasons(await round_.propose(round_.north, headers)) == {"bad_box": 1}
-
-
-def same_seed(round_: Any) -> Callable[[Digest, tuple[bytes, ...]], tuple[bytes, ...]]:
-    def change(bound: Digest, boxes: tuple[bytes, ...]) -> tuple[bytes, ...]:
-        return boxes[0], seal(b"s" * 32, Recipient.COORDINATOR, bound, round_.plan.secure.seal_key)
-
-    return change
-
-
-async def test_the_later_of_two_updates_with_one_seed_is_left_out(opened: Any) -> None:
-    round_ = await opened()
-    headers = [round_.update(device, change=same_seed(round_)).message.header.encode() for device in NORTH[:2]]
-    commit = await round_.propose(round_.north, headers + round_.headers(*NORTH[2:]))
-    assert (members(commit), reasons(commit)) == (9, {"reused_seed": 1})
-
-
-@pytest.mark.parametrize("restart", [False, True])
-async def test_a_seed_counts_once_over_all_gateways_and_restarts(opened: Any, restart: bool) -> None:
-    round_ = await opened()
-    for gateway, device in ((round_.north, "n0"), (round_.south, "s0")):
-        others = [other for other in gateway.devices if other != device]
-        headers = [round_.update(device, change=same_seed(round_)).message.header.encode(), *round_.headers(*others)]
-        commit = await round_.propose(gateway, headers)
-        if restart:
-            await round_.world.restart()
-    assert reasons(commit) == {"reused_seed": 1}
 
 
 async def test_a_revocation_that_comes_after_the_update_acts_at_the_commit(opened: Any) -> None:

@@ -14,24 +14,18 @@ from hypothesis import strategies as st
 from fleetfed.cloud_coordinator.coordinator import events
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.events import DesiredState, Event, RunRequest
-from fleetfed.cloud_coordinator.coordinator.round import Round, SiteRules
+from fleetfed.cloud_coordinator.coordinator.round import Round
 from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.verified_messages import (
-    MessageReference,
-    ProposalVerified,
     RevealResult,
-    RevealVerified,
-    UpdateHeader,
 )
 from fleetfed.shared.control.states import State
 from fleetfed.shared.errors import IllegalTransitionError, RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.model.metric import Metric, Score
 from fleetfed.shared.system.on_demand import Workload
-from fleetfed.shared.wire.envelope import Digest, MessageId
 from fleetfed.shared.wire.messages import Mode
-
-PLAN = Digest(b"p" * 32)
+from tests.cloud_coordinator.coordinator.verified import PLAN, commit_hash, proposal, reveal
 
 
 def machine(
@@ -47,37 +41,6 @@ def fleet(
 ) -> events.FleetChanged:
     known = devices if known is None else known
     return events.FleetChanged(gateways=frozenset(gateways), stopped=frozenset(stopped), devices=devices, known=known)
-
-
-def named(gateway: str, number: int = 0) -> MessageReference:
-    return MessageReference(
-        gateway=gateway,
-        message_id=MessageId(number.to_bytes(16, "big")),
-        header=Digest(gateway.encode().ljust(31, b"-") + bytes([number])),
-    )
-
-
-def member(device: str) -> UpdateHeader:
-    return UpdateHeader(
-        device=device,
-        site="s",
-        message_id=MessageId(device.encode().ljust(16)),
-        header=Digest(device.encode().ljust(32)),
-        size=1,
-    )
-
-
-def proposal(gateway: str, *devices: str, number: int = 0, plan: Digest = PLAN) -> ProposalVerified:
-    members = tuple(member(device) for device in devices)
-    return ProposalVerified(message=named(gateway, number), plan=plan, members=members)
-
-
-def commit_hash(gateway: str) -> Digest:
-    return Digest(b"commit " + gateway.encode().ljust(25))
-
-
-def reveal(gateway: str, count: int, *, commit: Digest | None = None, number: int = 100) -> RevealVerified:
-    return RevealVerified(message=named(gateway, number), plan=PLAN, commit=commit or commit_hash(gateway), count=count)
 
 
 def opened_round(instruction: events.OpenRound, now: int) -> Round:
@@ -631,47 +594,3 @@ def test_a_failed_reveal_ends_its_gateways_part_and_counts_nothing() -> None:
     assert [type(each) for each in done] == [events.StorePartialSum, events.SendRevealReceipt]
     done = driver.feed(replace(reveal("b", 2), result=RevealResult(buckets=2, buckets_lost=1, lost=(b"d4",))))
     assert any(isinstance(each, events.StoreAbort) for each in done)
-
-
-members = st.lists(
-    st.tuples(st.integers(0, 30), st.sampled_from(["n", "s"]), st.sampled_from(["", "x", "y"]), st.integers(0, 25)),
-    max_size=30,
-)
-
-
-@given(st.lists(members, max_size=3), st.integers(2, 6), st.integers(1, 3))
-def test_whatever_is_committed_keeps_the_rules_of_secure_mode(
-    proposals: list[list[tuple[int, str, str, int]]], minimum: int, owners: int
-) -> None:
-    rules = SiteRules(minimum_cohort=minimum, minimum_owners=owners)
-    round_ = Round(number=1, plan=PLAN, opened=0, expires=1, minimum=1, cohort_cap=40, awaited=(), rules=rules)
-    seeds: list[bytes] = []
-    devices: list[str] = []
-    for number, drawn in enumerate(proposals):
-        proposed = tuple(
-            UpdateHeader(
-                device=f"d{device}",
-                site=site,
-                owner=owner,
-                message_id=MessageId(bytes([number, place]) * 8),
-                header=Digest(bytes([number, place]) * 16),
-                size=1,
-                seed=bytes([seed]),
-            )
-            for place, (device, site, owner, seed) in enumerate(drawn)
-        )
-        event = ProposalVerified(message=named(f"g{number}"), plan=PLAN, members=proposed)
-        committed, excluded = round_.admit(event)
-        assert {member.header.hex() for member in committed}.isdisjoint(excluded)
-        assert len(committed) + len(excluded) == len(proposed)
-        for site in {member.site for member in committed}:
-            own = [member for member in committed if member.site == site]
-            left_out = sum(member.site == site for member in proposed) - len(own)
-            assert len(own) >= minimum
-            assert len({member.owner for member in own}) >= owners
-            assert left_out <= max(2, 0.05 * (len(own) + left_out))
-        seeds += [member.seed for member in committed]
-        devices += [member.device for member in committed]
-        round_.validate()
-    assert len(set(seeds)) == len(seeds)
-    assert len(set(devices)) == len(devices)

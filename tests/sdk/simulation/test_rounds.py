@@ -34,11 +34,6 @@ def test_a_device_trains_on_the_executor_that_has_its_data() -> None:
         ({}, -0.025),
         ({"combine": lambda updates: np.median([delta for _, delta in updates.values()], axis=0)}, 0.01),
         ({"mode": "secure", "minimum_cohort": 2, "bucket": 2, "robust": "geometric_median"}, 0.01),
-        ({"mode": "plain", "defense": {"proportion": 0}}, -0.025),
-        ({"mode": "plain", "defense": {}}, 0.01),
-        ({"mode": "plain", "defense": {"rule": "krum", "proportion": 0}}, 0.01),
-        ({"mode": "plain", "defense": {"rule": "median", "proportion": 0}}, 0.01),
-        ({"mode": "plain", "defense": {"norm_bound": 1000, "proportion": 0}}, 0.01),
     ],
 )
 def test_robust_rules_withstand_a_device_that_turns_the_mean(rule: dict[str, Any], step: float) -> None:

@@ -33,3 +33,18 @@ async def test_a_quarantine_that_costs_its_whole_site_says_so_everywhere_and_bef
     assert (await world.ask(Command.FLEET_UNQUARANTINE, id="n3")).error == ""
     await world.pass_time(1_000)
     assert told() == []
+
+
+async def test_an_operator_is_told_that_an_id_is_unknown(world: World) -> None:
+    assert not (await world.ask(Command.FLEET_QUARANTINE, id="mistyped")).result["known"]
+
+
+async def test_an_operator_sets_aside_and_lets_back_in(world: World, north: ScriptedGateway) -> None:
+    assert (await world.ask(Command.FLEET_QUARANTINE, id="c")).result["quarantined"]
+    assert world.coordinator.quarantine.devices["c"].by == "op"
+    assert (await world.ask(Command.FLEET_QUARANTINE, id="c")).error == "already_quarantined"
+    assert (await world.ask(Command.FLEET_QUARANTINE, id="No Such Id")).error == "invalid"
+    assert not (await world.ask(Command.FLEET_UNQUARANTINE, id="c")).result["quarantined"]
+    assert (await world.ask(Command.FLEET_UNQUARANTINE, id="c")).error == "not_quarantined"
+    await world.ask(Command.ROUND_START, rounds=1)
+    assert not world.quarantined()

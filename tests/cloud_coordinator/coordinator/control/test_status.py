@@ -1,4 +1,4 @@
-"""The status reports how rounds went, and what the next one waits for."""
+"""The status reports how rounds went."""
 
 from __future__ import annotations
 
@@ -7,9 +7,7 @@ from typing import Any
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
-from fleetfed.shared.control.states import State
 from fleetfed.shared.wire.messages import Command
-from tests.cloud_coordinator.coordinator.retained import state
 
 
 async def test_the_status_says_how_rounds_went(world: World, north: ScriptedGateway) -> None:
@@ -25,21 +23,6 @@ async def test_the_status_says_how_rounds_went(world: World, north: ScriptedGate
     assert (await world.ask(Command.ROUND_LIST)).result["rounds"] == [row]
     await world.restart()
     assert (await world.ask(Command.ROUND_STATUS)).result["history"] == [row]
-
-
-async def test_no_round_opens_for_fewer_devices_than_a_version_needs(world: World, north: ScriptedGateway) -> None:
-    await world.ask(Command.ROUND_START, quorum_minimum=9)
-    status = (await world.ask(Command.ROUND_STATUS)).result
-    assert (status["state"], status["round"]) == ("waiting", 0)
-    why = "a version needs quorum_minimum = 9"
-    assert status["waiting_for"] == f"devices: 3 of 9 are ready or asleep ({why})"
-    await world.ask(Command.ROUND_START, quorum_minimum=3)
-    assert state(world) is State.COLLECTING
-
-
-async def test_the_status_says_that_no_gateway_is_there(world: World) -> None:
-    await world.ask(Command.ROUND_START)
-    assert (await world.ask(Command.ROUND_STATUS)).result["waiting_for"] == "a gateway: none is ready"
 
 
 async def test_the_status_tells_of_a_masked_round(world: World) -> None:

@@ -15,48 +15,13 @@ from fleetfed_testing.postgresql import PostgreSQL
 from fleetfed.cloud_coordinator.coordinator.storage import tables
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import (
-    ExchangeRecord,
     History,
     Origin,
-    RoundRecord,
-    VersionRecord,
 )
-from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
-from fleetfed.cloud_coordinator.coordinator.verified_messages import RevealResult, UpdateHeader
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.system.blobstore import BlobStore
-from fleetfed.shared.wire.blobs import make_publishable
-from fleetfed.shared.wire.envelope import Digest, MessageId
-
-REF = make_publishable(b"card").ref
-VERSION = VersionRecord(
-    version=1,
-    parent=0,
-    origin=Origin.PUBLISHED,
-    name="m",
-    sha256=b"s" * 32,
-    size=100,
-    file=b"f" * 32,
-    card=b"c" * 32,
-    card_ref=REF,
-    full_ref=REF,
-    metrics={"accuracy": 0.25},
-    created=7,
-    clips=ClipState(bits=4, clips=(0.5,), multipliers=(8.0,)),
-)
-ROUND = RoundRecord(number=3, plan_hash=b"p" * 32, plan=b"plan", base=1, awaited=frozenset({"g"}), opened=1, expires=9)
-MEMBER = UpdateHeader(device="d", site="s", message_id=MessageId(b"m" * 16), header=Digest(b"h" * 32), size=50)
-EXCHANGE = ExchangeRecord(
-    round=3,
-    gateway="g",
-    proposal_header=b"a" * 32,
-    proposal=b"proposal",
-    commit_header=b"b" * 32,
-    commit=b"commit",
-    members=(MEMBER,),
-    declined={"busy": 2},
-)
-
+from fleetfed.shared.wire.envelope import MessageId
+from tests.cloud_coordinator.coordinator.storage.records import EXCHANGE, MEMBER, ROUND, VERSION
 
 # What is about the file, and nothing that a server has.
 in_a_file = pytest.mark.parametrize("url", ["sqlite"], indirect=True)
@@ -183,26 +148,6 @@ def test_who_lost_the_server_writes_nothing_once_another_has_taken_over(
 def test_an_url_that_is_none_is_rejected(url: str, blobs: BlobStore) -> None:
     with pytest.raises(ConfigError, match=r"storage\.database"):
         CoordinatorStore(url, blobs)
-
-
-def test_what_a_reveal_came_to_comes_back_and_tells_who_contributed(store: CoordinatorStore) -> None:
-    store.open_round(ROUND)
-    names = [bytes([number]) * 16 for number in range(4)]
-    members = tuple(
-        replace(MEMBER, device=f"d{number}", message_id=MessageId(name), owner="acme")
-        for number, name in enumerate(names)
-    )
-    store.add_exchange(replace(EXCHANGE, members=members))
-    assert store.exchanges(3)[0].contributors == ()
-    result = RevealResult(buckets=2, buckets_lost=1, lost=(names[0], names[2]))
-    store.add_reveal(round=3, gateway="g", header=b"r" * 32, words=b"", receipt=b"", result=result)
-    found = store.exchanges(3)[0]
-    assert found.result == result
-    assert found.members == members
-    assert [member.device for member in found.contributors] == ["d1", "d3"]
-    failed = RevealResult(failed="out_of_range")
-    store.add_reveal(round=3, gateway="g", header=b"r" * 32, words=b"", receipt=b"", result=failed)
-    assert store.exchanges(3)[0].contributors == ()
 
 
 def test_a_secret_is_kept_for_the_open_round_alone(store: CoordinatorStore) -> None:

@@ -19,7 +19,7 @@ from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.control.states import State
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import Command, Mode, Plan
-from tests.cloud_coordinator.coordinator.test_releases import named
+from tests.cloud_coordinator.coordinator.releasing import named
 
 PROFILE = (0.2,) * 5 + (0.0,) * 12 + (1.0,) * 12
 HONEST = Contribution(

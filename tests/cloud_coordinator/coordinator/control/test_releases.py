@@ -1,0 +1,42 @@
+"""The commands that promote, roll back and hold releases."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from fleetfed.shared.wire.messages import Command
+from tests.cloud_coordinator.coordinator.releasing import named, started
+from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by, rounds
+
+
+async def test_an_operator_decides(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=100)
+    judged_by(world, ScriptedEvaluator(0.9, 0.91, 0.92))
+    await rounds(world, north, 3)
+    assert named(world) == [4], "no round follows: the last version is released"
+    assert (await world.ask(Command.RELEASE_PROMOTE)).error == "no_canary"
+    assert (await world.ask(Command.RELEASE_PROMOTE, version=9)).error == "no_such_version"
+    await world.ask(Command.RELEASE_PROMOTE, version=3, percent=10)
+    assert named(world) == [3, 4]
+    await world.restart()
+    await world.ask(Command.RELEASE_PROMOTE)
+    assert named(world) == [3]
+    result = (await world.ask(Command.RELEASE_ROLLBACK, reason="doors jam")).result
+    assert named(world) == [4]
+    assert [(row["version"], row["state"]) for row in result["releases"]] == [
+        (3, "withdrawn"),
+        (4, "active"),
+        (1, "replaced"),
+    ]
+    assert (await world.ask(Command.RELEASE_HOLD)).result["held"]
+    judged_by(world, ScriptedEvaluator(0.99))
+    await rounds(world, north, 1)
+    assert named(world) == [4]
+    await world.close()
+
+
+async def test_without_releases_applications_use_every_version(tmp_path: Path) -> None:
+    world, _ = await started(tmp_path, every=0)
+    assert named(world) == []
+    assert (await world.ask(Command.RELEASE_ROLLBACK)).error == "no_releases"
+    await world.close()

@@ -1,0 +1,55 @@
+"""Lost objects are rebuilt from the others at the start."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from fleetfed_testing.coordinator_harness import World, plain_rounds
+
+from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
+from fleetfed.cloud_coordinator.coordinator.recovery.objects import assemble
+from fleetfed.shared.errors import CorruptStateError, RemoteProtocolError
+from tests.cloud_coordinator.coordinator.recovery.restored import Start, train
+
+
+@pytest.fixture
+async def trained(start: Start) -> World:
+    """A coordinator whose version 2 is published as version 1 and a patch."""
+    world = start("own", rounds=plain_rounds(weight_cap=50, rounds=1), release=ReleaseConfig(every=0))
+    await train(world, 1)
+    assert (world.manifest().full_version, len(world.manifest().patches)) == (1, 1)
+    return world
+
+
+async def test_a_corrupt_model_file_is_rebuilt_from_the_published_objects(trained: World) -> None:
+    blobs, name = trained.coordinator.blobs, trained.store.versions(limit=1)[0].file
+    assert name is not None
+    file = blobs.get(name)
+    blobs.path(name).write_bytes(file[:-1])
+    await trained.restart()
+    assert blobs.get(name) == file
+
+
+async def test_without_its_patch_a_version_is_published_in_full(trained: World) -> None:
+    before = trained.manifest()
+    trained.coordinator.blobs.remove(before.patches[-1].blob.digest)
+    await trained.restart()
+    after = trained.manifest()
+    assert (after.version, after.full_version, after.sha256) == (2, 2, before.sha256)
+    assert assemble(after, trained.coordinator.blobs).file
+
+
+async def test_a_model_that_is_lost_in_both_forms_stops_the_start(trained: World) -> None:
+    name = trained.store.versions(limit=1)[0].file
+    assert name is not None
+    for each in (name, trained.manifest().full.digest):
+        trained.coordinator.blobs.remove(each)
+    with pytest.raises(CorruptStateError, match="cannot be rebuilt"):
+        await trained.restart()
+
+
+async def test_parts_that_make_another_file_are_rejected(trained: World) -> None:
+    manifest = trained.manifest()
+    with pytest.raises(RemoteProtocolError, match="wrong SHA-256"):
+        assemble(replace(manifest, sha256=bytes(32)), trained.coordinator.blobs)

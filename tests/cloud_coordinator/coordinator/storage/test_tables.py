@@ -1,0 +1,49 @@
+"""Records, and the columns that encode their fields."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.cloud_coordinator.coordinator.storage.tables import (
+    Encoded,
+    Packed,
+)
+from fleetfed.cloud_coordinator.coordinator.verified_messages import RevealResult
+from fleetfed.shared.errors import CorruptStateError
+from fleetfed.shared.wire.envelope import MessageId
+from fleetfed.shared.wire.messages import BlobRef
+from tests.cloud_coordinator.coordinator.storage.records import EXCHANGE, MEMBER, ROUND
+
+
+def test_what_a_reveal_came_to_comes_back_and_tells_who_contributed(store: CoordinatorStore) -> None:
+    store.open_round(ROUND)
+    names = [bytes([number]) * 16 for number in range(4)]
+    members = tuple(
+        replace(MEMBER, device=f"d{number}", message_id=MessageId(name), owner="acme")
+        for number, name in enumerate(names)
+    )
+    store.add_exchange(replace(EXCHANGE, members=members))
+    assert store.exchanges(3)[0].contributors == ()
+    result = RevealResult(buckets=2, buckets_lost=1, lost=(names[0], names[2]))
+    store.add_reveal(round=3, gateway="g", header=b"r" * 32, words=b"", receipt=b"", result=result)
+    found = store.exchanges(3)[0]
+    assert found.result == result
+    assert found.members == members
+    assert [member.device for member in found.contributors] == ["d1", "d3"]
+    failed = RevealResult(failed="out_of_range")
+    store.add_reveal(round=3, gateway="g", header=b"r" * 32, words=b"", receipt=b"", result=failed)
+    assert store.exchanges(3)[0].contributors == ()
+
+
+def test_outliers_have_answered_but_other_rejected_messages_have_not() -> None:
+    exchange = replace(EXCHANGE, declined={"busy": 2}, excluded={"revoked": 4}, rejected={"outlier": 8, "late": 16})
+    assert exchange.answered == 1 + 2 + 4 + 8
+
+
+@pytest.mark.parametrize("column", [Packed(), Encoded(BlobRef)], ids=["packed", "encoded"])
+def test_a_column_that_cannot_be_decoded_is_corrupt_state(column: Packed | Encoded) -> None:
+    with pytest.raises(CorruptStateError):
+        column.process_result_value(b"\xc1", None)

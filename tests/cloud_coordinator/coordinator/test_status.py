@@ -1,0 +1,42 @@
+"""The status that the coordinator publishes, and when it does so."""
+
+from __future__ import annotations
+
+from fleetfed_testing.coordinator_harness import World
+from fleetfed_testing.scripted_gateway import ScriptedGateway
+
+from fleetfed.shared.wire.messages import Command, Status
+from fleetfed.shared.wire.topics import Broadcast
+
+
+def published(world: World) -> list[Status]:
+    return [world.opened(Status, each)[0] for each in world.sent.on(world.topics.broadcast(Broadcast.STATUS))]
+
+
+async def test_a_burst_of_changes_is_published_once(world: World) -> None:
+    await world.pass_time(1_000)
+    before = len(published(world))
+    for _ in range(4):
+        world.coordinator.status.publish_soon()
+        await world.pass_time(100)
+    assert len(published(world)) == before
+    await world.pass_time(100)
+    assert len(published(world)) == before + 1
+
+
+async def test_the_status_follows_a_run(world: World, north: ScriptedGateway) -> None:
+    await world.ask(Command.ROUND_START, rounds=2)
+    await world.run_round(north)
+    await world.ask(Command.ROUND_PAUSE)
+    await world.pass_time(1_000)
+    status = published(world)[-1]
+    assert (status.state, status.round, status.version, status.made, status.rounds) == ("collecting", 2, 2, 1, 2)
+    assert (status.deadline, status.pausing) == (world.plan()[0].expires, True)
+    assert [row["round"] for row in status.history] == [1]
+
+
+async def test_a_catch_up_is_reported_before_missing_members(world: World) -> None:
+    await world.ask(Command.ROUND_START)
+    assert world.coordinator.status.current().waiting_for == "a gateway: none is ready"
+    world.coordinator.lag.behind = "version 7"
+    assert world.coordinator.status.current().waiting_for == "version 7"
