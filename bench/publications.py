@@ -1,47 +1,39 @@
 """Measure the patch of an export that is published again after more training: exact, and rounded with ``--after``.
 
-A ready model is trained for some rounds as a coordinator would, each on 1,000 examples with Adam 1e-3 and patched at 4
-bits. Its exports for inference are what `fleetfed model publish` gets: devices hold that of one version and are sent
-that of a later one. Accuracy is that of the last version's export, and of what rounding over the most rounds made of
-it.
+Ten simulated devices train a built-in model for 20 rounds, each on up to 200 examples per round. Devices hold the
+export of one version and receive that of a later one. Accuracy is that of the last export, with and without rounding.
 
     python bench/publications.py mnist.npz
 """
 
 from __future__ import annotations
 
+from typing import Any
+
 import mnist
 import numpy as np
 from numpy.typing import NDArray
 
+from fleetfed import Run, partition, simulate
 from fleetfed.models import zoo
 from fleetfed.models.export.compare import predict
 from fleetfed.models.export.inference import inference_card, make_inference_file
 from fleetfed.models.export.rounding import round_to_patch
 from fleetfed.sdk.simulation.datasets import digits
 from fleetfed.shared.model.file_patch import make_file_patch
-from fleetfed.shared.model.interpreter import Adam, Model
-from fleetfed.shared.model.patch import make_patch
-from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.compression import compress
 
 MODELS = ("digits", "fedkeeper_dense", "fedkeeper_cnn")
-ROUNDS, BETWEEN, EXAMPLES, TESTED = 20, (1, 5, 10), 1000, 1000
+ROUNDS, BETWEEN, DEVICES, TESTED = 20, (1, 5, 10), 10, 1000
+TRAINING: dict[str, Any] = {"optimizer": "adam", "learning_rate": 0.003, "samples": 200}
 
 
 def versions(name: str, x: NDArray[np.float32], y: NDArray[np.int64]) -> list[bytes]:
-    """The model's files, from the first to the one after the last round."""
-    loaded, rng, residual = zoo.load(name), np.random.default_rng(0), None
-    files, table = [loaded.data], loaded.card.table
-    with Model(loaded.data, loaded.card) as model:
-        for _ in range(ROUNDS):
-            before = read_weights(files[-1], table)
-            model.set_weights(before)
-            model.train_epoch(x, y, optimizer=Adam(lr=1e-3), order=rng.permutation(len(x))[:EXAMPLES])
-            made = make_patch(files[-1], model.get_weights() - before, table, residual=residual)
-            residual = made.residual
-            files.append(made.file)
-    return files
+    """Return the model file after each round."""
+    devices, runs = partition(x, y, devices=DEVICES, by="iid"), list[Run]()
+    for _ in range(ROUNDS):
+        runs.append(simulate(runs[-1] if runs else name, devices, 1, holdout=0, workers=1, progress=False, **TRAINING))
+    return [run.model for run in runs]
 
 
 def main() -> None:
