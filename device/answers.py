@@ -1,4 +1,4 @@
-"""Sign the device's answers to plans, make them durable, and send the stored bytes."""
+"""Sign, persist and send the device's answers to plans: updates and declines."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Decide what a device may say outside the masks. Every message that it sends is listed here, field by field.
+"""Define which data a device may disclose outside the masks, field by field for every message.
 
-Examples reach the fleet through the body of an update, which is masked and paid for in the privacy ledger. Any other
+Examples reach the fleet through the body of an update, which is masked and charged to the privacy ledger. Any other
 field that depends on them bypasses both. docs/concepts/privacy.md explains the list, and a test fails for a field that
 it lacks.
 """

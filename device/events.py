@@ -1,4 +1,4 @@
-"""Events that the device's machine takes, and instructions that it returns.
+"""Input events and output instructions of the device's state machine.
 
 Events hold verified data only: the receiver checks signatures, and the store checks hashes. Times are unix
 milliseconds.

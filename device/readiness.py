@@ -1,8 +1,8 @@
-"""The device's own conditions for a round: power, load, temperature, hours, network, new examples, a command.
+"""Check the conditions for training: power, load, temperature, hours, network, new examples and a custom command.
 
 All conditions of the ``[ready]`` table must hold. They are checked every 30 seconds, in a thread, because a command may
-take its time; a change counts when two checks in a row agree. While a condition does not hold, the device rests: no
-round waits for it. If it is training, it sends what it has done.
+be slow. A change counts when two checks in a row agree. While a condition does not hold, the device rests: no round
+waits for it. If it is training, it sends its partial work.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The running device: connects its parts, and passes events between them in one loop over one queue.
+"""The device's runtime: connects its components, and dispatches their events from a single queue.
 
 The session's thread queues messages from the broker, the training thread queues its results, and `request_stop` wakes
 the loop. The queue needs no bound, because each message waits until the previous one is handled. Timers are timeouts of

@@ -1,4 +1,4 @@
-"""Write ``status.json``, which shows people and health checks the state of the device."""
+"""Write ``status.json``, which reports the device's state to operators and health checks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The device's durable state. Each change is either complete on disk or has not happened.
+"""The device's durable state. Each change on disk is atomic.
 
 ::
 

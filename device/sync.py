@@ -1,4 +1,4 @@
-"""Bring the device's model to the manifest's version.
+"""Synchronize the device's model with the manifest, by downloading patches or the full file.
 
 Rules:
 

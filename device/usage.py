@@ -1,4 +1,4 @@
-"""Count what the device uses of its link and its processor, so that each update can report its part."""
+"""Measure the device's network and CPU usage, so that each update can report its share."""
 
 from __future__ import annotations
 

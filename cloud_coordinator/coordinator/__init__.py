@@ -1,1 +1,1 @@
-"""The coordinator: opens rounds, steps the global model, and publishes its versions."""
+"""The coordinator: opens rounds, updates the global model, and publishes its versions."""

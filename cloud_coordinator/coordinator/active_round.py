@@ -131,7 +131,7 @@ class ActiveRound:
     def keeps_secret(self, record: RoundRecord) -> bool:
         """Return whether a restart needs the secret of the open round."""
         assert self.updates is not None
-        # The noise of DP rounds is drawn from it, in whatever mode.
+        # The noise of DP rounds is derived from it in every mode.
         return self.updates.keeps_secret or PRIVACY in record.report
 
     def hides_sizes(self, record: RoundRecord) -> bool:

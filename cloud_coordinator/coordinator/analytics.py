@@ -1,4 +1,4 @@
-"""Choose what a plan asks devices to measure, and act on the sum: roll back a worse release, and report drift."""
+"""Federated analytics: choose a plan's query, and use its result to roll back a worse release or report drift."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class FleetAnalytics:
 
     @property
     def drift(self) -> DriftLog:
-        """What is known of the data of the current model; nothing while rounds do not watch for drift."""
+        """The drift log of the current model. It is empty while drift detection is off."""
         latest = self.registry.versions.latest
         card = b"" if latest is None else latest.card
         watched = self.machine.run.config.drift is not None
@@ -97,7 +97,7 @@ class FleetAnalytics:
         return releases.judge_scores(log, comparison, plan.metric, tolerance=tolerance, now=self.clock())
 
     def prefers_latest(self, plan: Plan, meta: MetaSum) -> bool:
-        """Return whether the watch for drift has found the latest version better on devices than the release.
+        """Return whether drift detection found the latest version better on devices than the release.
 
         No training round measures the last version of a run, and after drift a validation set has the old data.
         """
@@ -127,7 +127,7 @@ class FleetAnalytics:
         if meta.profile is None or meta.profile.devices < plan.fewest_per_site or config is None:
             return found, followed
         before, latest = self.drift, self.registry.versions.recent[0]
-        # An unconfirmed profile must not become what confirmed ones are compared with.
+        # An unconfirmed profile must not become the baseline for confirmed ones.
         if is_unconfirmed := Report.PROFILE in meta.unconfirmed:
             before = (
                 self._unconfirmed_drift if self._unconfirmed_drift.card == latest.card else DriftLog(card=latest.card)
@@ -154,7 +154,7 @@ class FleetAnalytics:
         return found, followed
 
     def is_of_fleet(self, plan: Plan) -> bool:
-        """Return whether a round speaks for the devices that train; an evaluation of others decides nothing."""
+        """Return whether a round represents the devices that train. An evaluation on other devices decides nothing."""
         return plan.eligibility.labels == self.machine.run.config.labels
 
     def _store_drift(self, after: DriftLog) -> bool:

@@ -230,7 +230,7 @@ class RoundConfig:
         self._check_privacy()
 
     def _check_secure_aggregation(self) -> None:
-        """Check that the settings of masks fit each other, and that plain rounds have none."""
+        """Check that the secure aggregation settings are consistent, and that plain rounds have none."""
         if self.mode is not Mode.SECURE:
             for name, given, none in (
                 ("bucket", self.bucket > 0, "0"),
@@ -272,7 +272,7 @@ class RoundConfig:
             )
 
     def _check_privacy(self) -> None:
-        """Check that the other settings of DP rounds keep what the noise promises."""
+        """Check that the other settings of DP rounds preserve the privacy guarantee."""
         privacy = self.privacy
         if privacy is None:
             return
@@ -540,10 +540,10 @@ class CoordinatorConfig:
 
     @classmethod
     def load(cls, path: Path) -> CoordinatorConfig:
-        """Read ``coordinator.toml``; relative paths begin at its directory.
+        """Read ``coordinator.toml``. Relative paths are resolved from its directory.
 
         Raises:
-            ConfigError: it is invalid; the message has the file, the key and what to do.
+            ConfigError: The file is invalid. The message names the file, the key and the fix.
         """
         return config.load(cls, path)
 

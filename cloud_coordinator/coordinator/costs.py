@@ -1,4 +1,4 @@
-"""Add up what rounds cost and gain, by round, site and owner, and price it. Pure.
+"""Compute the costs and accuracy gains of rounds by round, site and owner, and price them. Pure.
 
 Devices report their usage in the header of each update, and gateways their processor time with each proposal. These
 figures are not verified. A false one changes only the rows of its site and owner.
@@ -32,14 +32,14 @@ def round_costs(
 
     Args:
         exchanges: The exchanges of the round.
-        processor: Milliseconds that the coordinator has used since the round before.
+        processor: The coordinator's CPU time since the previous round, in milliseconds.
         counted: Whether the round has used its sum.
         sizes: Whether the sizes of updates may be kept.
     """
     found: defaultdict[tuple[str, str], Counter[str]] = defaultdict(Counter)
     found[CLOUD_SITE, SERVERS]["server_processor"] = processor
     for exchange in exchanges:
-        # A gateway can name any site, so only those of its members get rows of their own.
+        # A gateway can name any site, so only its members' sites get their own rows.
         sites = {member.site for member in exchange.members}
         for site, used in own_message(exchange.proposal, Proposal)[0].processor.items():
             found[site if site in sites else OTHER_SITES, SERVERS]["server_processor"] += used
@@ -62,7 +62,7 @@ def gain(before: Mapping[str, float], after: Mapping[str, float]) -> float | Non
 
 
 def priced(sums: Mapping[str, Any], config: CostConfig) -> CostRow:
-    """Return summed costs as a row for operators, with energy and money; the latter is None without any price."""
+    """Return summed costs as a row for operators, with energy and money. Money is None if no price is set."""
     device, server, training = (sums[name] / 1000 for name in ("processor", "server_processor", "training"))
     watt_hours = (device * config.device_watts + server * config.server_watts) / _HOUR
     items = (

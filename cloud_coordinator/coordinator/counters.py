@@ -15,10 +15,10 @@ from fleetfed.shared.wire.messages import Outcome
 
 
 class CoordinatorCounters:
-    """Counters since the start of the process, for monitoring alone.
+    """Counters since the start of the process, used only for monitoring.
 
     Args:
-        last_round: Number of the last round that is not counted, because it ended before.
+        last_round: The last round that ended before the process started. It is not counted.
     """
 
     def __init__(self, *, last_round: int) -> None:
@@ -40,7 +40,7 @@ class CoordinatorCounters:
         self.sums["failed" if result.failed else "revealed"] += 1
 
     def count_rounds(self, history: Iterable[RoundRecord]) -> None:
-        """Count the finished rounds that are not counted yet; call it more often than the history forgets one."""
+        """Count newly finished rounds. Call this often enough that none drops out of the history first."""
         for record in history:
             if record.number > self._last_round:
                 self._count(record)

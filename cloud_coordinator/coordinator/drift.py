@@ -3,13 +3,13 @@
 Devices send a data profile within their update (`fleetfed.shared.aggregate.analytics`), so only its mean and variance
 over the devices arrive here. Two distances are computed:
 
-- labels: the total variation distance of the two histograms, which is the part of all labels that changed class;
+- labels: the total variation distance of the two histograms, which is the fraction of labels that changed class;
 - inputs: for the channel that moved most, the 2-Wasserstein distance of two normal distributions with the channel's
   means and standard deviations, in units of its spread over the whole fleet. The larger one of the old and the new
   spread counts, so that one broken sensor among n adds about 1 / sqrt(n) at most, whatever it reads.
 
-A round that hears only some devices of an uneven fleet differs from the next one by chance. So each difference is first
-reduced by `_SURE` standard errors. `bench/drift.py` measures false alarms and misses.
+A round that samples only some devices of a non-IID fleet has sampling noise. So each difference is first reduced by
+`_SURE` standard errors. `bench/drift.py` measures false alarms and misses.
 """
 
 from __future__ import annotations
@@ -47,12 +47,12 @@ def _channel_names(card: ModelCard) -> list[str]:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DataProfile:
-    """The fleet's data, as one round or several saw them.
+    """The data profile of the fleet, measured in one or more rounds.
 
     Attributes:
         version: The version that was trained on this data, or 0 for an evaluation round.
         means, variances: As in `ProfileSum`.
-        sampling: The squared standard error of a mean, as a part of the variance between devices.
+        sampling: The squared standard error of a mean, as a fraction of the variance between devices.
     """
 
     version: int
@@ -62,7 +62,7 @@ class DataProfile:
 
     @classmethod
     def of(cls, summed: ProfileSum, *, version: int, population: int) -> Self:
-        """Return the profile of a round in a fleet of ``population`` devices; one that hears all of them is exact."""
+        """Return the profile of a round in a fleet of ``population`` devices. It is exact if all of them answered."""
         unheard = 1 - summed.devices / max(population, summed.devices)
         sampling = unheard / max(summed.devices - 1, 1)
         return cls(version=version, means=summed.means, variances=summed.variances, sampling=sampling)
@@ -87,7 +87,7 @@ class Drift:
     Attributes:
         release: Its version.
         labels, inputs: The two distances, or 0 for the same data.
-        changes: For each distance beyond its limit, the largest change in words.
+        changes: For each distance beyond its limit, the largest change as text.
     """
 
     release: int
@@ -104,7 +104,7 @@ def measure_drift(before: DataProfile, after: DataProfile, card: ModelCard, conf
     moved = np.maximum(np.abs(means[1] - means[0]) - chance, 0)
 
     changes = []
-    # Without the allowance for chance, what some classes gain is what the others lose.
+    # Without the allowance for sampling error, the gains of some classes equal the losses of the others.
     gains = (means[1] > means[0])[:classes]
     labels = float(max(moved[:classes][gains].sum(), moved[:classes][~gains].sum()))
     if labels > config.labels:
@@ -127,15 +127,15 @@ def measure_drift(before: DataProfile, after: DataProfile, card: ModelCard, conf
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DriftLog:
-    """What is known of the fleet's data. Durable.
+    """The durable history of the fleet's data profiles and drift.
 
     Attributes:
         card: Digest of the model card that the profiles belong to.
         trained: Profiles of the last training rounds that no release has yet.
         released: Profiles of the releases.
         last: The drift in the last round that measured it.
-        streak: Rounds in a row, up to that one, with a distance beyond its limit.
-        alarm: Whether these were enough to call it drift.
+        streak: The number of consecutive rounds, up to that one, with a distance above its limit.
+        alarm: Whether the streak was long enough to report drift.
     """
 
     card: bytes = b""
@@ -169,7 +169,7 @@ class DriftLog:
         drift = measure_drift(released[active], profile, card, config)
         streak = self.streak + 1 if drift.changes else 0
         if streak == 1:
-            # The data have changed, so earlier rounds say nothing of those that the next release is trained on.
+            # The data has changed, so earlier rounds do not describe the next release's training data.
             trained = [each for each in trained if each is profile]
         return replace(
             self,
@@ -182,7 +182,7 @@ class DriftLog:
 
     @property
     def warning(self) -> str:
-        """The drift in words for an operator; empty without an alarm."""
+        """The drift warning for operators, or an empty string if there is no alarm."""
         if not self.alarm or self.last is None:
             return ""
         return f"the devices' data have drifted since release {self.last.release}: {'; '.join(self.last.changes)}"

@@ -1,7 +1,7 @@
-"""Events that the coordinator's machine takes, and instructions that it returns.
+"""Input events and output instructions of the coordinator's state machine.
 
-An event reports something that was verified before and, where it says so, stored. Instructions are carried out in
-order, so that everything sent is durable first.
+An event reports something that is already verified and, where documented, stored. Instructions are executed in order,
+so that everything is durable before it is sent.
 """
 
 from __future__ import annotations
@@ -35,11 +35,12 @@ class DesiredState(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EvaluationRequested:
-    """An operator, or the watch for drift, asks for one evaluation round; it is the next round that opens.
+    """An operator or drift detection requests one evaluation round. It will be the next round to open.
 
     Attributes:
         fraction, labels: Which devices take part.
-        watch: Whether the watch for drift asks; the round then releases a latest version that is better on devices.
+        watch: Whether drift detection made the request. If so, the round releases the latest version if it is better on
+            devices.
     """
 
     fraction: float = 1.0
@@ -47,7 +48,7 @@ class EvaluationRequested:
     watch: bool = False
 
     def apply(self, config: RoundConfig) -> RoundConfig:
-        """Return the settings of the evaluation round: those of training rounds, less what concerns deltas."""
+        """Return the evaluation round's settings: the training settings without those that concern deltas."""
         return replace(
             config, fraction=self.fraction, labels=self.labels, error_feedback=False, update_bytes=0, defense=None
         )
@@ -60,8 +61,8 @@ class RunRequest:
     Attributes:
         desired_state: The state that the operator asked for.
         config: The configuration of the rounds.
-        first_round: The rounds that count toward ``config.rounds`` are this one and later.
-        problem: Why the last attempt to open a round, or to make a version of one, failed, or empty if it did not.
+        first_round: The first round that counts toward ``config.rounds``.
+        problem: Why the last attempt to open a round or produce its version failed, or empty.
         revoked: Certificates that were revoked since ``config.start_when`` was set.
         diverged: Whether rounds are paused because the model diverged.
         evaluation: The evaluation round that is open or comes next, or None.
@@ -81,7 +82,7 @@ class RunRequest:
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """The machine was restored from the database; the first event of every run of the program."""
+    """The machine was restored from the database. This is the first event of every process."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +91,7 @@ class ModelStored:
 
     Attributes:
         version: Its number.
-        rollback: Whether it is an older version again; rounds then wait for an operator.
+        rollback: Whether it restores an older version. If so, rounds wait for an operator.
     """
 
     version: int
@@ -104,10 +105,10 @@ class FleetChanged:
     Attributes:
         gateways: Direct gateways that are ready.
         sleeping: Direct gateways that a timer will start again.
-        stopped: Direct gateways that stopped for good.
+        stopped: Direct gateways that stopped permanently.
         devices: Number of devices that are ready or asleep, in all their subtrees.
-        resting: Number of devices that are connected, but not ready by their own conditions.
-        known: Number of devices in any state, also of gateways that are not connected.
+        resting: Number of devices that are connected, but whose ``[ready]`` conditions are not met.
+        known: Number of devices in any state, including those of disconnected gateways.
         tiers: Largest number of gateways between a device and the coordinator.
         helper: Whether a helper with a key is ready.
         ahead: Whether the fleet may be ahead of the database, so that no round may open.
@@ -147,7 +148,7 @@ class StartRequested:
 
 @dataclass(frozen=True, slots=True)
 class PauseRequested:
-    """Open no further rounds; an open one continues to its end.
+    """Stop opening rounds. An open round runs to completion.
 
     Attributes:
         problem: The reason, if no operator asked for the pause.
@@ -180,7 +181,7 @@ class OpenRejected:
     """The round that `OpenRound` asked for cannot be opened.
 
     Attributes:
-        reason: What happened and what to do, in words for an operator.
+        reason: The cause and the fix, as a message for operators.
         passing: Whether the cause may be transient.
     """
 
@@ -216,7 +217,7 @@ class DataDrifted:
 
 @dataclass(frozen=True, slots=True)
 class StepFailed:
-    """No version can be made of the round."""
+    """The round cannot produce a version."""
 
     reason: str
 

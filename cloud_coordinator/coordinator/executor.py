@@ -69,12 +69,12 @@ class InstructionExecutor:
         self.wake()
 
     async def idle(self) -> None:
-        """Return when no step is being computed: one that is broken off would be repeated after a restart."""
+        """Wait until no step is being computed. An interrupted step would be repeated after a restart."""
         while self._step is not None and not self._step.done():
             await asyncio.wait({self._step})
 
     def _perform(self, instruction: events.Instruction, now: int) -> list[events.Event]:
-        """Carry out one instruction; return the events that follow from it."""
+        """Execute one instruction, and return the resulting events."""
         match instruction:
             case events.OpenRound():
                 return [self.rounds.open(instruction, now)]
@@ -109,7 +109,7 @@ class InstructionExecutor:
         return []
 
     async def _take_step(self, number: int) -> None:
-        # A task first runs when the transaction that began it is over: a restart must find all sums of a version.
+        # The task starts only after the current transaction ends, so a restart finds all sums of a version.
         if self.outbox.broken:
             return
         try:

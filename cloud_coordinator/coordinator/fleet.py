@@ -1,4 +1,4 @@
-"""Track the fleet's members, as the direct gateways report it with their presence, device counts and device lists."""
+"""Track the fleet's members from the presence, device counts and device lists of the direct gateways."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class KnownFleet:
     """The last presence, device count and device list of each direct gateway.
 
     Attributes:
-        progress: The most that the gateways have reported of the last round: they forget it at its end.
+        progress: The highest progress that gateways reported for the last round. They reset it when the round ends.
         owners: The owner of each device that has sent an update since the coordinator started, or empty unless rounds
             need several owners.
     """
@@ -76,7 +76,7 @@ class KnownFleet:
         return True
 
     def contested_at(self, gateway: str) -> int:
-        """Return when two programs last used a gateway's identity at once, in unix milliseconds; 0 for never."""
+        """Return when two processes last used a gateway's identity at once, in unix milliseconds; 0 for never."""
         return self._contests.get(gateway, IdentityConflict()).at
 
     def update_device_count(self, gateway: str, device_count: DeviceCount, serial: int = 0) -> bool:
@@ -111,7 +111,7 @@ class KnownFleet:
     def expel(self, gateway: str) -> bool:
         """Remove a gateway whose certificate was revoked; return whether anything changed.
 
-        The broker no longer accepts its messages, so the presence that it retained would say "ready" forever.
+        The broker no longer accepts its messages, so the presence that it retained would stay "ready" forever.
         """
         self._serials.pop(gateway, None)
         self.lists.pop(gateway, None)
@@ -131,7 +131,7 @@ class KnownFleet:
         return MemberState.LOST if presence is None else presence.state
 
     def summary(self) -> FleetChanged:
-        """Return the gateways and the counts by which the machine decides."""
+        """Return the gateways and the counts that the state machine uses."""
         ready = frozenset(name for name in self.presences if self.state(name) is MemberState.READY)
         present = frozenset(name for name in self.presences if self.state(name) in _PRESENT)
         return FleetChanged(
@@ -145,7 +145,7 @@ class KnownFleet:
         )
 
     def clock_doubt(self, now: int) -> str:
-        """Return a warning if most members' clocks agree on another time than the coordinator's; else nothing."""
+        """Return a warning if most members' clocks agree with each other but not with the coordinator's."""
         offsets = [
             presence.clock_offset for name, presence in self.presences.items() if self.state(name) is MemberState.READY
         ]
@@ -160,7 +160,7 @@ class KnownFleet:
         )
 
     def newer_database(self, version: int) -> str:
-        """Return a warning if most gateways serve a later version than this database has; else nothing.
+        """Return a warning if most gateways serve a later version than this database has.
 
         Args:
             version: The latest one in the database.
@@ -179,7 +179,7 @@ class KnownFleet:
         )
 
     def update_progress(self, round: int) -> None:
-        """Take the progress of the last round from the device counts."""
+        """Update the last round's progress from the device counts."""
         before = self.progress if self.progress.round == round else Progress()
         current = [device_count for device_count in self.device_counts.values() if device_count.round == round]
         self.progress = Progress(
@@ -208,11 +208,11 @@ class KnownFleet:
         return missing_below(own, below, round=round)
 
     def selects(self, plan: Plan, plan_hash: Digest, quarantined: Container[str] = ()) -> float:
-        """Return how many devices that are likely to answer a plan selects.
+        """Return how many of a plan's selected devices are likely to answer.
 
-        These are the ready ones that did not miss the last rounds; where they are too few for any draw, all that are
-        ready or asleep. In secure mode the devices of a site count only if they are enough for a sum. Devices that no
-        list names, because there are too many or it is not here yet, are estimated.
+        These are the ready devices that did not miss the last rounds. If they are too few for any draw, all ready or
+        sleeping devices count. In secure mode, a site's devices count only if there are enough for a sum. Devices that
+        are in no list, because there are too many or the list has not arrived, are estimated.
         """
         device_counts = [
             device_count for name, device_count in self.device_counts.items() if self.state(name) in _PRESENT

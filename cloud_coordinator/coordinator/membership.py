@@ -1,4 +1,4 @@
-"""Tell the state machine when members connect, disconnect or are revoked."""
+"""Notify the state machine when members connect, disconnect or are revoked."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(kw_only=True, eq=False)
 class Membership:
-    """The link between what is known about the fleet and the decisions that depend on it."""
+    """Propagates changes in the fleet's membership to the components that depend on it."""
 
     fleet: KnownFleet
     helpers: Helpers

@@ -17,7 +17,7 @@ class Outgoing:
     """One packet to publish.
 
     Attributes:
-        topic: Where to publish.
+        topic: The topic to publish to.
         payload: The bytes; for a retained packet also a function that reads them when they are sent.
         retain: Whether the broker keeps it (`fleetfed.shared.mqtt.retained`).
         done: Called when the broker has confirmed a retained packet.
@@ -68,7 +68,7 @@ class Outbox:
         """Send a packet once everything written so far is durable."""
         of_rounds = (Broadcast.MODEL, Broadcast.QUARANTINE, Broadcast.PLAN)
         if self.lag.behind and packet.topic in map(self.topics.broadcast, of_rounds):
-            # These would replace the fleet's newer ones; the catch-up publishes everything when it is done.
+            # These would replace the fleet's newer ones. The catch-up publishes everything when it is done.
             return
         self._outgoing.append(packet)
         self._flush()

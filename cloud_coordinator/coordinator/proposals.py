@@ -40,7 +40,7 @@ def verify_proposal(
         proposal: A proposal for this plan.
         message, signed: The message that it came in.
         current: The plan that the headers must answer.
-        verifier: The verifier of the fleet; only its certificate cache changes.
+        verifier: The verifier of the fleet. Only its certificate cache changes.
         now: The current time, in unix milliseconds.
     """
     members, excluded, sites = [], {}, {}

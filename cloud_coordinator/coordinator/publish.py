@@ -2,13 +2,14 @@
 
 Rules (`docs/concepts/protocol.md`, "General rules", 4):
 
-- chunks before the manifest that names them, the manifest before the plan that trains from it;
-- the results of a round before its end and before the next plan: a device must know the result of its last update
-  before it trains again;
-- an object is stored in the database before its first chunk is sent, so that after a crash every chunk that the broker
-  may hold is known and can be cleared;
-- chunks are cleared once neither the current manifest nor the one before it names them, after the current one is out;
-- everything is queued at every start; the session publishes it again whenever the broker may have lost it.
+- Chunks precede the manifest that names them, and the manifest precedes the plan that trains from it.
+- A round's results precede its end and the next plan. A device must know the result of its last update before it trains
+  again.
+- An object is stored in the database before its first chunk is sent, so that after a crash every chunk that the broker
+  may hold is known and can be cleared.
+- Chunks are cleared once neither the current nor the previous manifest names them, and only after the current one is
+  published.
+- Everything is queued at every start. The session republishes it whenever the broker may have lost it.
 """
 
 from __future__ import annotations
@@ -43,8 +44,8 @@ class Publisher:
     Args:
         topics: The topics of the coordinator's site.
         store, blobs: The database and the store of large objects.
-        send: Takes a packet for the broker.
-        chunk: Bytes of the largest chunk.
+        send: Queues a packet for the broker.
+        chunk: The maximum chunk size, in bytes.
     """
 
     def __init__(
@@ -147,7 +148,7 @@ class Publisher:
         self.end()
 
     def need(self, need: Need, now: int) -> int:
-        """Publish the chunks again that a member is missing; return their number.
+        """Republish the chunks that a member is missing, and return their number.
 
         Such requests are unsigned, so only published objects are served, each chunk at most every two seconds.
         """

@@ -1,8 +1,8 @@
-"""Track the devices that may not take part because their updates were repeatedly outliers. Pure.
+"""Quarantine devices whose updates were repeatedly outliers. Pure.
 
-Gateways report the outliers that they left out with their proposals. A device that is one in ``strikes`` of its last
-``window`` rounds is quarantined: later plans name it, so that it does not train, its gateway does not wait for it, and
-nothing that it sends counts. A quarantine does not expire: an operator looks at the device and unquarantines it.
+Each proposal reports the outliers that its gateway left out. A device is quarantined if it was an outlier in
+``strikes`` of its last ``window`` rounds. Later plans name it, so it does not train, its gateway does not wait for it,
+and nothing that it sends counts. A quarantine does not expire. An operator must inspect and unquarantine the device.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class QuarantinedDevice:
         reason: The reason, as operators see it.
         since: Unix milliseconds.
         round: The round after which it was quarantined.
-        by: The operator, or empty if the rule did it.
+        by: The operator, or empty for an automatic quarantine.
     """
 
     reason: Text
@@ -65,7 +65,7 @@ class Quarantine:
         """Return the quarantine after a round with these outliers.
 
         Args:
-            outliers: Device to its score and the gateway that reported it.
+            outliers: Maps each device to its score and the gateway that reported it.
             round: The round's number.
             now: The current time, in unix milliseconds.
             config: The rule.
@@ -88,7 +88,7 @@ class Quarantine:
         return replace(self, strikes=strikes, quarantined=quarantined)
 
     def add(self, device: str, entry: QuarantinedDevice) -> Quarantine:
-        """Return the quarantine with one more device, or as it is if there is no room."""
+        """Return the quarantine with one more device, or unchanged if it is full."""
         if device not in self.quarantined and len(self.quarantined) >= limits.MAX_QUARANTINED:
             return self
         return replace(self, quarantined={**self.quarantined, device: entry})

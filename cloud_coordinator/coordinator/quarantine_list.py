@@ -1,4 +1,4 @@
-"""Store the quarantine, and add the devices that rounds find misbehaving."""
+"""Persist the quarantine list, and add devices that misbehave in rounds."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class QuarantineList:
             name: (score, each.gateway)
             for each in exchanges
             for name, score in own_message(each.proposal, Proposal)[0].outliers.items()
-            # A gateway can name any device, also one that another gateway's commit has.
+            # A gateway can name any device, even one in another gateway's commit.
             if name not in committed
         }
         self.change(self.current.add_outliers(reported, round=record.number, now=record.closed, config=config))

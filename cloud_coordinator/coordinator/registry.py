@@ -1,4 +1,4 @@
-"""Store model versions and releases, and keep the signed manifest consistent with them."""
+"""The model registry: stores versions and releases, and keeps the signed manifest consistent with them."""
 
 from __future__ import annotations
 

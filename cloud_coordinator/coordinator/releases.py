@@ -1,14 +1,14 @@
-"""Choose the versions for applications: every version is trained from, few are released.
+"""Decide which model versions are released to applications: canary releases, promotion and rollback.
 
-Single versions are often worse than earlier ones, although the training goes well. So a version is released only if it
-is not worse than the best release before it, by the validation set or else by the devices' held-out examples::
+Even in healthy training, a version is often worse than earlier ones. So a version is released only if it is not worse
+than the best release before it, by the validation set or else by the devices' held-out examples::
 
     a version ── not worse ──► canary on some devices ── after a while, few hold it back ──► active for all
                                       └─ many hold it back ──► worse: the release before is active again
 
-Devices have a say in two ways. In the round after a release they score it and the one before on the same held-out
-examples, and the sum of these scores rolls a worse release back at once (`judge_scores`). And each device holds a
-release back that is much worse on its own examples, which is counted after a while (`judge`).
+Devices influence releases in two ways. In the round after a release, they score it and the previous one on the same
+held-out examples. If the summed scores are worse, it is rolled back at once (`judge_scores`). Each device also holds
+back a release that is much worse on its own examples. These devices are counted after a delay (`judge`).
 """
 
 from __future__ import annotations
@@ -71,8 +71,8 @@ class ReleaseRecord:
         score: The score of its version, when it was released, or 0 if that was not measured.
         metric: The metric of the score, by its name among a version's metrics, or empty if it was not measured.
         judged: Whether the reports of the devices were counted.
-        compared: Whether a round has asked devices to compare it with the release before, or none has to.
-        comparison: The result of that, or None.
+        compared: Whether a round has asked devices to compare it with the release before, or no comparison is needed.
+        comparison: The result of that comparison, or None.
         outdated: Whether its score is not a baseline for later versions, because the model or the data have changed, or
             because it is unconfirmed.
         reason: Why it was released or rolled back.
@@ -94,7 +94,7 @@ class ReleaseLog:
     """All releases, the latest last.
 
     Attributes:
-        records: The last ones.
+        records: The most recent releases.
         held: Whether only operators release versions.
         decided: Time of the last decision, in unix milliseconds.
     """
@@ -115,7 +115,7 @@ class ReleaseLog:
 
     @property
     def needed(self) -> tuple[Release, ...]:
-        """The releases whose files are kept: the named ones, and the one to go back to."""
+        """The releases whose files are kept: those in the manifest, and the rollback target."""
         before = self.last(ReleaseStage.REPLACED)
         return self.named if before is None else (*self.named, before.release)
 
@@ -137,7 +137,8 @@ class ReleaseLog:
     def is_worse(self, score: Score | None, tolerance: float, *, since: int = 0) -> bool:
         """Return whether a confirmed score is worse than that of the best release by more than ``tolerance``.
 
-        Scores on held-out examples count from version ``since`` on: one that a device has raised must not last forever.
+        Scores on held-out examples count from version ``since`` on: a score that a device inflated must not last
+        forever.
         """
         if score is None or not score.confirmed:
             return False
@@ -154,7 +155,7 @@ class ReleaseLog:
         return worse_by(best, score.value, score.metric) > tolerance
 
     def forget_scores(self, *, held_out_only: bool = False) -> ReleaseLog:
-        """Stop measuring later versions by the scores so far, or by those on the devices' held-out examples."""
+        """Discard the baseline scores: all of them, or only those on the devices' held-out examples."""
         kept = set(Metric) if held_out_only else set()
         records = (each if each.metric in kept else replace(each, outdated=True) for each in self.records)
         return replace(self, records=tuple(records))
@@ -170,7 +171,7 @@ class ReleaseLog:
         if not canary:
             log = log._end(ReleaseStage.ACTIVE, ReleaseStage.REPLACED)
         elif log != self:
-            # Devices of the old stage that are not in the new one must hear a later decision.
+            # Devices of the old stage that are not in the new one must receive a later decision.
             log = log._again(ReleaseStage.ACTIVE, now)
         record = ReleaseRecord(
             release=replace(release, decided=now),
@@ -187,7 +188,7 @@ class ReleaseLog:
         return replace(log, records=(*log.records, record), decided=now)
 
     def add_published(self, release: Release, record: VersionRecord) -> ReleaseLog:
-        """Release a version that an operator published or went back to: it is meant for applications."""
+        """Release a version that an operator published or rolled back to, because it is meant for applications."""
         return self.forget_scores().add(release, Score.of(record.metrics), now=record.created, reason="published")
 
     def keep_allowed(self, allows_card: Callable[[bytes], bool]) -> ReleaseLog:
@@ -221,7 +222,7 @@ class ReleaseLog:
         now = self._next(now)
         if self.last(ReleaseStage.CANARY) is not None:
             log = self._end(ReleaseStage.CANARY, stage, reason)
-            # The devices of the stage must hear a decision that is later than the one for it.
+            # The devices of the stage must receive a decision that is later than the one that released it.
             return log._again(ReleaseStage.ACTIVE, now)
         if self.last(ReleaseStage.REPLACED) is None:
             return None
@@ -245,7 +246,7 @@ class ReleaseLog:
         return replace(self, records=tuple(record if each is old else each for each in self.records))
 
     def _next(self, now: int) -> int:
-        # Devices follow the latest decision, also after this machine's clock was set back.
+        # Devices follow the latest decision, even after this machine's clock was set back.
         return max(now, self.decided + 1)
 
 
@@ -255,7 +256,7 @@ def _name(score: Score) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What the devices of a release say.
+    """The devices' reports on a release.
 
     Attributes:
         devices: Connected or sleeping devices that the release is for.
@@ -270,8 +271,8 @@ class Verdict:
         """Count the devices in the gateways' lists."""
         devices, reasons = 0, dict[str, int]()
         for device in (device for each in lists for device in each.devices):
-            # A device that is away has not seen the release, and what it last said is about another one.
-            # One that is not ready cannot store or check it.
+            # An offline device has not seen the release, so its last report is about another one. A device that is not
+            # ready cannot store or check it.
             cannot_judge = device.state in (MemberState.LOST, MemberState.DISCONNECTED, MemberState.NOT_READY)
             if not cannot_judge and is_for(release, device.id, site=device.site, labels=device.labels):
                 devices += 1
@@ -297,7 +298,7 @@ def as_canary(release: Release, config: ReleaseConfig) -> Release:
 
 
 def judge(log: ReleaseLog, lists: Iterable[DeviceList], now: int) -> ReleaseLog:
-    """Decide about the latest release by what its devices say: it goes to all devices, or the one before comes back."""
+    """Promote the latest release to all devices or roll it back, based on its devices' reports."""
     record = log.last(ReleaseStage.CANARY) or log.last(ReleaseStage.ACTIVE)
     assert record is not None
     verdict = Verdict.of(record.release, lists)
@@ -323,7 +324,7 @@ def judge(log: ReleaseLog, lists: Iterable[DeviceList], now: int) -> ReleaseLog:
 def sure_gain(comparison: Comparison, metric: Metric) -> float:
     """Return how much better the newer version is, in the unit of ``tolerance``; 0 if chance may explain it.
 
-    That is a sign test in which each device has one vote, so that no single one decides.
+    This is a sign test with one vote per device, so that no single device decides.
     """
     gain, votes = -worse_by(comparison.older, comparison.newer, metric), comparison.better - comparison.worse
     sure = gain * votes > 0 and abs(votes) > _SURE * math.sqrt(comparison.better + comparison.worse)
@@ -373,7 +374,7 @@ def candidate(
     chosen = made if validated else base
     if not config.every or not log.is_due(chosen.version, 1 if last else config.every):
         return None
-    # Rounds may be faster than stages: if each release ended the stage before it, none would ever be active.
+    # Rounds may be faster than stages. If each release ended the stage before it, none would ever be active.
     if log.last(ReleaseStage.CANARY) is not None and not last:
         return None
     since = chosen.version - 2 * _long_time(config)

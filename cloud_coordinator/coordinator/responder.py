@@ -74,7 +74,7 @@ class Responder:
             self.outbox.send_to(MemberKind.GATEWAY, record.gateway, Verb.COMMIT, frame)
 
     def resend_open_commit(self, gateway: str) -> None:
-        """Send a ready gateway its commit of the open round again: it may have missed it, or lost its journal."""
+        """Resend the open round's commit to a ready gateway, which may have missed it or lost its journal."""
         round_ = self.machine.round
         record = None if round_ is None else self.store.exchange(round_.number, gateway)
         if record is not None and record.reveal_header is None:

@@ -21,8 +21,8 @@ class SiteRules:
     """Rules for the members of each site in secure mode; the leaf gateway applies the same ones before it reveals.
 
     Attributes:
-        minimum_cohort: Fewest members.
-        minimum_owners: Fewest distinct owners among them; members without one have one together.
+        minimum_cohort: The minimum number of members.
+        minimum_owners: The minimum number of distinct owners. All members without an owner count as one.
     """
 
     minimum_cohort: int
@@ -71,22 +71,21 @@ class Exchange:
 class Round:
     """One open round: awaited gateways, commits and reveals.
 
-    - One commit per gateway, ever: the first proposal counts, and the same one again is answered as before.
-    - A device is in the round once, over all gateways; the first proposal that names it has it.
+    - Each gateway gets one commit. The first proposal counts, and a repeat of it gets the same answer.
+    - A device is in the round only once across all gateways. The first proposal that names it wins.
     - A reveal must answer its gateway's commit, and count exactly its members unless none of it counts.
-    - A gateway's part is pending until it has revealed, or until its commit has no members. One that came back in
-      mid-round is awaited while it is there, since it takes the retained plan and gives receipts for it.
-    - In secure mode (`SiteRules`) no mask seed is in the round twice, and a site's members are committed only if they
-      are enough, of enough owners, and hardly any of the site's is left out: its gateway would reject such a commit,
-      and must.
+    - A gateway's part is pending until it has revealed, or until its commit has no members. A gateway that reconnects
+      mid-round is awaited while connected, since it takes the retained plan and issues receipts for it.
+    - In secure mode (`SiteRules`) no mask seed is in the round twice. A site is committed only if it has enough members
+      and owners, and few of its updates are left out. Its gateway must reject any other commit.
 
     Args:
         number: The number of the round.
         plan: Header hash of its plan.
         opened: When it began.
         expires: When it closes, even if gateways are missing.
-        minimum: Fewest contributors for a version.
-        cohort_cap: Most contributors of one gateway.
+        minimum: The minimum number of contributors for a version.
+        cohort_cap: The maximum number of contributors per gateway.
         awaited: Gateways to wait for.
         rules: The rules of each site, in secure mode.
         evaluation: Whether devices only measure the model.
@@ -143,7 +142,7 @@ class Round:
         return self.revealed >= self.minimum
 
     def judge_proposal(self, event: ProposalVerified) -> RejectReason | None:
-        """Return why a proposal is rejected; None for one to commit or to answer again."""
+        """Return why a proposal is rejected, or None if it should be committed or answered again."""
         if event.plan != self.plan:
             return RejectReason.WRONG_PLAN
         known = self.exchanges.get(event.message.gateway)
@@ -201,7 +200,7 @@ class Round:
         return [member for member in members if broken[member.site] is None]
 
     def judge_reveal(self, event: RevealVerified) -> RejectReason | None:
-        """Return why a reveal is rejected; None for one to store or to answer again."""
+        """Return why a reveal is rejected, or None if it should be stored or answered again."""
         if event.plan != self.plan:
             return RejectReason.WRONG_PLAN
         known = self.exchanges.get(event.message.gateway)

@@ -1,4 +1,4 @@
-"""Store how each round ended: its record, its costs and the signed results for gateways."""
+"""Archive finished rounds: their records, their costs and the signed results for gateways."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ class RoundArchive:
         self._store_results(latest(results, size=self.config.broker.chunk), record.closed)
 
     def take_over_results(self, own: KeyId, now: int) -> None:
-        """Sign the results of the last rounds again unless the key ``own`` signed them."""
+        """Re-sign the results of the last rounds unless the key ``own`` signed them."""
         stored = self.store.document(RESULTS)
         if stored is not None and parse_header(stored).fields.sender != own:
             self._store_results(own_message(stored, Results)[0], now)

@@ -41,7 +41,7 @@ _ANY_HELPER: Final = b"\0"
 
 @dataclass(kw_only=True, eq=False)
 class RoundPlanner:
-    """The author of plans. It checks and signs them, but stores nothing."""
+    """Builds, checks and signs plans. It stores nothing."""
 
     machine: CoordinatorMachine
     store: CoordinatorStore
@@ -61,7 +61,7 @@ class RoundPlanner:
 
         Raises:
             RemoteProtocolError: `BELOW_POLICY`, `STALE_TRUST`, `WRONG_SHAPE` or `UNKNOWN_SUITE`.
-            ConfigError: The differential privacy asked for is impossible.
+            ConfigError: The requested differential privacy is not achievable.
             PrivacyBudgetError: One more round would exceed the budget.
         """
         number = self.machine.last_round + 1
@@ -133,10 +133,10 @@ class RoundPlanner:
         return plan
 
     def _training_time(self, config: RoundConfig, history: History) -> float:
-        """Return the seconds that a plan gives devices for training; 0 for no limit, also if no device has trained yet.
+        """Return a plan's training time in seconds. It is 0 for no limit, or if no device has trained yet.
 
-        A usual device needs the median time of the last updates to this model. After a limit that was too short, half
-        of the updates take all of it, so that the next limit is longer.
+        A typical device needs the median time of the last updates to this model. If a limit is too short, half of the
+        updates use all of it, so the next limit is longer.
         """
         if config.training.seconds or not config.time_budget_factor:
             return config.training.seconds

@@ -49,7 +49,7 @@ def result_of(record: RoundRecord, exchanges: Iterable[ExchangeRecord]) -> Round
 
 
 def make_report(exchanges: Sequence[ExchangeRecord], meta: MetaSum | None, metrics: dict[str, float]) -> dict[str, Any]:
-    """Return the report in a round's record: everything that has no column of its own."""
+    """Return the report in a round's record: everything that has no dedicated column."""
     found: dict[str, Any] = {}
     for name, known in _KINDS.items():
         total: Counter[str] = Counter()

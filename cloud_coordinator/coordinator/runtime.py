@@ -1,6 +1,6 @@
 """Run the coordinator: broker connection, timers, signals and status file.
 
-Packets are sent in order, many at a time. The session publishes retained messages again after a lost connection; other
+Packets are sent in order, many at a time. The session republishes retained messages after a lost connection. Other
 packets may be lost, because their receivers ask again.
 """
 
@@ -55,7 +55,7 @@ _SHUTDOWN: Final = 5.0
 
 
 class PacketSender:
-    """A queue of packets that are published in order, many of them before the first is confirmed.
+    """A queue of packets that are published in order, without waiting for each acknowledgment.
 
     Args:
         session: The connection.
@@ -118,7 +118,7 @@ class Runtime(Service):
 
     Attributes:
         coordinator: The coordinator without its connection.
-        catch_up: Compares it with the fleet.
+        catch_up: Compares the database with the fleet's state.
 
     Raises:
         ConfigError: A setting, the identity, the model or the validation set cannot be used.
@@ -138,7 +138,7 @@ class Runtime(Service):
         blobs = open_blobs(config.state / "blobs", config.storage.blobs, config.storage.blobs_options)
         database = database_file(config.database_url)
         if database and database.exists() and not database.stat().st_size and any((config.state / "blobs").iterdir()):
-            # SQLite takes an empty file for a new database.
+            # SQLite treats an empty file as a new database.
             raise CorruptStateError("the file is empty", database)
         self._store = CoordinatorStore(config.database_url, blobs)
         try:
@@ -191,7 +191,7 @@ class Runtime(Service):
         ]
 
     async def say_goodbye(self) -> None:
-        """Finish a step in progress, so that a restart need not repeat it, and tell the fleet."""
+        """Finish a step in progress, so that a restart need not repeat it, and notify the fleet."""
         await self.coordinator.executor.idle()
         with contextlib.suppress(TimeoutError, SessionLostError, PublishRejectedError):
             async with asyncio.timeout(_SHUTDOWN):
@@ -252,7 +252,7 @@ class Runtime(Service):
                 self.update_status()
 
     async def _watch_clocks(self) -> None:
-        """Log that this machine's clock is wrong; not at every event, because it compares the clocks of all devices."""
+        """Log if this machine's clock is wrong. The check is throttled, because it compares all devices' clocks."""
         before = ""
         while True:
             problem = self._clock_problem()
@@ -274,7 +274,7 @@ class Runtime(Service):
         return self._session.statistics(), self._session.meter.snapshot()
 
     def workload(self, watch: IdleWatch) -> Workload:
-        """Return what the coordinator has to do; it stays until the broker has the whole model."""
+        """Return the coordinator's pending work. It keeps running until the broker has the whole model."""
         if self._session.is_publishing:
             return Workload.BUSY
         return max(self.coordinator.workload(), Workload.EXPECTED if self.coordinator.lag.behind else Workload.NONE)
@@ -288,7 +288,7 @@ class Runtime(Service):
         return ""
 
     def status(self) -> dict[str, object]:
-        """Return what ``status.json`` says of the coordinator."""
+        """Return the coordinator's part of ``status.json``."""
         coordinator, latest = self.coordinator, self.coordinator.versions.latest
         return {
             "model_version": 0 if latest is None else latest.version,

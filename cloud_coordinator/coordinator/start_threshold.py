@@ -9,7 +9,7 @@ RECONNECT: Final = 15_000
 
 
 class DeviceRequirement:
-    """The number of devices that a round needs, less those that have been away for `RECONNECT`."""
+    """The number of devices that a round needs, minus those that have been offline for `RECONNECT`."""
 
     def __init__(self) -> None:
         self._known = 0
@@ -38,8 +38,8 @@ class DeviceRequirement:
     def needed(self, wanted: int, *, revoked: int = 0) -> int:
         """Return how many devices must be ready or asleep.
 
-        A device that was revoked, or that has been away for a while, lowers the number by one at most: a gateway that
-        has heard of few devices yet opens no round with those alone.
+        A device that was revoked, or that has been offline for a while, lowers the number by at most one. So a round
+        does not open just because a gateway knows only a few devices so far.
 
         Args:
             wanted: The setting `start_when`.
@@ -52,5 +52,5 @@ class DeviceRequirement:
         return max(1, left - excused, min(left, known - excused))
 
     def next_deadline(self) -> int | None:
-        """Return when the requirement drops because devices are away, in unix milliseconds, or None."""
+        """Return when the requirement drops because devices are offline, in unix milliseconds, or None."""
         return None if self._since is None else self._since + RECONNECT

@@ -1,9 +1,9 @@
-"""One round after the other, as the coordinator runs them: every decision, without clock, randomness or I/O.
+"""The coordinator's state machine, which makes every decision about rounds without a clock, randomness or I/O.
 
-`executor` executes what `CoordinatorMachine` decides. An evaluation round passes the same states (`State`) from waiting
-to stepping, and then leaves the run as it found it.
+`executor` executes what `CoordinatorMachine` decides. An evaluation round goes through the same states (`State`) from
+waiting to stepping, and then leaves the run unchanged.
 
-The operator's request (`RunRequest`) is durable, and so is everything in `Round`; the state follows from both. A
+The operator's request (`RunRequest`) is durable, and so is everything in `Round`. The state follows from both. A
 restart therefore needs only the database: create `CoordinatorMachine` from it, then handle `Started`.
 """
 
@@ -152,7 +152,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
 
     @property
     def next_round(self) -> int:
-        """Unix milliseconds at which the next round opens; 0 unless only the interval keeps it from opening."""
+        """When the next round opens, in unix milliseconds, or 0 unless the interval is the only thing delaying it."""
         return self._opens_at if self.state is State.WAITING and self._fleet_is_ready() else 0
 
     @property
@@ -184,7 +184,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def awaited(self) -> set[str]:
         """Gateways that the open round waits for.
 
-        Those that missed the last rounds are among them only while no version can be made without them.
+        Gateways that missed the last rounds are included only while no version can be made without them.
         """
         if self.round is None:
             return set()
@@ -210,7 +210,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         return Workload.EXPECTED if due else Workload.NONE
 
     def waits_until(self) -> dict[str, int]:
-        """Return the gateways that have not finished the open round, with the time until which it waits; 0 for none."""
+        """Return the gateways that have not finished the open round, each with its deadline, or 0 if not awaited."""
         if self.round is None or self.state is not State.COLLECTING:
             return {}
         awaited = self.awaited
@@ -235,7 +235,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
                 return self._replace_model(event, now)
             case ModelDiverged():
                 return self._stop_diverged(event, now)
-            # What operators ask for.
+            # Operator requests.
             case StartRequested(config):
                 return self._start_run(config, now)
             case PauseRequested(problem):
@@ -253,7 +253,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
                 assert self.state is State.COLLECTING
                 self.run = replace(self.run, desired_state=DesiredState.PAUSE)
                 return [StoreRun(), *self._abort(reason, now)]
-            # A round, in the order in which it happens.
+            # The stages of a round, in order.
             case RoundOpened(round_):
                 return self._collect(round_)
             case OpenRejected():
@@ -277,7 +277,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             case DataDrifted():
                 return self._run_again()
             case StepFailed(reason):
-                # The same sums would fail again, and so might the next round's, so an operator has to look at it.
+                # The same sums would fail again, and so might the next round's, so an operator has to investigate.
                 self.run = replace(self.run, desired_state=DesiredState.PAUSE, problem=reason)
                 return [StoreRun(), *self._abort(reason, now)]
             case _:
@@ -298,7 +298,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         return State.FINISHED if self._is_finished else State.WAITING
 
     def _update_requirement(self, now: int) -> None:
-        # Rounds wait for resting devices: `start_when` can say how many must have new examples, for instance.
+        # Rounds wait for resting devices: `start_when` can specify how many must have new examples, for instance.
         fleet = self.fleet
         self._requirement.update(known=fleet.known, present=fleet.devices + fleet.resting, now=now)
 
@@ -381,7 +381,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def _replace_model(self, event: ModelStored, now: int) -> list[Instruction]:
         assert self.round is None
         self._has_model = True
-        # An operator who rolls back wants to look at that version first, and a finished run must not start again only
+        # An operator who rolls back wants to inspect that version first. A finished run must not start again just
         # because the model that reached its target is no longer the latest one.
         pauses = self.run.desired_state is DesiredState.ROUNDS and (event.rollback or self._is_finished)
         if pauses:
@@ -449,26 +449,26 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def _collect(self, round_: Round) -> list[Instruction]:
         self.round = round_
         self.state = State.COLLECTING
-        # An evaluation round solves nothing of what paused the run.
+        # An evaluation round does not fix whatever paused the run.
         solved = bool(self.run.problem) and self.run.desired_state is not DesiredState.PAUSE
         if solved:
             self.run = replace(self.run, problem="")
         return [*([StoreRun()] if solved else []), PublishPlan(), PublishStatus()]
 
     def _retry_opening(self, event: OpenRejected, now: int) -> list[Instruction]:
-        # No plan was published under this number, so the next round takes it.
+        # No plan was published under this number, so the next round reuses it.
         self.last_round -= 1
         if self.run.evaluation:
             self.evaluation_rejected = f"no evaluation round opened: {event.reason}"
             return self._end_evaluation(now)
         self._failures += 1
-        # A lasting problem makes every further attempt fail as well, so an operator has to look at it.
+        # A persistent problem makes every further attempt fail too, so an operator has to investigate.
         desired_state = self.run.desired_state if event.passing else DesiredState.PAUSE
         self.run = replace(self.run, desired_state=desired_state, problem=event.reason)
         return [StoreRun(), *self._schedule_next(now)]
 
     def _resume_round(self, round_: Round, now: int) -> list[Instruction]:
-        """Continue a round that was open when the program ended."""
+        """Continue a round that was open when the process exited."""
         if ended := self._check_clock(now):
             return ended
         unfinished = [
@@ -511,7 +511,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         return [] if self.awaited else self._close(self.round, now)
 
     def _close(self, round_: Round, now: int) -> list[Instruction]:
-        """Step the model with the partial sums that have arrived, or abort if they are too few."""
+        """Update the model with the partial sums that have arrived, or abort if there are too few."""
         self._record_attendance(round_, now)
         if round_.enough:
             self.state = State.STEPPING

@@ -105,7 +105,7 @@ class StatusPublisher:
         )
 
     def problem(self) -> str:
-        """Return what keeps a round from opening or ending and needs an operator; empty for nothing."""
+        """Return the problem that blocks a round from opening or ending and needs an operator, or an empty string."""
         machine = self.machine
         if self.lag.reason:
             return self.lag.reason

@@ -29,7 +29,7 @@ class TrustPublisher:
         state: The coordinator's state directory.
         identity: The coordinator's key and certificate.
         directory: Its identity directory.
-        verifier: The coordinator's own; it is given the active metadata.
+        verifier: The coordinator's verifier, which is given the active metadata.
         clock: Returns unix milliseconds.
         publish: Publishes a bundle, retained.
 
@@ -64,7 +64,7 @@ class TrustPublisher:
             self._online = OnlineTrust(self.store, identity, directory)
 
     def start(self) -> None:
-        """Sign the metadata again if that is due; call before the first message is verified.
+        """Re-sign the metadata if that is due. Call this before the first message is verified.
 
         Raises:
             ConfigError: Keys are missing.
@@ -80,7 +80,7 @@ class TrustPublisher:
         self._log_warnings()
 
     def timer(self) -> None:
-        """Sign the metadata again if that is due, and publish it."""
+        """Re-sign the metadata if that is due, and publish it."""
         if self._online is None or not self._online.is_due(self._clock()):
             return
         if self._sign(self._online, self._online.renew):
@@ -119,7 +119,7 @@ class TrustPublisher:
         try:
             self.offer(bundle)
         except ConfigError as error:
-            # Only an unverified bundle says that keys are missing, so this must not end the coordinator.
+            # Only an unverified bundle can report missing keys, so this must not stop the coordinator.
             _log.error("the fleet's newer trust metadata cannot be signed: %s", error)
             return False
         return True

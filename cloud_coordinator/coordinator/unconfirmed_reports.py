@@ -24,7 +24,7 @@ class UnconfirmedWarnings:
         self._last: dict[Report, tuple[int, str]] = {}
 
     def add(self, kind: Report, what: str, *, round_: int) -> None:
-        """Log what the devices report, and what was not done about it."""
+        """Log the devices' report, and the action that was skipped."""
         self._last[kind] = round_, f"unconfirmed in round {round_}: {what}. {WHY}"
         _log.warning("%s", self._last[kind][1])
 

@@ -33,7 +33,7 @@ class PlainUpdates:
 
     Args:
         plan: The signed plan.
-        plan_hash: Its header hash, by which everybody names the round.
+        plan_hash: Its header hash, which identifies the round.
         ring: Its arithmetic.
         secret: The secret of the round, or None once that is over.
     """
@@ -57,13 +57,13 @@ class PlainUpdates:
         return None
 
     def close(self) -> None:
-        """Forget the round's secret, and whatever is still under way: the round is over."""
+        """Discard the round's secret and any work in progress, because the round is over."""
         self.secret = None
 
     # --- Proposals ----------------------------------------------------------------------------------------------------
 
     def check_shape(self, header: SignedHeader, extension: UpdateExtension) -> None:
-        """Check that an update is masked, or not, as the plan says.
+        """Check that an update is masked, or not, as the plan specifies.
 
         Raises:
             RemoteProtocolError: `WRONG_SHAPE`.

@@ -21,7 +21,7 @@ class UpdateHeader:
         header: Hash of the header.
         size: Bytes of the update as it was sent.
         signed_at: When the device signed it, in unix milliseconds by its clock; 0 from a device without a clock.
-        usage: What the device says it has used, or None if it does not say.
+        usage: The resource usage that the device reports, or None.
         seed: Hash of its mask seed, in secure mode; never stored.
     """
 
@@ -50,7 +50,7 @@ class RevealResult:
     """The outcome of a gateway's reveal.
 
     Attributes:
-        failed: Why none of it counts, of `RejectReason`, or empty for a good one.
+        failed: The `RejectReason` for which none of it counts, or empty if it is valid.
         buckets: Number of sums that were revealed separately, or 0 for one sum.
         buckets_lost: Number of these that were dropped.
         lost: Message ids of the updates in them.
@@ -101,7 +101,7 @@ class RevealVerified:
         parts: Its good sums: one, or one per bucket.
         stored: The same as bytes, from which a restart reads them.
         result: Whether it counts, and what was dropped.
-        rejection: Whether the gateway rejected its commit, as it may; its receipt is positive then.
+        rejection: Whether the gateway rejected its commit. That is allowed, so its receipt is positive.
         bad: Members whose seeds the helper cannot use.
     """
 

@@ -1,14 +1,14 @@
-"""Verify a request for masks completely, from the signed messages alone.
+"""Verify the coordinator's request for masks, using only the signed messages.
 
-Without these checks, gateway and coordinator could request the mask of a single device. In this order:
+Without these checks, gateway and coordinator could request the mask of a single device. The checks run in this order:
 
-1. the plan: the coordinator's, of the policy, masked, not over, and it names a key of this helper's;
-2. the proposal: a gateway's, for that plan;
-3. the commit: the coordinator's, for that proposal and gateway;
-4. every member: proposed, once, its header a certified device's that is not revoked, for that plan and of its shape;
-5. per site: enough members and owners, not too many left out; in each bucket too;
-6. with buckets: the nonce of every site is the one that was committed to;
-7. every seed: sealed for this helper, to this header, and no other update's.
+1. The plan is the coordinator's, satisfies the policy, is masked, is still open and names one of this helper's keys.
+2. The proposal is from a gateway and is for that plan.
+3. The commit is from the coordinator and is for that proposal and gateway.
+4. Every member was proposed and appears once. Its header is from a certified, unrevoked device and matches the plan.
+5. Each site and each bucket has enough members and owners, and not too many updates are left out.
+6. With buckets, each site's nonce matches its commitment.
+7. Every seed is sealed for this helper, is bound to its header and is not shared with another update.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Settings of the helper, ``helper.toml``.
+"""Configuration of the helper (``helper.toml``).
 
 Example::
 

@@ -1,8 +1,8 @@
-"""The running helper: turns messages into events, and carries out the machine's instructions.
+"""The helper's runtime: turns messages into events, and executes the state machine's instructions.
 
-Messages are handled one at a time, and acknowledged to the broker only afterward; verification, sums and writes run in
+Messages are handled one at a time, and acknowledged to the broker only afterward. Verification, sums and writes run in
 one separate thread. The coordinator repeats its request until it gets an answer, so the helper never repeats an answer
-by itself.
+unprompted.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""Decide for a helper which key is current, and whether masks may be given. No I/O.
+"""The helper's state machine: rotates keys, and decides whether masks may be released. No I/O.
 
-1. A key is made every period and valid for two, so that a round which begins with the last one has a period to end. Its
-   secret is destroyed once no round that names it can be open.
-2. One plan per round, one answer per round and gateway, one sum per device and round, ever. Two sums of a round that
-   differ in one device would be that device's mask.
-3. The same request again gets the stored bytes, whatever was revoked or rotated since; another is `conflict`.
-4. What was answered is forgotten only together with the key: without it nothing of that round can be answered.
+1. A key is generated every period and is valid for two, so a round that starts with the latest key has a full period to
+   finish. Its secret is destroyed once no round that names it can be open.
+2. The helper accepts one plan per round, answers once per round and gateway, and includes a device in one sum per
+   round. Two sums of a round that differ in one device would reveal that device's mask.
+3. A repeated request gets the stored answer, even after a revocation or rotation. A different one gets `conflict`.
+4. Answers are deleted only together with the key, without which no request of that round can be answered.
 """
 
 from __future__ import annotations

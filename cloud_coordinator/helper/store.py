@@ -3,7 +3,7 @@
 Deleted secrets are overwritten (``secure_delete``) and the write-ahead log is emptied afterward, so that a later copy
 of the directory reveals nothing. Used from one thread at a time.
 
-A corrupt file may be deleted: the secrets go with the record of what they have answered, so no answer repeats.
+A corrupt file may be deleted. The secrets are lost together with the record of answers, so no answer repeats.
 """
 
 from __future__ import annotations

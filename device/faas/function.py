@@ -1,4 +1,4 @@
-"""The function's side: train for a call, on Google Cloud Functions, OpenFaaS or OpenWhisk."""
+"""The FaaS function that handles training requests on Google Cloud Functions, OpenFaaS or OpenWhisk."""
 
 from __future__ import annotations
 

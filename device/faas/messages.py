@@ -1,4 +1,4 @@
-"""What a device and its function send each other: a `Call` as the body of a POST, and a `Reply` to it."""
+"""Messages between a device and its FaaS function: a `Call` in the body of a POST, and its `Reply`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The device's side: a trainer that calls a function, and calls it again if it fails."""
+"""A trainer that delegates training to a FaaS function, and retries failed calls."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""What plain, secure and differentially private rounds do differently on a device."""
+"""Device behavior that differs between plain, secure and differentially private rounds."""

@@ -1,4 +1,4 @@
-"""Keep applications on the model version that is meant for them: fetch its file, then schedule its release."""
+"""Keep applications on their assigned model version: download its file, then schedule its release."""
 
 from __future__ import annotations
 

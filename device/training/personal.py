@@ -1,6 +1,6 @@
-"""Tune the last layers of a release on this device's own examples, for local applications only.
+"""Personalize a release: fine-tune its last layers on this device's examples, for local applications only.
 
-Nothing of it is sent: the fleet's exact file stays the base of patches and of training. Fine-tuning the head of a
+The result is never sent. The fleet's exact file stays the base of patches and of training. Fine-tuning the head of a
 federated model is the baseline of Wang et al. 2019, "Federated Evaluation of On-device Personalization", who also keep
 the result only where it is better. `bench/personal.py` measures what it gains.
 """

@@ -1,4 +1,4 @@
-"""Training within a subspace, for plans whose updates are projections: no part of the result is lost by projecting it.
+"""Subspace training for plans that project updates, so that the projection loses nothing.
 
 The weights are ``base + S z``, where S has the signs of the plan's bases, and the optimizer changes z. A step costs the
 model's gradient, two small products, and optimizer state of the size of z. The optimizers are those of the model file's

@@ -1,4 +1,4 @@
-"""Start, watch and end a device's training process (`fleetfed.device.training.child`).
+"""Start, monitor and stop a device's training process (`fleetfed.device.training.child`).
 
 The process starts when there is work, and ends after `IDLE_SECONDS` without any. It counts as hung in three cases:
 

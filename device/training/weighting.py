@@ -1,8 +1,8 @@
-"""Decide how much a training counts in the fleet's mean, when devices do unequal amounts of work.
+"""Compute an update's aggregation weight when devices do unequal amounts of work.
 
-The mean is ``sum(weight * delta) / sum(weight)``. A larger weight gives a device more say, and the result still lies
-between the devices' models. A scaled delta extrapolates beyond its model, and a fleet diverges if the mean overshoots
-by a factor of two or more. So partial work is made up for mostly by weight. `bench/unequal_data.py` and
+The mean is ``sum(weight * delta) / sum(weight)``. A larger weight gives a device more influence, and the result still
+lies between the devices' models. A scaled delta extrapolates beyond its model, and a fleet diverges if the mean
+overshoots by a factor of two or more. So partial work is compensated mostly by weight. `bench/unequal_data.py` and
 `bench/unequal_fleet.py` measure both rules.
 """
 

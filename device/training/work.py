@@ -1,4 +1,4 @@
-"""Everything that a device asks of its trainer, each as a `Work` that can be sent to the training process."""
+"""The tasks that a device gives its trainer. Each is a `Work` that can be sent to the training process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The thread that decides what the trainer does next, so that the device's loop never waits for the trainer.
+"""The worker thread that schedules the trainer's tasks, so that the device's loop never blocks on training.
 
 Training comes first. The thread also checks the device's data, and works for applications while there is nothing to
 train. After `MOST_FAILURES` trainings in a row in which the training process failed, the device is not ready. The

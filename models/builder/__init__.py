@@ -1,13 +1,13 @@
 """Build a trainable .tflite from a Keras model. TensorFlow is imported only inside this package's functions.
 
-How a model becomes a file, in this order:
+The build has these stages:
 
-1. `source` loads it; `interface` says what it takes, `objective` what it learns.
-2. `programs` traces what it does when it trains, infers and is judged (`trace`), and says all that cannot be built.
-   `layout` makes the weight table.
-3. `signatures` replays the traces with variables of its own, backwards too (`replay`, `rules`, `recurrent`, `noise`).
+1. `source` loads the model. `interface` determines its inputs, and `objective` its loss and metric.
+2. `programs` traces training, inference and evaluation (`trace`), and reports everything that cannot be built. `layout`
+   creates the weight table.
+3. `signatures` replays the traces forward and backward with new variables (`replay`, `rules`, `recurrent`, `noise`).
 4. `convert` runs the TFLite converter and finds each weight in the file; `flatfile` and `encoding` rework the file.
-5. `verify` compares the file with Keras. A conversion that merely succeeds proves nothing.
+5. `verify` compares the file with Keras, because a successful conversion may still be wrong.
 
 Example::
 

@@ -1,9 +1,8 @@
 """Convert the signatures and find the weights in the result by the sentinel method.
 
-Every variable is given random values that occur nowhere else. After the conversion each is looked for in the file and
-must be found exactly once: then its offset is known, and whatever is written there is the weight. (With real values,
-all-zero biases of equal length would share one buffer.) The sentinels come from a fixed seed, so the same model gives
-the same file.
+Every variable is filled with unique random values. After the conversion, each must appear in the file exactly once.
+That gives the offset at which the weight is stored. (With real values, all-zero biases of equal length would share one
+buffer.) The sentinels come from a fixed seed, so the same model gives the same file.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Write a .tflite file with identical tables and vectors deduplicated.
 
-A training graph has thousands of tensors and operators that differ in nothing, or in their place alone. In a flatbuffer
-many places may point to one table; its usual writer never does that. Files of deep networks become a third smaller.
+A training graph has thousands of tensors and operators that are identical, or differ only in position. A flatbuffer
+allows many references to one table, but the standard writer never shares them. Deep networks become a third smaller.
 """
 
 from __future__ import annotations

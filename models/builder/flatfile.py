@@ -1,7 +1,7 @@
 """Post-process a converted .tflite: put `infer` first, remove duplicates and work around a tflite-runtime bug.
 
-The converter repeats every subgraph per signature, loop bodies and initialisers too, names every tensor and gives each
-a buffer of its own. Equal ones are joined here: a file becomes up to three times smaller.
+The converter repeats every subgraph per signature, loop bodies and initializers included, names every tensor and gives
+each its own buffer. Merging the duplicates makes a file up to three times smaller.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Decide which weights are stored as variables in the file, how they are split and how they are named.
 
-What no training moves, a frozen base say, becomes a constant: it is neither trained nor sent. Large dense kernels are
-kept in parts of whole rows, so that a device holds the optimizer's temporaries of one part at a time; the flat vector
-of all weights is Keras's order all the same.
+Weights that are never trained, such as a frozen base, become constants and are not sent. Large dense kernels are split
+into blocks of whole rows, so that a device holds the optimizer's temporaries for one block at a time. The flat vector
+of all weights still follows Keras's order.
 """
 
 from __future__ import annotations

@@ -2,15 +2,15 @@
 
 The loss is the one that the model was compiled with, or the argument ``loss``. The task follows from it:
 
-- A cross-entropy over classes: classification. Targets are class numbers, also where the loss wants them one-hot.
+- A cross-entropy over classes: classification. Targets are class indices, even if the loss expects one-hot.
 - A binary cross-entropy or a hinge loss: classification into two classes for a single output, else several labels.
 - Any other loss of Keras: regression. Targets have the shape of the output.
 - A model with one input whose output has the input's shape (of more than one value), and that is trained by a binary
-  cross-entropy or as a regression, is an autoencoder: its target is the input. For a model that
-  predicts something else of the same shape, say ``task="regression"``.
+  cross-entropy or as a regression, is an autoencoder: its target is the input. For a model that predicts something else
+  of the same shape, set ``task="regression"``.
 
 A model that was not compiled, or with a loss that is not Keras's own, is a classifier if it ends in a softmax or a
-sigmoid, and so is one that ends in a softmax in any case. Nothing is guessed of any other.
+sigmoid, and so is one that ends in a softmax in any case. No other task is inferred.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Trace recurrent layers with any cell as chunks of unrolled steps; `rules.scans` runs them.
 
 While a model is traced, Keras's `rnn` is replaced by one that leaves a single call in the graph, with a `Scan` that
-says what to do in its place. Eight steps per chunk are as fast as all of them unrolled, in a seventh of the file size.
+describes its replacement. Eight steps per chunk are as fast as all of them unrolled, in a seventh of the file size.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Find the operations that the TFLite converter rejects, before it converts the whole model.
 
-Tests convert every operation that has a rule. A model may use any other where no gradient passes, on its input say. One
-of each type is converted alone, which takes a moment where the whole model takes minutes.
+Tests convert every operation that has a rule. A model may use any other where no gradient passes, such as on its input.
+One of each type is converted alone, which takes a moment where the whole model takes minutes.
 """
 
 from __future__ import annotations

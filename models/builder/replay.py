@@ -1,8 +1,7 @@
 """Replay a traced program inside the function that is being built, forward and then backward.
 
-The order of operations in the file is the order in which they are emitted here, by control dependencies. It decides
-how much memory a device needs: a gradient is handed out as soon as its weight is read no more, and is gone after the
-update.
+The order of operations in the file is the order in which they are emitted here, by control dependencies. It decides how
+much memory a device needs: a gradient is emitted after the last read of its weight, and is freed after the update.
 """
 
 from __future__ import annotations

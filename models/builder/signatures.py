@@ -1,6 +1,6 @@
 """The TensorFlow functions that become the signatures of the .tflite.
 
-``B`` is the training batch, fixed; ``n`` is free; numbers are float32 unless said. Inputs are named as in the card.
+``B`` is the fixed training batch size, and ``n`` is variable. The default type is float32. The card names the inputs.
 
 - ``infer(inputs [n, ...]) -> scores [n, *output_shape]``
 - ``evaluate(inputs, y, w [n]) -> loss, score``: sums over the examples, weighted with ``w``
@@ -13,7 +13,7 @@ numbers; ``live`` exists only with batch normalization, ``clip`` only where it w
 (1,). No input is a scalar, because LiteRT's aarch64 wheels overwrite the heap when they resize one.
 
 The optimizer's slots and the anchor start as copies of the weights. In the file these are one and the same constant, so
-the weights stand in it exactly once and slots cost no bytes; the first step multiplies them by 0. `set_weights` writes
+the weights appear in it exactly once and slots cost no bytes; the first step multiplies them by 0. `set_weights` writes
 slots and anchor too: a value that overflowed cannot outlive it.
 """
 

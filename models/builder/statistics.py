@@ -1,7 +1,7 @@
 """Batch normalization in a fleet: a runtime flag selects batch statistics or frozen ones at each step.
 
-Where sensors differ, plainly averaged moving statistics fit no device. So a plan lets them move for the first rounds
-and freezes them then: training and inference see the same model from there on.
+If sensors differ, averaged moving statistics fit no device. So a plan updates them in the first rounds and then freezes
+them. From then on, training and inference see the same model.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Verify a built file against Keras before it is written.
 
-A conversion that succeeds may still have lost something: the converter is known to drop a fused ReLU, and runtimes to
-overwrite what is still needed. So every file that `build` returns was run once, on random weights and examples, next to
-the Keras model that it came from: outputs, losses, metrics, every gradient, moving statistics, and two steps of each
-optimizer. Batches are compared full, and short with rubbish in the places that do not count.
+A successful conversion may still be wrong: the converter is known to drop a fused ReLU, and runtimes to overwrite live
+tensors. So `build` runs every file once on random weights and examples, and compares it with the Keras model. It
+compares outputs, losses, metrics, every gradient, moving statistics, and two steps of each optimizer. It tests both
+full batches and short batches that are padded with garbage.
 
 In deep nets some activation lies within rounding of a ReLU's corner, where one side lets a gradient through and the
 other does not: float32 itself is off by up to 1e-2 there. Such a batch is computed in float64, and the file rejected

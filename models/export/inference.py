@@ -1,6 +1,6 @@
 """Create an inference-only file, with constant weights and no training functions.
 
-It is small and fast, and what takes ordinary .tflite files takes it: XNNPACK and other delegates, the Edge TPU's
+It is small and fast, and works wherever ordinary .tflite files do: XNNPACK and other delegates, the Edge TPU's
 compiler, TFLite Micro. The file is rewritten from the trained one, so neither TensorFlow nor the Keras model is needed.
 """
 

@@ -1,7 +1,7 @@
 """Built-in models that need no TensorFlow.
 
-`digits.tflite` is shipped whole. Of the others the *structure* is shipped: the file with every weight set to zero,
-which compresses to a few kilobytes; `load` draws the first weights by Keras's default rules.
+`digits.tflite` is shipped whole. For the others, only the *structure* is shipped: the file with every weight set to
+zero, which compresses to a few kilobytes. `load` initializes the weights with Keras's defaults.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A tier's running sum: accumulate, subtract, merge and report.
+"""A tier's running sum of updates: accumulate, subtract, merge and report.
 
 Laws, bit for bit and for any contributions that the capacity admits (the tests state them as properties):
 

@@ -17,7 +17,7 @@ value               the feature in units of 2**-20, plus 2**45 so that it is not
 high, low           the square of the feature in the same units, as two digits of 46 bits
 ==================  ===========================================================================
 
-The squares give the variance between devices, which says how much a mean over some of them differs by chance.
+The squares give the variance between devices, and so the sampling error of a mean over some of them.
 """
 
 from __future__ import annotations

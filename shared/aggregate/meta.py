@@ -24,8 +24,8 @@ that leaves a device would have to be clipped, noised and paid for, so only two 
     count     1: who takes part is public, only what they say is protected
     beyond    +1 if the delta was longer than the clip, -1 if not, 0 where the clip is fixed; noised like the values
 
-Everything a coordinator may want is a ratio of two sums, so no tier ever averages averages; the mean of
-log2_rms is the log of the geometric mean, which one outlier moves little and the range of 32 bounds.
+Every statistic is a ratio of two sums, so no tier ever averages averages. The mean of log2_rms is the log of the
+geometric mean, which one outlier moves little and the range of 32 bounds.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Operators' commands in the coordinator: the handler, and the values that it answers with."""
+"""The coordinator's control API: handles operators' commands and builds the replies."""

@@ -1,4 +1,4 @@
-"""List devices for operators: filtered, those with problems first, page by page. Pure."""
+"""Filter and paginate the device list for operators, with problem devices first. Pure."""
 
 from __future__ import annotations
 
@@ -96,11 +96,11 @@ def list_devices(
     """Return one page of the devices that match a query, with counts of all of them.
 
     Args:
-        lists: of the direct gateways, by their ids.
-        query: the filters.
-        away: gateways that are not connected, so that their lists may be outdated.
-        quarantined: ids of devices that rounds leave out.
-        now: unix milliseconds.
+        lists: The device lists of the direct gateways, by gateway id.
+        query: The filters.
+        away: Disconnected gateways, whose lists may be outdated.
+        quarantined: Ids of the quarantined devices.
+        now: The current time, in unix milliseconds.
 
     Raises:
         CommandError: ``after`` is invalid.

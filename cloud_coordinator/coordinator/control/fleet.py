@@ -34,7 +34,7 @@ _MAX_MEMBERS: Final = 100
 
 @dataclass(kw_only=True)
 class FleetCommands:
-    """The ``fleet.*`` commands that only read."""
+    """The read-only ``fleet.*`` commands."""
 
     fleet: KnownFleet
     store: CoordinatorStore

@@ -51,7 +51,7 @@ class KeyCommands:
         # The coordinator adds a snapshot and a timestamp.
         self._check_retained("the trust metadata", len(command.bundle) + 2 * limits.KIB)
         try:
-            # This is durable on its own and can be repeated, so it does not need the transaction.
+            # This is durable on its own and idempotent, so it does not need the transaction.
             status = self.trust.offer(command.bundle)
         except RemoteProtocolError as error:
             raise CommandError(

@@ -190,7 +190,7 @@ async def in_thread(make: Callable[[], T]) -> T:
 
 
 def _sha256(file: Path) -> bytes:
-    """Return the hash of a file; empty if it is missing, which is fine once the model is published."""
+    """Return a file's hash, or an empty value if it is missing, which is fine once the model is published."""
     try:
         with file.open("rb") as opened:
             return hashlib.file_digest(opened, "sha256").digest()

@@ -48,7 +48,7 @@ def how_to_continue(machine: CoordinatorMachine) -> str:
 
 
 def what_is_missing(machine: CoordinatorMachine, fleet: KnownFleet) -> str:
-    """Return which members or which command the next round needs before it opens; empty for none."""
+    """Return the members or the command that the next round is waiting for, or an empty string."""
     if machine.state is State.PAUSED:
         return f"an operator: {how_to_continue(machine)}"
     if machine.state is not State.WAITING:

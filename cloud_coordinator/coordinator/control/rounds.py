@@ -32,7 +32,7 @@ _BETWEEN_ROUNDS: Final = frozenset({State.NO_MODEL, State.IDLE, State.WAITING, S
 
 
 def check_no_round(machine: CoordinatorMachine, what: str) -> None:
-    """Raise `CommandError` if a round is open; ``what`` names the command that needs none to be."""
+    """Raise `CommandError` if a round is open. ``what`` names the command for the error message."""
     if machine.state not in _BETWEEN_ROUNDS:
         raise CommandError(
             "round_open",
@@ -101,7 +101,7 @@ class RoundCommands:
         return apply
 
     def pause(self) -> Callable[[], RunSummary]:
-        """Open no further round."""
+        """Stop opening rounds."""
         if self.machine.run.desired_state is not DesiredState.ROUNDS:
             raise CommandError("not_running", "no rounds are running. Start them with `fleetfed round start`.")
         return lambda: self._apply(events.PauseRequested())

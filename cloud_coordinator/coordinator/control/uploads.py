@@ -1,4 +1,4 @@
-"""Receive a model from an operator on another machine, in parts that each fit into one command."""
+"""Receive a model that an operator uploads in parts, one part per command."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ class Uploads:
             raise CommandError("storage", f"cannot write {path}: {error.strerror}") from error
 
     def files(self, sha256: str) -> tuple[Path, Path]:
-        """Return model and card, whose contents end to end have this hash.
+        """Return the model and the card, whose concatenated contents must have this hash.
 
         Raises:
             CommandError: The files have a different hash.

@@ -1,17 +1,17 @@
 """Account for the privacy cost of rounds, epsilon for a given delta, with `dp_accounting` 0.6.0.
 
-The unit is one device. Two fleets are neighbors if they differ in the content of one device, which in one of them is
-replaced by zero (`REPLACE_SPECIAL`): *that* a device takes part is not protected, gateways and coordinator see it. For
-the same reason nothing is amplified by sampling: whom a plan selects is public.
+Privacy is device-level. Two fleets are neighbors if one device's content is replaced by zero in one of them
+(`REPLACE_SPECIAL`). Participation itself is not protected, because gateways and the coordinator see it. There is no
+amplification by sampling either, because a plan's selection is public.
 
-What bounds the cost is that each device stops after ``max_participations`` and keeps ``min_separation``, by its own
-ledger. Rounds with the same parameters are one `Segment`; segments add up. Gaussian mechanisms compose exactly
-(one Gaussian of the summed precision), and with Skellam noise by Renyi divergences at whole orders.
+The cost is bounded because each device's own ledger enforces ``max_participations`` and ``min_separation``. Rounds with
+the same parameters form one `Segment`, and segments compose. Gaussian mechanisms compose exactly, as one Gaussian with
+the summed precision. Skellam noise composes by Renyi divergences at integer orders.
 
 A discrete Gaussian costs what a continuous one of deviation ``sqrt(sigma**2 - r**2)`` costs, ``r = 2.5``: rounding the
 continuous one's output at random with deviation ``r`` gives the discrete one up to a factor ``1 +- 2**-170`` (Poisson
-summation: ``2 exp(-2 pi**2 r**2)``), and what is computed from a private output is as private. That is one
-party's noise; where several add theirs, each is accounted as if the others added nothing.
+summation: ``2 exp(-2 pi**2 r**2)``), and post-processing preserves privacy. This covers one party's noise. If several
+parties add noise, each is accounted as if the others added nothing.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ TRUSTED: Final = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Segment:
-    """Rounds under one set of parameters.
+    """Rounds that share one set of DP parameters.
 
     Attributes:
         mechanism, clip, noise_multiplier, max_participations, min_separation, honest, band, flag_noise: As in
@@ -60,7 +60,7 @@ class Segment:
         rounds: Number of rounds opened so far.
         first, last: Numbers of the first and the last of them that ``signer`` planned; others may lie in between.
         signer: Key of the coordinator that planned them.
-        before: Most rounds that one device can have been in under keys before that one.
+        before: The most rounds that one device can have joined under earlier keys.
     """
 
     mechanism: Mechanism
@@ -106,17 +106,17 @@ class Segment:
         return digest(codec.encode(replace(self, rounds=0, first=0, last=0, signer=b"", before=0))).hex()
 
     def full(self) -> Segment:
-        """Return the segment after so many rounds that a device can have taken part as often as allowed."""
+        """Return the segment after enough rounds for a device to reach its participation limit."""
         return self.over(self.max_participations * self.min_separation)
 
     def over(self, rounds: int) -> Segment:
-        """Return the segment after so many rounds in a row."""
+        """Return the segment after the given number of consecutive rounds."""
         return replace(self, rounds=rounds, first=1, last=rounds)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Account:
-    """All rounds that a fleet's coordinator ever opened under differential privacy; durable.
+    """The durable privacy account: all DP rounds that the fleet's coordinator has opened.
 
     Attributes:
         segments: Oldest first.
@@ -166,7 +166,8 @@ def calibrate(segment: Segment, budget: float, delta: float) -> float:
         delta: The delta of the guarantee.
 
     Raises:
-        ConfigError: No noise is enough, because the flag alone costs more, or dp-accounting is not installed.
+        ConfigError: No noise multiplier meets the budget, because the flag alone costs more, or dp-accounting is not
+            installed.
     """
 
     def cost(multiplier: float) -> float:
@@ -210,7 +211,7 @@ def statement(privacy: Privacy, account: Account, *, number: int = 0) -> dict[st
 
     Args:
         privacy: The DP parameters of the last plan.
-        account: Including that plan's round.
+        account: The account, including that plan's round.
         number: The number of its round. Rounds are counted from 1; those that are not in the account had no noise, and
             epsilon does not cover them.
     """

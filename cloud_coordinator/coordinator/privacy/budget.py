@@ -38,7 +38,7 @@ _SLACK: Final = 1e-6
 
 
 class PrivacyBudgetError(FleetFedError):
-    """One more round would exceed the privacy budget; the message says what to do."""
+    """One more round would exceed the privacy budget. The message gives the fix."""
 
 
 class PrivacyBudget:
@@ -66,7 +66,7 @@ class PrivacyBudget:
         """Return the privacy part of a plan; computed once for the same settings.
 
         Raises:
-            ConfigError: No noise keeps the budget, or dp-accounting is not installed.
+            ConfigError: No noise multiplier meets the budget, or dp-accounting is not installed.
         """
         if self._made is None or self._made[:2] != (config, dimension):
             self._made = (config, dimension, privacy_of(config, dimension))
@@ -74,7 +74,7 @@ class PrivacyBudget:
 
     @staticmethod
     def limits(config: RoundConfig) -> dict[str, float]:
-        """Return the epsilon and delta that all rounds together must keep; zeros for none."""
+        """Return the epsilon and delta that all rounds together must not exceed, or zeros for no limit."""
         privacy = config.privacy
         return {"epsilon": 0, "delta": 0} if privacy is None else {"epsilon": privacy.epsilon, "delta": privacy.delta}
 
@@ -87,7 +87,7 @@ class PrivacyBudget:
         stored = self._store.document(ACCOUNT)
         if stored is None:
             return Account()
-        # One changed bit could make the account say that less was spent.
+        # One changed bit could make the account understate the spending.
         content = strip_checksum(stored)
         if content is None:
             raise CorruptStateError("the stored privacy account is corrupt")
@@ -100,7 +100,7 @@ class PrivacyBudget:
         """Add the noise and its grid to the plan of a DP round.
 
         Raises:
-            ConfigError: No noise keeps the budget, or dp-accounting is not installed.
+            ConfigError: No noise multiplier meets the budget, or dp-accounting is not installed.
             PrivacyBudgetError: One more round would exceed it.
         """
         privacy = self.privacy_of(config, plan.dimension)
@@ -150,7 +150,7 @@ class PrivacyBudget:
 
         Args:
             rounds: Their numbers.
-            plan: The plan of the last of them, if it is known. Its parameters count before those of ``config``.
+            plan: The plan of the last of them, if it is known. Its parameters take precedence over those of ``config``.
             config: The configuration of DP rounds, if there are any.
             dimension: The number of model parameters, or 0 if there is no model.
         """
@@ -198,8 +198,8 @@ class PrivacyBudget:
             key=derive(secret.encode(), Label.NOISE, b"coordinator" + plan_hash),
             round=plan.round,
             state=state,
-            # Devices keep no minimum separation from rounds that another key planned, so noise of those rounds must not
-            # be cancelled in these.
+            # Devices enforce no minimum separation from rounds that another key planned, so noise of those rounds must
+            # not be canceled in these.
             mechanism=f"{self._segment(plan, plan.privacy).name} {self._signer.hex()}",
         )
         return PrivateSums(config.privacy, noise)

@@ -1,8 +1,8 @@
 """Define the settings of differential privacy, and derive a plan's grid, lanes and noise from them.
 
-The clip is an L2 norm in units of the weights; a grid is laid so that a delta as long as the clip has coordinates of
-``resolution`` levels (root mean square). So the clip in *levels*, and with it the noise, depends on the number of
-parameters alone and stays the same when the clip adapts: only the size of a level changes.
+The clip is an L2 norm in weight units. The grid is chosen so that a delta with that norm has coordinates of
+``resolution`` levels (root mean square). So the clip in *levels*, and with it the noise, depends only on the number of
+parameters. When the clip adapts, only the size of a level changes.
 """
 
 from __future__ import annotations
@@ -111,7 +111,7 @@ def privacy_of(config: PrivacyConfig, dimension: int) -> Privacy:
     """Return the privacy part of a plan, for a model with ``dimension`` parameters.
 
     Raises:
-        ConfigError: no noise keeps the budget, or dp-accounting is not installed.
+        ConfigError: No noise multiplier meets the budget, or dp-accounting is not installed.
     """
     privacy = Privacy(
         mechanism=config.mechanism,
@@ -140,11 +140,11 @@ def quantization_of(
     """Return the grid of a round: one scale for all tensors, from public numbers only.
 
     Args:
-        config: with the resolution.
-        privacy: from `privacy_of`.
-        dimension, tensors: of the model.
-        cohort_cap: most contributors.
-        norm: the clip in units of the weights.
+        config: The privacy configuration, which sets the resolution.
+        privacy: The result of `privacy_of`.
+        dimension, tensors: The model's number of parameters and of tensors.
+        cohort_cap: The maximum number of contributors.
+        norm: The clip, in weight units.
     """
     long = norm_levels(config, dimension)
     needed = min(long, _PEAK * config.resolution)
@@ -157,7 +157,7 @@ def quantization_of(
 
 
 def norm_of(plan: Plan) -> float:
-    """Return the clip of a private plan in units of the weights."""
+    """Return the clip of a DP plan in units of the weights."""
     assert plan.privacy is not None
     limit = levels(plan.quantization.bits)
     return plan.quantization.clips[0] / limit * unrounded_norm(plan.privacy.clip, plan.dimension)

@@ -2,13 +2,13 @@
 
 Training sums up steps, so what matters is the noise of the *prefix sums*. With a lower triangular banded matrix ``C``
 whose first column is ``1, 1/2, 3/8, ...`` (the coefficients of ``1 / sqrt(1 - x)``, cut after the band), the released
-sums ``x + C^-1 w`` are what one may compute from ``C x + w``: later noise takes back part of what earlier noise did.
-Devices that stay a band apart from their last round meet disjoint rows, so that one device's squared sensitivity is
-the number of its rounds times the squared norm of a column (Choquette-Choo et al. 2023, "(Amplified) Banded Matrix
-Factorization"). No sampling is assumed; devices enforce the separation themselves.
+sums ``x + C^-1 w`` are a post-processing of ``C x + w``: later noise cancels part of the earlier noise. Devices that
+stay a band apart from their last round touch disjoint rows, so that one device's squared sensitivity is the number of
+its rounds times the squared norm of a column (Choquette-Choo et al. 2023, "(Amplified) Banded Matrix Factorization").
+No sampling is assumed; devices enforce the separation themselves.
 
-Everything is integers: noise comes in parts of a level (`cost.fineness`), coefficients in units of 2**-16, and
-what is taken back of earlier noise is rounded to the noise's own grid. So a round's noise is an exact discrete Gaussian
+All values are integers. Noise is in fractions of a level (`cost.fineness`), coefficients in units of 2**-16, and the
+canceled part of earlier noise is rounded to the noise's own grid. So a round's noise is an exact discrete Gaussian
 around a function of the rounds before, and what rounding adds to the sensitivity is known (`cost.gaussian_precision`).
 
 The last ``band - 1`` noise vectors are needed for the next: they are as secret as the data, and losing them ends the
@@ -59,8 +59,8 @@ class MatrixState:
     """The noise of the last rounds.
 
     Attributes:
-        mechanism: The parameters and key that it belongs to (`noising.Noise.mechanism`); others start with fresh noise.
-        round: Number of the last of them.
+        mechanism: The parameters and key that it belongs to (`noising.Noise.mechanism`). Others start afresh.
+        round: The number of the last of these rounds.
         history: int32 vectors, latest first, at most ``band - 1`` of them.
     """
 
@@ -95,14 +95,14 @@ class MatrixState:
 
 
 def next_noise(history: Sequence[Vector], *, dimension: int, sigma: float, band: int, key: bytes) -> Vector:
-    """Return the noise of the next round in parts of a level: fresh noise minus a part of the earlier noise.
+    """Return the noise of the next round in fractions of a level: fresh noise minus a part of the earlier noise.
 
     Args:
         history: The noise of the rounds before, latest first.
         dimension: The length of the vector.
         sigma: Deviation of the fresh noise, in levels.
         band: The bandwidth of the matrix.
-        key: 32 bytes, of this round.
+        key: This round's 32-byte key.
     """
     taken: Integers = np.full(dimension, COEFFICIENT // 2, dtype=np.int64)
     for c, before in zip(coefficients(band)[1:], history, strict=False):
@@ -121,6 +121,6 @@ def add_noise(values: Integers, noise: Vector, *, sigma: float) -> Integers:
         noise: The result of `next_noise` for the same ``sigma``.
     """
     fine = noise_granularity(sigma)
-    # This rounds the noisy sum in parts of a level. It depends on nothing else, so it costs no privacy.
+    # This rounds the noisy sum in fractions of a level. It depends on nothing else, so it costs no privacy.
     rounded: Integers = values + (noise.astype(np.int64) + fine // 2) // fine
     return rounded

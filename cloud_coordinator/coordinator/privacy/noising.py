@@ -1,4 +1,4 @@
-"""Add the coordinator's noise to the sum of a round, before anything else uses it."""
+"""Add the coordinator's DP noise to a round's sum before anything else uses it."""
 
 from __future__ import annotations
 
@@ -27,11 +27,12 @@ class Noise:
     """The source of one round's noise. None of it is ever logged or published.
 
     Attributes:
-        key: 32 unpredictable bytes, stored with the round before it opens and destroyed when it is over. With the sum
-            it makes the noise (`mechanism.key_for`): a step that is computed again after a crash adds the same.
+        key: 32 unpredictable bytes, stored with the round before it opens and destroyed when it is over. The noise is
+            derived from it and the sum (`mechanism.key_for`), so a step that is recomputed after a crash adds the same
+            noise.
         round: Its number.
         state: The noise of the rounds before, with `Mechanism.MATRIX`.
-        mechanism: Name of the mechanism's parameters and of the plans' signer; a state of another one is not used.
+        mechanism: Name of the mechanism's parameters and of the plans' signer. A state with another name is ignored.
     """
 
     key: bytes = field(repr=False)
@@ -41,7 +42,7 @@ class Noise:
 
 
 class PrivateSums(ExactSums):
-    """The sums of DP rounds, which are used only with all noise in them.
+    """The sums of DP rounds, which are used only after all noise is added.
 
     Args:
         config: The configuration of the rounds.
@@ -66,7 +67,7 @@ def add_coordinator_noise(total: PartialSum, privacy: Privacy, noise: Noise) -> 
     """Return a round's sum with the coordinator's noise, where the mechanism has any.
 
     Args:
-        total: The sum over all contributors, as gateways and devices left it.
+        total: The sum over all contributors, with any noise from gateways and devices.
         privacy: The DP parameters of the plan.
         noise: The noise of the round.
 
@@ -95,9 +96,9 @@ def add_coordinator_noise(total: PartialSum, privacy: Privacy, noise: Noise) -> 
 def _correlated(dimension: int, sigma: float, band: int, noise: Noise) -> tuple[Vector, MatrixState]:
     """Return the round's noise and the state after it.
 
-    Devices count rounds by their numbers, so each number is a row of the matrix, also that of an aborted round: its
-    noise is drawn but never published. After a gap as long as the band no earlier noise is left to cancel, and a matrix
-    that starts again costs no device more than one that continues.
+    Devices count rounds by their numbers, so each number is a row of the matrix, even for an aborted round, whose noise
+    is drawn but never published. After a gap as long as the band no earlier noise is left to cancel, and a matrix that
+    starts again costs no device more than one that continues.
     """
     state = noise.state
     history: tuple[Vector, ...] = ()

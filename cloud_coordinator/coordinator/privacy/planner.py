@@ -71,7 +71,7 @@ def plan(config: PrivacyConfig, fleet: PlannedFleet) -> dict[str, Any]:
     """Return all predictions for these settings as plain values.
 
     Raises:
-        ConfigError: No noise keeps the budget, or dp-accounting is not installed.
+        ConfigError: No noise multiplier meets the budget, or dp-accounting is not installed.
     """
     privacy = privacy_of(config, fleet.parameters)
     quantization = quantization_of(
@@ -126,7 +126,7 @@ def total_noise(privacy: Privacy, fleet: PlannedFleet) -> float:
 
 
 def run_factor(privacy: Privacy, rounds: int) -> float:
-    """Return by which factor the noise-to-signal ratio falls over the run, if all steps have the same direction."""
+    """Return the factor by which the noise-to-signal ratio falls over the run, if all steps have the same direction."""
     if privacy.mechanism is Mechanism.MATRIX:
         return prefix_rmse(rounds, privacy.band) / rounds
     return 1 / math.sqrt(rounds)

@@ -1,6 +1,6 @@
-"""Write a backup of the coordinator while it runs, and restore one.
+"""Back up a running coordinator, and restore a backup.
 
-A backup is a tar file. Its database is SQLite whichever one the coordinator uses, so it restores into either::
+A backup is a tar file. Its database is always SQLite, and can be restored into SQLite or PostgreSQL::
 
     backup.json      what it is a backup of, and the SHA-256 of the database
     coordinator.db   one consistent snapshot
@@ -56,13 +56,13 @@ _ATTEMPTS: Final = 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Backup:
-    """What a backup holds.
+    """The metadata of a backup.
 
     Attributes:
-        format, software: The backup format and software version of the program that wrote it.
+        format, software: The backup format and software version that wrote it.
         fleet, authority: Name of the fleet, and its authority's public key in hex.
         created: Unix milliseconds.
-        version, round: The latest ones in it, or 0.
+        version, round: The latest version and round in the backup, or 0.
         database: SHA-256 of the database file, in hex.
     """
 
@@ -166,7 +166,7 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[
     """Replace the database by that of a backup, and add its objects. An existing audit log stays: it is newer.
 
     Returns:
-        What the backup holds, and the directory to which the replaced database was moved; None if there was none.
+        The backup's metadata, and the directory to which the old database was moved, or None if there was none.
 
     Raises:
         ConfigError: The file is not an intact backup of this fleet and format, or the coordinator is running. The
@@ -230,7 +230,7 @@ def _unpack(file: Path, target: Path, identity: Identity) -> Backup:
 
 
 def _set_aside(config: CoordinatorConfig, blobs: BlobStore, directory: Path) -> Path | None:
-    """Keep the database that a restore replaces, and its objects, in ``directory``; return None if there is none."""
+    """Move the database that a restore replaces, and its objects, to ``directory``. Return None if there is none."""
     database = database_file(config.database_url)
     if database is None:
         # This also takes PostgreSQL's lock, which a coordinator on another machine would hold.

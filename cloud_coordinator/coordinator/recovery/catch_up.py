@@ -1,4 +1,4 @@
-"""Notice that the fleet is ahead of the database, as after a restore, and fetch what the fleet has.
+"""Detect that the fleet is ahead of the database, such as after a restore, and fetch the missing state.
 
 There are two sources. The broker retains the coordinator's last messages, and they are read at every start before any
 is replaced. A gateway that is sent an older message than it has returns the newer ones (`Held`), which covers a broker
@@ -115,7 +115,7 @@ class CatchUp:
         """Read the broker's messages, publish the coordinator's, and from then on fetch every model that is ahead."""
         last = self.topics.broadcast(Broadcast.NODE)
         await connected.wait()
-        # MQTT does not say that nothing is retained. But this presence is, and it arrives after the other topics.
+        # MQTT does not signal the end of retained messages. This presence is retained and arrives after the others.
         with contextlib.suppress(TimeoutError, SessionLostError, BrokerRejectedError):
             await session.subscribe([last])
             async with asyncio.timeout(_PATIENCE):

@@ -1,6 +1,6 @@
-"""Change the database of a restored coordinator so that it continues where the fleet is.
+"""Fast-forward a restored coordinator's database to the fleet's current round and version.
 
-Members accept only rising numbers. So the rounds that the database lacks are skipped, and the fleet's latest file
+Members accept only increasing numbers. So the rounds that the database lacks are skipped, and the fleet's latest file
 becomes a version above the fleet's. Each change is one transaction, and is in the audit log.
 """
 
@@ -118,7 +118,7 @@ class Adoption:
     async def adopt(self, source: SourceModel, *, version: int, signed: bytes = b"") -> str:
         """Store the fleet's model as the next version, with the fleet's releases. Return a summary.
 
-        No round may be open, or open meanwhile.
+        No round may be open during this call.
 
         Args:
             source: The model.
@@ -133,7 +133,7 @@ class Adoption:
         record = await asyncio.to_thread(self.registry.versions.of_fleet, source, max(version, before), now)
         releases = self.registry.releases
         if manifest is not None:
-            # The policy may name the card by the hash of these very bytes.
+            # The policy may name the card by the hash of exactly these bytes.
             record = replace(record, card_ref=manifest.card)
             if "epsilon" in manifest.metrics:
                 await asyncio.to_thread(accounting.load)

@@ -11,7 +11,7 @@ READING: Final = "a connection to the broker, and its retained messages"
 
 @dataclass(slots=True, kw_only=True)
 class Lag:
-    """What the coordinator lacks of the fleet's state. Call `Membership.update` after a change.
+    """The fleet state that the coordinator is missing. Call `Membership.update` after a change.
 
     Attributes:
         behind: What the catch-up waits for, if anything. Meanwhile no round opens and no manifest or plan is published.

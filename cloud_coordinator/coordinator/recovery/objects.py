@@ -1,4 +1,4 @@
-"""Rebuild the coordinator's objects from each other: a model from its published parts, and these from the model."""
+"""Repair stored objects: rebuild a model from its published parts, or the parts from the model."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ class CatchUpOnce(Runtime):
         config: The configuration.
         version, last: The fleet's latest version and last round, as an operator gives them, or None if unknown.
         model: The file of that version, or None for the latest one in the database.
-        wait: Most seconds to run.
+        wait: The maximum run time, in seconds.
     """
 
     def __init__(
@@ -36,7 +36,7 @@ class CatchUpOnce(Runtime):
         self._version, self._last, self._model, self._wait = version, last, model, wait
 
     async def start(self) -> list[Coroutine[Any, Any, None]]:
-        """Apply what the operator has given, and return the tasks of a coordinator that stops automatically."""
+        """Apply the operator's values, and return the tasks of a coordinator that stops automatically."""
         coordinator, source = self.coordinator, self._source() if self._version else None
         tasks = await super().start()
         if self._last and self._last > coordinator.machine.last_round:
@@ -62,7 +62,7 @@ class CatchUpOnce(Runtime):
     async def _stop_when_done(self) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._wait):
-                # A gateway's messages arrive one after the other, so one quiet moment is not enough.
+                # A gateway's messages arrive one at a time, so one quiet moment is not enough.
                 quiet = 0
                 while quiet < 2:
                     await asyncio.sleep(_POLL)

@@ -1,1 +1,1 @@
-"""Secure mode at the coordinator: seal secrets, mask seeds, unmasking, and the helper that holds the other seeds."""
+"""Secure aggregation at the coordinator: seal secrets, mask seeds, unmasking and communication with helpers."""

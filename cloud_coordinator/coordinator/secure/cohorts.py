@@ -1,7 +1,7 @@
-"""Find sites with too few devices for a masked sum, and why. Pure.
+"""Find sites with too few devices for secure aggregation, and explain why. Pure.
 
 No sum of fewer than ``minimum_cohort`` devices, or of fewer than ``minimum_owners`` owners, is revealed. So one missing
-device can make all others of its site train in vain. This module finds such sites before a round opens.
+device can waste the training of its whole site. This module finds such sites before a round opens.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _AWAKE_IN_TIME: Final = 0.5
 
 
 class ShortSiteFinder:
-    """A search for sites that are too small, which keeps the result for each gateway until its devices change.
+    """Finds sites that are too small, and caches the result for each gateway until its devices change.
 
     Checking 50,000 devices takes a tenth of a second, and the status is published twice a second.
     """
@@ -34,12 +34,12 @@ class ShortSiteFinder:
         self._known: dict[str, tuple[_Inputs, list[ShortSite]]] = {}
 
     def find(self, fleet: KnownFleet, config: RoundConfig, *, quarantined: frozenset[str]) -> tuple[ShortSite, ...]:
-        """Return the sites of which probably no update will count; those with quarantined devices come first.
+        """Return the sites whose updates will probably not count. Those with quarantined devices come first.
 
         Sites of a gateway with more devices than it can list are not checked.
 
         Args:
-            fleet: Has the gateways' device lists.
+            fleet: The known fleet, with the gateways' device lists.
             config: The configuration of the rounds.
             quarantined: Ids of the quarantined devices.
         """
@@ -117,7 +117,7 @@ def _check_site(
     here, asleep = devices.get(_HERE, ()), devices.get(MemberState.SLEEPING.value, ())
     expected = config.fraction * (len(here) + _AWAKE_IN_TIME * len(asleep))
     known = [owner_of[device] for device in (*here, *asleep) if device in owner_of]
-    # A device whose owner is not known yet may have an owner of its own, so it counts as one.
+    # A device whose owner is not known yet may have a distinct owner, so it counts as one.
     owners = len(set(known)) + len(here) + len(asleep) - len(known)
     if expected >= config.minimum_cohort and owners >= config.minimum_owners:
         return None

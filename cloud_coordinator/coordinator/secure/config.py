@@ -19,7 +19,7 @@ _MOST_VALUES: Final = 2_000_000
 
 
 def for_fleet(config: RoundConfig, *, devices: int, parameters: int) -> RoundConfig:
-    """Return the settings with the default buckets if fleet and model have the size for them, else unchanged."""
+    """Return the settings with the default buckets if the fleet and model sizes allow them, or else unchanged."""
     bucketed = with_auto_buckets(config)
     count = int(config.fraction * devices) // (bucketed.bucket or _BUCKET)
     fits = _FEWEST_BUCKETS <= count <= _MOST_BUCKETS and count * parameters <= _MOST_VALUES
@@ -41,7 +41,7 @@ def cohort_for(devices: int, fraction: float) -> int:
 
     Args:
         devices: The number of devices of the smallest site.
-        fraction: Share of them that a round selects.
+        fraction: The fraction of them that a round selects.
     """
     # Devices are selected independently: half of the expected number leaves room for chance.
     return min(max(2, devices if fraction == 1 else int(devices * fraction / 2)), MINIMUM_COHORT)

@@ -58,7 +58,7 @@ class _Question:
         helper: Its id.
         request: The signed `MaskRequest`.
         due: When to send it again, in unix milliseconds.
-        attempts: How often it was sent since the helper was last known to be there.
+        attempts: How often it was sent since the helper was last known to be connected.
     """
 
     helper: str
@@ -68,7 +68,7 @@ class _Question:
 
 
 class Helpers:
-    """The presence, latest key and open questions of each helper.
+    """The presence, latest key and pending requests of each helper.
 
     Args:
         verifier: Verifies the helpers' keys.
@@ -89,7 +89,7 @@ class Helpers:
     def update_presence(self, helper: str, presence: Presence | None, now: int) -> bool:
         """Record a helper's presence, None for a cleared one; return whether anything changed.
 
-        A helper that is ready again may have missed questions, so they are repeated at once.
+        A helper that is ready again may have missed requests, so they are repeated at once.
         """
         before = self._presences.get(helper)
         if presence is None:
@@ -178,7 +178,7 @@ class Helpers:
         del self._questions[gateway]
 
     def stop_asking(self) -> None:
-        """Drop all questions: the round is over."""
+        """Drop all pending requests at the end of the round."""
         self._questions.clear()
 
     def next_deadline(self) -> int | None:
@@ -186,7 +186,7 @@ class Helpers:
         return min((question.due for question in self._questions.values()), default=None)
 
     def timer(self, now: int) -> None:
-        """Repeat the questions that were not answered in time."""
+        """Retry the requests that were not answered in time."""
         for gateway, question in self._questions.items():
             # If the clock was set back, the stored time would come much too late.
             if now >= question.due or question.due - now > _RETRY_MOST + _transfer_time(question):
@@ -202,5 +202,5 @@ class Helpers:
 
 
 def _transfer_time(question: _Question) -> int:
-    """Return the milliseconds for which a question may be on the helper's link, which the coordinator cannot see."""
+    """Return how long a request may be in transit on the helper's link, in milliseconds. This cannot be observed."""
     return round(1000 * limits.transfer_seconds(len(question.request.body)))

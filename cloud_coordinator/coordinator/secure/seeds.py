@@ -1,4 +1,4 @@
-"""Open the mask seeds that update headers contain for the coordinator.
+"""Decrypt the mask seeds that update headers carry for the coordinator.
 
 Seeds are never stored. Only their hashes stay in memory: they show that two updates share a seed (a copied SD card, a
 broken random generator). To unmask a sum, the seeds are opened again from the stored proposal.
@@ -22,7 +22,7 @@ def boxes_due(secure: SecureAggregation) -> int:
 
 
 def check_shape(header: SignedHeader, extension: UpdateExtension, secure: SecureAggregation, *, n_words: int) -> None:
-    """Check that an update is masked as the plan says.
+    """Check that an update is masked as the plan specifies.
 
     Raises:
         RemoteProtocolError: `WRONG_SHAPE`.

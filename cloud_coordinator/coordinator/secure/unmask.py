@@ -1,6 +1,6 @@
-"""Assign members to the sums of a reveal, subtract masks, and check the results.
+"""Unmask the sums of a reveal: assign their members, subtract the masks and validate the results.
 
-A correctly masked sum decodes to a count word that equals its number of members, and to lanes within the range of so
+A correctly masked sum decodes to a count word that equals its number of members, and to lanes within the range of that
 many contributions. A wrong one looks like noise: one bit of each lane is kept free, so garbage passes with a
 probability of one half per coordinate. It is impossible to tell which member, or whether the gateway, made a sum wrong,
 so a bad sum is dropped whole and never divided further.
@@ -36,7 +36,7 @@ class RevealedSum:
     """One revealed sum, from which masks are being subtracted.
 
     Attributes:
-        members: Whose updates it must contain.
+        members: The members whose updates it must contain.
         words: uint64 of shape (n_words,); changed in place.
     """
 
@@ -55,7 +55,7 @@ def sums_due(members: Iterable[UpdateHeader], bucket: int) -> int:
 
 
 def max_reveal_bytes(ring: Ring, sums: int) -> int:
-    """Return the largest size in bytes of a message body with so many sums."""
+    """Return the largest size in bytes of a message body with this many sums."""
     return sums * (8 * ring.layout.n_words + _BUCKET_OVERHEAD)
 
 
@@ -145,7 +145,7 @@ def read_words(data: bytes, ring: Ring) -> Words:
     """Return the masked words of a message body, uint64 of shape (n_words,).
 
     Raises:
-        RemoteProtocolError: `WRONG_SHAPE`: another number of bytes than the plan's.
+        RemoteProtocolError: `WRONG_SHAPE`: the size does not match the plan.
     """
     if len(data) != 8 * ring.layout.n_words:
         detail = f"the sum has {len(data)} bytes, expected {8 * ring.layout.n_words}"
@@ -170,9 +170,9 @@ def subtract_masks(sums: Iterable[RevealedSum], headers: Iterable[bytes], secret
 def judge(
     sums: Mapping[tuple[str, int], RevealedSum], ring: Ring, *, bucket: int
 ) -> tuple[tuple[PartialSum, ...], RevealResult]:
-    """Check the unmasked sums of a reveal; return the good ones, and what became of the others.
+    """Check the unmasked sums of a reveal. Return the valid ones and the outcome for the others.
 
-    With buckets, only those that cannot be right are dropped.
+    With buckets, only the invalid buckets are dropped.
     """
     parts, lost, bad = [], list[MessageId](), 0
     for each in sums.values():

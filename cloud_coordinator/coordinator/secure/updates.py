@@ -1,4 +1,4 @@
-"""Treat the updates of secure rounds: unmask each gateway's sum, perhaps with the helper's masks, and check it.
+"""Process secure aggregation rounds: unmask each gateway's sum, with the helper's masks if needed, and check it.
 
 Nothing here is durable. A gateway repeats its reveal until it gets a receipt, which it gets once the unmasked sums are
 stored. So after a crash the same reveal arrives again, and the helper repeats its answer.
@@ -127,7 +127,7 @@ class MaskedUpdates(PlainUpdates):
         return SiteRules(minimum_cohort=self._secure.minimum_cohort, minimum_owners=self._secure.minimum_owners)
 
     def close(self) -> None:
-        """Forget the round's secret and the sums that are being unmasked, and ask no helper any longer."""
+        """Forget the round's secret and the sums that are being unmasked, and cancel helper requests."""
         super().close()
         self._pending.clear()
         self._helpers.stop_asking()
@@ -135,7 +135,7 @@ class MaskedUpdates(PlainUpdates):
     # --- Proposals ----------------------------------------------------------------------------------------------------
 
     def check_shape(self, header: SignedHeader, extension: UpdateExtension) -> None:
-        """Check that an update is masked as the plan says."""
+        """Check that an update is masked as the plan specifies."""
         check_shape(header, extension, self._secure, n_words=self.ring.layout.n_words)
 
     def seed_of(self, header: SignedHeader) -> bytes:
@@ -227,7 +227,7 @@ class MaskedUpdates(PlainUpdates):
         size = 8 * self.ring.layout.n_words * len(pending.sums)
         parts, result = await _work(size, lambda: judge(pending.sums, self.ring, bucket=self._secure.bucket))
         self._open_secret()
-        # A sum does not show who made it wrong: a device, the gateway or the helper.
+        # A sum does not show who corrupted it: a device, the gateway or the helper.
         if result.failed:
             about = (number, gateway, result.failed)
             _log.error("round %d: %s: ALARM: the sum is out of range, so its devices are excluded: %s", *about)

@@ -1,1 +1,1 @@
-"""The coordinator's durable state: database, blobs, and what a restart makes of them."""
+"""The coordinator's durable state: the database and the blob store."""

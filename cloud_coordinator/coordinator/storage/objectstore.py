@@ -1,12 +1,11 @@
-"""Copy the coordinator's objects to an object store, so that another machine can replace a lost one.
+"""Replicate the coordinator's blobs to an object store, so that another machine can replace a lost one.
 
 Objects are read from the directory of `BlobStore`. The object store gets every object before the directory does, and
 returns those that the directory lacks. So a coordinator whose database is elsewhere (PostgreSQL) can publish, roll back
 and continue a round without this machine's disk, and reading an object needs no network.
 
 fsspec is the client (``s3://bucket/prefix``, ``gs://``, ``file://``, ``memory://``; S3 needs the extra ``s3``). Each
-fleet needs an S3 bucket, or a prefix in it, of its own, because objects that the fleet no longer references are
-deleted.
+fleet needs its own S3 bucket or prefix, because objects that the fleet no longer references are deleted.
 """
 
 from __future__ import annotations
@@ -34,7 +33,8 @@ class ObjectStore(BlobStore):
     """A `BlobStore` whose objects are also in an object store.
 
     Args:
-        root: The directory; objects that only it has, from before the setting was made, are uploaded first.
+        root: The local directory. Objects that are only there, from before the object store was configured, are
+            uploaded first.
         url: The URL of the object store.
         options: Keyword arguments for fsspec, such as ``key``, ``secret`` and ``endpoint_url``.
 
@@ -59,7 +59,7 @@ class ObjectStore(BlobStore):
         self._prefix = prefix.rstrip("/")
         self._bucket.use_listings_cache = False
         self._bucket.dircache.clear()
-        # Files become complete at once only by a rename; uploads to an object store always do.
+        # Local files need a rename to be written atomically. Uploads to an object store are always atomic.
         self._renames = "file" in self._protocols()
         there = self._remote_names()
         for path in root.iterdir():
@@ -87,7 +87,7 @@ class ObjectStore(BlobStore):
         """Read an object.
 
         Raises:
-            StorageError: It is missing, or its content is not what its name says.
+            StorageError: It is missing, or its content does not match its hash.
         """
         self.has(name)
         return self._directory.get(name)

@@ -1,7 +1,7 @@
-"""Store everything that the coordinator needs after a restart in an SQL database.
+"""The coordinator's SQL database, which holds everything that it needs after a restart.
 
 All calls come from one thread. Writes inside one `CoordinatorStore.transaction` become durable together, when the
-outermost one ends; a call outside of any is a transaction of its own::
+outermost one ends. A call outside a transaction runs in its own::
 
     with store.transaction():
         store.add_version(record)
@@ -78,7 +78,7 @@ _BUSY_SHORT: Final = 200
 def _sqlite_settings(connection: Any, _record: Any) -> None:
     cursor = connection.cursor()
     cursor.execute("PRAGMA journal_mode=WAL")
-    # FULL syncs the log at every commit: accept means durable.
+    # FULL syncs the log at every commit, so that everything accepted is durable.
     cursor.execute("PRAGMA synchronous=FULL")
     cursor.execute(f"PRAGMA busy_timeout={_BUSY}")
     # This is 256 KiB. The default of 2,000 KiB fills with pages of the history, which is hardly ever read.
@@ -211,7 +211,7 @@ class CoordinatorStore:
 
     @contextmanager
     def transaction(self) -> Iterator[None]:
-        """Make all writes in the body durable together or not at all; may be nested.
+        """Run the body in one atomic, durable transaction. Calls may be nested.
 
         Raises:
             StorageError: The database cannot be written.
@@ -258,7 +258,7 @@ class CoordinatorStore:
             if not self._depth:
                 # A read opens a transaction as well, which would keep the log from being truncated.
                 self._connection.rollback()
-        # The last two are a column with a value that its type does not have.
+        # The last two errors mean that a column holds a value that is invalid for its type.
         except (StatementError, LookupError, TypeError) as error:
             raise self._error(error) from error
         return rows
@@ -303,7 +303,7 @@ class CoordinatorStore:
         Args:
             name: The name of the document.
             kind: The dataclass that `codec.encode` wrote.
-            what: The document in words, for the error.
+            what: A description of the document for the error message.
 
         Raises:
             StorageError: It is corrupt.
@@ -608,8 +608,8 @@ class CoordinatorStore:
 
         Args:
             first, last: The range.
-            by: ``round``, ``site`` or ``owner`` for one sum for each, in their order, or empty for one sum of all.
-            skip, limit: Which of the sums.
+            by: ``round``, ``site`` or ``owner`` to group and order the sums by, or empty for one total.
+            skip, limit: The page of sums to return.
         """
         t, f = tables.costs, sa.func
         group = [t.c[by]] if by else []

@@ -1,4 +1,4 @@
-"""Define the coordinator's tables, in SQL that SQLite and PostgreSQL share, and the records that are stored in them.
+"""Define the coordinator's database tables and record types, for both SQLite and PostgreSQL.
 
 A column has the name and the type of the record's field.
 """
@@ -117,10 +117,10 @@ class RoundRecord:
         base: The version that devices start from.
         awaited: Gateways that it waits for.
         opened, expires: Unix milliseconds.
-        outcome: Empty while open, else of `messages.Outcome`, or `LOST`.
+        outcome: Empty while open, else a value of `messages.Outcome`, or `LOST`.
         reason: Why it was aborted.
         closed: Unix milliseconds, 0 while open.
-        version: That it made, or 0.
+        version: The version that the round produced, or 0.
         participants, weight: Number and total weight of the updates in the version.
         update_bytes: Total size of the participants' updates as sent.
         patch_bytes: Size of the patch as published.
@@ -221,8 +221,8 @@ class Packed(TypeDecorator[Any]):
     """A column of bytes that holds another value.
 
     Args:
-        plain: Turns the value into numbers, texts, bytes, lists and tables, which are stored as msgpack.
-        value: Turns them back.
+        plain: Turns the value into numbers, strings, bytes, lists and tables, which are stored as msgpack.
+        value: Converts them back to the value.
     """
 
     impl = LargeBinary

@@ -1,1 +1,1 @@
-"""From verified partials to the next version of the model."""
+"""Compute the next version of the global model from verified partial sums."""

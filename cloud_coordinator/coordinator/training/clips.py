@@ -34,20 +34,20 @@ _MOST_OF_STATISTICS: Final = 64.0
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClipState:
-    """The clips and bits of the next plan, a scale that all devices share, and what the ones after them follow from.
+    """The next plan's clips and bit width, which all devices share, and the state needed to adapt them.
 
-    A common scale makes sums exact, but a clip that does not fit costs twice: too small and updates are cut, too large
-    and the few levels of a low-bit grid all round to zero. So the clips follow the last round's updates.
+    A common scale makes sums exact, but the clip must fit. If it is too small, updates are truncated. If it is too
+    large, a low-bit grid rounds everything to zero. So the clips follow the last round's updates.
 
     Attributes:
         bits: The bit width of the next plan.
-        clips: Per tensor, float32 values.
-        multipliers: Per tensor.
+        clips: The clip of each tensor, as float32.
+        multipliers: The multiplier of each tensor.
         norm: Under differential privacy, the largest L2 norm of a delta in units of the weights, if it adapts. It
             replaces the clips, which would reveal more about the devices than the budget covers. 0 if nothing is known
             yet.
-        work: The usual work in the last round (`MetaSum.work`). Before the first round it is a low guess, so that
-            a device with much data is not an outlier there either.
+        work: The typical work in the last round (`MetaSum.work`). Before the first round it is a low guess, so that a
+            device with much data is not an outlier there either.
     """
 
     bits: Annotated[int, Range(2, 16)]
@@ -100,7 +100,7 @@ def next_clips(
     frozen: bool = False,
     votes: Sequence[MetaSum] = (),
 ) -> ClipState:
-    """Return the clips of the plan after a round, which follow what the devices together report of each tensor.
+    """Return the next plan's clips, adapted to the devices' aggregated statistics for each tensor.
 
     - ``clip = multiplier * 2**mean(log2_rms)``: the geometric mean over the contributions of the weighted delta's rms,
       which one device that moves far (or lies) shifts little;
@@ -111,8 +111,8 @@ def next_clips(
     - in a secure round it stays near what most sums report (`follow`). While two sums disagree, updates have the
       bits of the first round, which resolve the deltas even with a clip that is far too large.
 
-    Moving statistics of normalization layers move as far as the data want, and only in a model's first rounds: their
-    clips follow faster, and stay while the statistics are frozen.
+    Moving statistics of normalization layers can move arbitrarily far, but only in a model's first rounds. Their clips
+    adapt faster, and stay fixed while the statistics are frozen.
 
     Args:
         state: The clips of that round.
@@ -145,8 +145,8 @@ def next_clips(
         if votes and multiplier * _GROW > _UNCONFIRMED_MULTIPLIER * config.multiplier:
             clipped = min(clipped, median_low(each.clipped[i] for each in votes))
         wanted = multiplier * 2.0**log2_rms
-        # The fraction judges the multiplier only where the clip was close to what the multiplier asks for: after a
-        # first round, or while the deltas shrink fast, it says something about the clip instead.
+        # The clipped fraction reflects the multiplier only if the clip was close to the multiplier's target. After a
+        # first round, or while the deltas shrink fast, it reflects the clip instead.
         if 0.5 <= clip / wanted <= 2:
             if clipped > config.target:
                 multiplier *= _GROW

@@ -1,4 +1,4 @@
-"""Step the model with a custom server optimizer."""
+"""Update the global model with a custom server optimizer."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _NUMERIC = (np.ndarray, np.number, int, float)
 
 
 class Strategy(Protocol):
-    """A server optimizer. It sees only the fleet's mean, which is all that a masked fleet ever knows."""
+    """A server optimizer. It sees only the fleet's mean, which is all that secure aggregation reveals."""
 
     def step(self, mean: NDArray[np.float64]) -> Any:
         """Return what to add to the weights for a round's mean delta; both have the shape (parameters,)."""
@@ -48,18 +48,18 @@ class CustomOptimizer:
         return step
 
     def state(self) -> bytes:
-        """Return nothing: the strategy has it."""
+        """Return an empty state, because the strategy keeps its own."""
         return b""
 
     def restore(self, state: bytes) -> None:
-        """Do nothing, for the same reason."""
+        """Do nothing, because the strategy keeps its own state."""
 
 
 class StoredOptimizer(CustomOptimizer):
-    """A `Strategy` that is made anew for every step, so that a restart or a rollback cannot change what it does.
+    """A `Strategy` that is recreated for every step, so that a restart or a rollback cannot change its behavior.
 
-    Its state is those attributes that steps have changed. They are stored with each version, and not by pickle, which
-    would let the database run code.
+    Its state is the attributes that steps have changed. They are stored with each version. Pickle is not used, because
+    it would let the database run code.
     """
 
     def __init__(self, strategy: Strategy) -> None:

@@ -1,22 +1,22 @@
 """Decide whether the model has diverged, from the scores of its versions. Pure.
 
-In honest training on uneven data versions swing: by thirty points in the first rounds, and a round of few devices may
-forget most classes and learn them again in the next. Rejecting such steps would all but stop learning. So the rule for
-divergence looks for what is out of line with the run itself:
+Even in honest training on non-IID data, accuracy swings by thirty points in the first rounds. A round with few devices
+may forget most classes and relearn them in the next. Rejecting such steps would almost stop learning. So divergence is
+judged relative to the run's own history:
 
-- The model holds a *level* once `SPAN` versions in a row have reached it (while there are fewer, what all of them
-  reached). The highest level ever held counts, so a slow decay is noticed as well.
-- A version is *low* if its accuracy lost more than half of what that level lies above chance, and more than measuring
-  so few examples may err. The examples of one device are alike, so they count as `_ALIKE` at most.
-- The model has diverged at a low version whose fall is half as large again as any step down before it, and at the
-  `LOW`-th low version in a row.
-- A loss that is not finite, or ten times the largest seen before (or that guessing has), is divergence at once. One
-  device with odd data, or a lie, can do that to the mean over held-out examples, so there the accuracy alone counts.
+- The model holds a *level* once `SPAN` versions in a row have reached it (or all versions, if there are fewer). The
+  highest level ever held counts, so a slow decay is noticed as well.
+- A version is *low* if it lost more than half of that level's margin over chance, and more than the sampling error. The
+  examples of one device are correlated, so they count as at most `_ALIKE`.
+- The model has diverged at a low version whose drop is 1.5 times the largest earlier drop, and at the `LOW`-th low
+  version in a row.
+- A loss that is not finite, or ten times the largest seen before (or the loss of guessing), means immediate divergence.
+  One device with odd data or a false report can do that to the mean over held-out examples, so there the accuracy alone
+  counts.
 
 *Chance* is the share of the most frequent class where the labels are known, as on a validation set, because always
-giving that answer is worth as much. For the devices' held-out examples, whose labels nobody else knows, it is one part
-of the number of classes. Where only a loss is known, or answers are numbers and not classes, the last rule alone
-applies.
+predicting it scores that much. For the devices' held-out examples, whose labels nobody else knows, it is one over the
+number of classes. Where only a loss is known, or the task is regression, only the last rule applies.
 """
 
 from __future__ import annotations
@@ -60,8 +60,8 @@ class Quality:
         loss: Mean over the examples, perhaps infinite or not a number, or None where it does not count.
         examples: Number of examples.
         devices: Number of devices that the examples belong to, or 0 for a validation set.
-        chance: Accuracy of always giving the same answer.
-        guessing: Loss of a model that knows nothing, ln(classes).
+        chance: Accuracy of always predicting the same class.
+        guessing: Loss of a uniform prediction, ln(classes).
     """
 
     version: int
@@ -159,7 +159,7 @@ def judge(standing: Standing, quality: Quality) -> DivergenceVerdict:
 
 
 def _is_low(standing: Standing, quality: Quality, accuracy: float) -> bool:
-    # Two devices at least: of a single one, however many examples it has, no fall would be large enough.
+    # Assume at least two devices. With only one, no drop would be large enough, however many examples it has.
     independent = _ALIKE * max(quality.devices, 2) if quality.devices else quality.examples
     error = _ERROR / math.sqrt(max(min(quality.examples, independent), 1))
     half = (standing.level + quality.chance) / 2

@@ -1,4 +1,4 @@
-"""Judge every version of the model: evaluate it, notice divergence, then stop the rounds and restore a good version.
+"""Guard against divergence: evaluate every version, and pause rounds and restore a good one if it diverged.
 
 With a validation set a version is judged before it is published, and a diverged one never is. Without one, devices
 measure the version that a round starts from on their held-out examples: divergence shows one round later, and that
@@ -81,7 +81,7 @@ class GuardState:
 
     Attributes:
         standing: The measured quality of the recent versions.
-        unconfirmed: The same by too few masked sums, which must not change what later decisions are measured against.
+        unconfirmed: The same, measured from too few masked sums. It must not change the baseline for later decisions.
         good: Settings of the last round whose version is known to be good.
         latest: Settings of the round that made the latest version.
         stops: Divergences since the last good version.
@@ -114,7 +114,7 @@ class Judgment:
 
 
 class DivergenceGuard:
-    """The check of every version for divergence, and the choice of the version to restore.
+    """Checks every version for divergence, and chooses the version to restore.
 
     Args:
         config: The configuration.
@@ -281,7 +281,7 @@ class DivergenceGuard:
         )
 
     def _longest(self, round: int) -> dict[str, float]:
-        """Return the devices whose updates in a round were far longer than the others', and by which factor."""
+        """Return the devices whose updates in a round had a far larger norm than the others', and the factor."""
         found: dict[str, float] = {}
         for exchange in self._store.exchanges(round):
             proposal = own_message(exchange.proposal, Proposal)[0]

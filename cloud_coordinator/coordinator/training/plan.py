@@ -34,7 +34,7 @@ _STATISTICS_BITS: Final = 12
 
 
 def evaluation_time(config: RoundConfig) -> float:
-    """Return the seconds that a quorum waits for slow devices in an evaluation round, so that their data count too."""
+    """Return the seconds that a quorum waits for stragglers in an evaluation round, so that their data count too."""
     return config.training.seconds or min(_SHORTEST_TRAINING, config.deadline / TRAINING_MARGIN)
 
 
@@ -79,7 +79,7 @@ def make_plan(
         base: The version that devices start from; it carries the clips.
         card: The card of the model.
         history: The training history of the version.
-        tiers: Gateways between a device and the coordinator, at most.
+        tiers: The maximum number of gateways between a device and the coordinator.
         now: The current time, in unix milliseconds.
         nonce: 16 unpredictable bytes.
         devices: The number of devices that are ready or asleep, or 0 if unknown.
@@ -106,7 +106,7 @@ def make_plan(
         raise ConfigError(
             f"target = {config.target:g} is too high, because an accuracy is at most 1. Write 0.95 for 95 %."
         )
-    # Training in a subspace knows gradients only, and statistics have none.
+    # Subspace training uses only gradients, and statistics have none.
     learnable = not config.update_bytes and history.rounds < config.statistics_rounds
     live = config.training.live_statistics and learnable
     quantization = _quantization(config, base, card, live=live)

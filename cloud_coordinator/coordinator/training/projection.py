@@ -1,4 +1,4 @@
-"""Choose how much of each layer a small update has: devices then train in a subspace (docs/adr/0010)."""
+"""Choose the projection of each layer for subspace training, which keeps updates small (docs/adr/0010)."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def choose_projection(
 
     Args:
         card: The card of the model.
-        budget: Most bytes of a masked body.
+        budget: The maximum size of a masked body, in bytes.
         lane_bits: The lane width of the plan.
         seed: 16 bytes, new in every round.
         analytics: The analytics query of the plan; its answers take a part of the budget.

@@ -1,11 +1,11 @@
 """Compute one step of the global model: from a round's sum to the next version's file, patch and clips. Pure.
 
-The same inputs give the same bytes in every process, so a crash during a step costs only time. There is no clock and no
-randomness but that of a key; floating point is elementwise float64 in a fixed order. Under differential privacy the
+The same inputs give the same bytes in every process, so a crash during a step costs only time. There is no clock, and
+all randomness comes from a key. Floating point is elementwise float64 in a fixed order. Under differential privacy the
 noise is added first, and no other code here sees the sum without it.
 
-``mean -> server optimizer -> step -> patch (with what the last patch lost) -> file``. The next version is *defined* as
-what the patch makes of the base, which is what every device will hold.
+``mean -> server optimizer -> step -> patch (with error feedback) -> file``. The next version is *defined* as the base
+with the patch applied, which is what every device will hold.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ from fleetfed.shared.wire.messages import Plan
 
 
 class StepError(FleetFedError):
-    """No version can be made of the round; the message says why."""
+    """The round cannot produce a version. The message gives the reason."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -83,11 +83,11 @@ class ServerState:
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class UsableSum:
-    """A round's sum as the next version may be made of it.
+    """A round's sum, ready for computing the next version.
 
     Attributes:
-        values: The lanes' sums, with all noise if the round is private.
-        meta: The devices' summed reports; the same applies.
+        values: The lanes' sums, with all noise in a DP round.
+        meta: The devices' summed reports, likewise with noise.
         state: Noise state for the next round, as secret as the data, or None unless its noise is correlated.
     """
 
@@ -107,7 +107,7 @@ class ExactSums:
         self._votes = votes
 
     def read(self, total: PartialSum, plan: Plan) -> UsableSum:
-        """Return what may be used of a round's sum.
+        """Return the usable form of a round's sum.
 
         Raises:
             RemoteProtocolError: The sum is impossible.
@@ -122,7 +122,7 @@ class ExactSums:
             clips: The clips of this plan, with their state.
             meta: The devices' summed reports, as `read` returned them.
             plan: The plan of the round.
-            config: How they adapt.
+            config: The configuration of the adaptive clips.
             card: The card of the model.
         """
         return next_clips(
@@ -162,7 +162,7 @@ class Step:
 
 
 class MeanRule(Protocol):
-    """Another way to the fleet's delta than the weighted mean, such as `RobustRule`."""
+    """An aggregation rule that replaces the weighted mean, such as `RobustRule`."""
 
     def mean(self, grid: Grid) -> Vector:
         """Return the delta, float64 of shape (grid.dimension,)."""
@@ -207,12 +207,12 @@ def take_step(
         clips: The clips of the plan, with their state.
         config: The settings of the server optimizer, the clips and patches.
         robust: Combines the sums that ``total`` was made of, or None for their plain mean.
-        sums: What may be used of the total.
-        strategy: A server optimizer in place of that of the settings.
+        sums: Reads the total, and adds the noise in a DP round.
+        strategy: A server optimizer that overrides the configured one.
         largest: The policy's ``largest_step``, to which a larger step is scaled down, or 0 for no bound.
 
     Raises:
-        StepError: The sum is impossible, or the optimizer leaves the finite numbers.
+        StepError: The sum is impossible, or the optimizer produces a non-finite value.
         StorageError: The stored state is corrupt.
     """
     scheme = scheme_for(plan, card)
@@ -281,7 +281,7 @@ def _optimizer(
 
 
 def _step(vector: Vector, optimizer: ServerOptimizer | CustomOptimizer, card: ModelCard) -> Vector:
-    """Step the weights with the optimizer; moving statistics take the fleet's mean instead."""
+    """Update the weights with the optimizer. Moving statistics use the fleet's mean instead."""
     spans = card.table.splits()
     means = {i: vector[spans[i]].copy() for i in card.statistics}
     for i in means:

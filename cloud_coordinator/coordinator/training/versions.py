@@ -1,4 +1,4 @@
-"""Make versions of the model, from a file, an older version or a round's step, and the manifest of the latest one."""
+"""Create model versions from a file, an older version or a round's step, and build the latest one's manifest."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ class RoundVersion:
 
 
 class Versions:
-    """The latest versions of the model, and the ways to make the next one.
+    """Holds the latest versions of the model, and creates the next one.
 
     `of_file`, `of_version` and `of_round` are slow, so they are called in a worker thread. All objects are in the blob
     store before a record names them.
@@ -269,7 +269,7 @@ class Versions:
         bounded = bound.largest and record.sha256 not in bound.models
         # Devices can apply patches only while the model card stays the same.
         if record.card != latest.card:
-            # Otherwise a detour over another architecture would lead to any weights.
+            # Otherwise, switching to another architecture and back would allow arbitrary weights.
             if bounded and not is_rollback and policy.other_cards is not OtherCards.ANY:
                 raise RemoteProtocolError(RejectReason.LARGE_STEP, f"the policy does not list the weights of {what}")
             return record
@@ -318,10 +318,10 @@ class Versions:
             total: The sum over all contributors.
             plan: The plan of the round.
             robust: Combines the sums that ``total`` was made of, or None for their plain mean.
-            sums: What may be used of the total.
+            sums: Reads the total, and adds the noise in a DP round.
 
         Raises:
-            StepError: No version can be made of the sum.
+            StepError: The sum cannot produce a version.
             StorageError: An object is missing or corrupt, or cannot be written.
         """
         base, blobs = self.recent[0], self._blobs

@@ -1,9 +1,9 @@
-"""Make the devices' summed reports safe to decide on. Pure.
+"""Limit the influence of false reports in secure rounds by treating each masked sum as one vote. Pure.
 
-A gateway checks each update of a plain round. Of a secure round only whole sums are checked, modulo 2**64, so one
+A gateway checks each update of a plain round. In a secure round, only whole sums are checked, modulo 2**64, so one
 device can write any plausible numbers for all devices of its sum. Therefore each sum is one vote, however many devices
-or examples it claims. A number that too few sums report is *unconfirmed*: it is shown and warned of, and decides
-nothing.
+or examples it claims. A number that too few sums report is *unconfirmed*: it is shown with a warning, but triggers no
+decision.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def consensus(total: MetaSum, votes: Sequence[MetaSum], *, minimum: int) -> Meta
     Args:
         total: The reports of all devices together.
         votes: Those of each masked sum, or empty if every update was checked, or has no reports.
-        minimum: Fewest sums that confirm a number.
+        minimum: The minimum number of sums that confirm a number.
     """
     if not votes or total.training_loss is None:
         return total
@@ -48,9 +48,9 @@ def consensus(total: MetaSum, votes: Sequence[MetaSum], *, minimum: int) -> Meta
 def follow(total: float, votes: Sequence[float], before: float) -> tuple[float, bool]:
     """Return the value that a scale follows, and whether it is disputed; all values are logarithms to base 2.
 
-    Sums that roughly agree give the total, so that honest fleets make the same model however their sites are cut. If
-    two sums disagree, the value before is the third vote: a liar can then keep the scale where it is, but not move it.
-    A single sum cannot be checked.
+    Sums that roughly agree give the total, so that honest fleets make the same model however they are divided into
+    sites. If two sums disagree, the previous value is the third vote. A malicious device can then freeze the scale, but
+    not move it. A single sum cannot be checked.
 
     Args:
         total: The mean over all devices.

@@ -5,7 +5,7 @@ model is walked backwards with the rules of this table.
 
 Add a rule in four steps:
 
-1. `UnsupportedOperationError` names the operation, say ``Cube``. Choose the file by its kind.
+1. `UnsupportedOperationError` names the operation, such as ``Cube``. Choose the file by its kind.
 2. Write a function that takes the `Node` and the gradient of each output (None where none came back), and returns one
    `Gradient` per input. Inputs are ``node[0]``, ``node[1]``, the output is ``node.output``; options come from
    ``node.attribute("axis")``, inputs that must be known when the model is built from ``node.constant(1)``. Return a
@@ -18,8 +18,8 @@ Add a rule in four steps:
    For what the rule does not cover: ``raise node.rejection("cubes of integers")``. An operation that has no TFLite
    builtin also needs a replacement: ``@forward("Cube")``, which returns the outputs. Often it is shortest to write the
    operation as others, and to get both for nothing, see `composed`.
-3. Enter a case in the test of that file, in ``tests/models/builder/rules``: it compares the rule with
-   TensorFlow's own gradient in milliseconds. A rule without a case fails there.
+3. Add a case to that file's tests, in ``tests/models/builder/rules``: it compares the rule with TensorFlow's own
+   gradient in milliseconds. A rule without a case fails there.
 4. Run ``make test-models``: runtimes have faults that only a converted file shows (`arithmetic` names the worst), so it
    converts every case and checks it on LiteRT and on tflite-runtime.
 """

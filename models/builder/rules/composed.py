@@ -1,8 +1,8 @@
 """Operations expressed in terms of others that have builtins and rules, so their gradients follow automatically.
 
 A function here takes the node and the values of all inputs. It is traced like a model, replayed in the operation's
-place, and walked backwards. That is the shortest way to a new operation, and as fast as a rule of its own unless that
-could use the operation's output.
+place, and walked backwards. That is the shortest way to a new operation, and as fast as a dedicated rule unless that
+rule could reuse the operation's output.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Convolutions as matrix products over gathered pixels, which both TFLite runtimes compute faster.
 
-No delegate takes a convolution whose kernel changes. Images are (batch, height, width, channels), kernels (rows,
-columns, channels, filters). A stride is folded into the channels first: of each block of stride by stride pixels one
-pixel is made, whose channels are those of them all. Images of few channels are gathered in whole windows instead.
+No delegate supports a convolution whose kernel changes. Images are (batch, height, width, channels), kernels (rows,
+columns, channels, filters). A stride is folded into the channels first: each block of stride by stride pixels becomes
+one pixel with all their channels. Images of few channels are gathered in whole windows instead.
 """
 
 from __future__ import annotations

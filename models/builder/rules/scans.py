@@ -1,7 +1,7 @@
 """Run a recurrent layer as a WHILE loop over chunks of unrolled steps, forward and backward.
 
-Only the states between chunks are kept; what lies within one is computed again on the way back. Buffers are rolled by a
-chunk per turn: a slice at a variable place would make the shape of all that follows dynamic.
+Only the states between chunks are kept. The backward pass recomputes the others. Buffers are rolled by a chunk per
+iteration: a slice at a variable position would make all later shapes dynamic.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The table of rules."""
+"""The registry of gradient rules."""
 
 from __future__ import annotations
 
