@@ -1,1 +1,1 @@
-"""The regional gateway: relays models and plans to its site, and adds the updates of its devices into one sum."""
+"""The regional gateway: relays models and plans to its site, and aggregates its devices' updates into one sum."""

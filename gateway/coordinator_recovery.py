@@ -1,7 +1,7 @@
-"""Return the coordinator's own messages and model to it when it has lost them, as after a restore from a backup.
+"""Help a coordinator recover, such as after a restore, by sending its own lost messages and model back to it.
 
-A coordinator that sends an older message than this gateway has is sent the newer ones, byte for byte. It verifies them,
-and then asks for the chunks of the model one by one.
+If the coordinator sends an outdated message, the gateway returns the newer ones byte for byte. The coordinator verifies
+them, and then asks for the chunks of the model one by one.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class HeldMessages:
 
     Args:
         state: the gateway's state directory.
-        relay: has the manifest and its objects.
+        relay: holds the manifest and its objects.
         upstream: topics of the site above; nothing is sent unless it is the coordinator's.
         trust: returns the trust metadata.
         publish: sends a payload as `Verb.HELD`.

@@ -1,7 +1,7 @@
 """Build the device list that a gateway reports for operators, and limit how often it is sent. No I/O.
 
-The list takes about 20 bytes per device, and every round changes all of it. It therefore has an allowance of `RATE`
-bytes per second, of which up to `SAVED` accumulate. Small sites report changes within a second, and large sites within
+The list takes about 20 bytes per device, and every round changes all of it. It therefore has a budget of `RATE` bytes
+per second, of which up to `SAVED` accumulate. Small sites report changes within a second, and large sites within
 minutes.
 """
 
@@ -61,13 +61,13 @@ class DeviceListing:
         self._seen = 0
 
     def schedule(self, now: int) -> None:
-        """Schedule the list after a change, as early as the allowance permits."""
+        """Schedule the list after a change, as early as the budget permits."""
         self._adjust_for_clock_change(now)
         if self._due is None:
             self._due = max(now + _SOON, self._paid - 1000 * SAVED // RATE)
 
     def _adjust_for_clock_change(self, now: int) -> None:
-        """If the clock was set back, keep the remaining wait instead of the time."""
+        """If the clock was set back, keep the remaining wait instead of the absolute time."""
         if (back := self._seen - now) > 0:
             self._paid -= back
             self._due = None if self._due is None else self._due - back
@@ -75,21 +75,21 @@ class DeviceListing:
 
     def record_answer(self, device: str, now: int) -> None:
         """Record that a device has answered."""
-        # Whole seconds are precise enough, and take a third of the bytes.
+        # Integer seconds are precise enough, and take a third of the bytes.
         self._heard[device] = now // 1000 * 1000
         self.schedule(now)
 
     def take_outcomes(self, plan: Plan, outcomes: Outcomes, now: int) -> None:
-        """Take how a round ended for its devices, or how far it is for those that have answered."""
+        """Record each device's outcome of a round, or the progress of those that have answered."""
         for device, (outcome, reason) in outcomes.items():
             self._last[device] = LastRound(plan.round, plan.model_version, outcome, reason[:64])
         self.schedule(now)
 
     def take(self, gateway: str, devices: DeviceList, now: int) -> None:
-        """Take the verified list of a gateway below.
+        """Record the verified device list of a downstream gateway.
 
         Raises:
-            RemoteProtocolError: `OVERLOADED` for more devices in all than a site may have.
+            RemoteProtocolError: `OVERLOADED` if the total exceeds a site's device limit.
         """
         others = sum(len(each.devices) for name, each in self._below.items() if name != gateway)
         if others + len(devices.devices) > limits.MAX_COHORT:

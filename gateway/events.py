@@ -1,8 +1,8 @@
-"""Events that the gateway's machines take, and instructions that they return.
+"""Input events and output instructions of the gateway's state machines.
 
 The receiver has verified everything in an event: the bytes are decoded, and the sender is authenticated. Instructions
-are executed in order. What follows an instruction that the journal stores (``Store…``, ``Drop…``, ``Forget…``) leaves
-the gateway only after that is on disk.
+are executed in order. Nothing that follows a journal instruction (``Store…``, ``Drop…``, ``Forget…``) is sent until
+that write is on disk.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class ModelServed:
     """A manifest, its model card and its patches are published at the site.
 
     Attributes:
-        version, sha256: of the model file.
+        version, sha256: the version and hash of the model file.
         sizes: values per trainable tensor, from the model card.
     """
 
@@ -59,7 +59,7 @@ class ModelServed:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PresenceArrived:
-    """A member's retained presence or its will; None: the presence was cleared."""
+    """A member's retained presence or its will. None means that the presence was cleared."""
 
     WHAT: ClassVar = "presence"
     kind: MemberKind
@@ -69,7 +69,7 @@ class PresenceArrived:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberChanged:
-    """The state of a member changed, according to its presence; None: it left for good, or was revoked."""
+    """A member's state changed, according to its presence. None means that it left permanently or was revoked."""
 
     kind: MemberKind
     member: str
@@ -124,7 +124,7 @@ class UpdateLength:
     """Length and weight of one update.
 
     Attributes:
-        fills: L2 norm over that of an update with every value at its clip; above 1 if it was clipped.
+        fills: the L2 norm relative to an update with every value at its clip. It is above 1 if clipped.
         weight: the weight that the device reports.
     """
 
@@ -202,7 +202,7 @@ class ChildRevealArrived(MemberMessage):
 
     Attributes:
         commit: header hash of the commit that it answers.
-        count: contributors, by the message and, where that can be seen, by the sum's own count word.
+        count: the number of contributors, per the message and, if visible, per the sum's count word.
         reason, detail: why the gateway rejected that commit and sends no sum; None where it sends one.
         partial: the decoded sum; None if the mode only forwards it, or if there is none.
         raw: the message.
@@ -220,7 +220,7 @@ class ChildRevealArrived(MemberMessage):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommitArrived(OfRound):
-    """The coordinator's final set for the direct gateway of this subtree, and its share of the coin.
+    """The coordinator's final set for the direct gateway of this subtree, and its share of the coin toss.
 
     ``excluded`` has the reasons for what is left out, by header hash in hex.
     """
@@ -358,7 +358,7 @@ class StoreRound:
     The secrets and the cosignature that the round's mode needs are made now and stored in the same transaction.
 
     Attributes:
-        devices, gateways: members that the round waits for as it opens.
+        devices, gateways: members that the round waits for when it opens.
         quarantined: devices on the plan's quarantine list.
     """
 
@@ -427,7 +427,7 @@ class StoreAnswered:
 
 @dataclass(frozen=True, slots=True)
 class StoreRejection:
-    """Store a rejected commit, the reason, and the reveal that says so; bodies and secrets are deleted with it."""
+    """Store a rejected commit, the reason, and the reveal that reports it; bodies and secrets are deleted with it."""
 
     commit: bytes
     reason: str
@@ -555,7 +555,7 @@ class SendReveal:
 
 @dataclass(frozen=True, slots=True)
 class ResumeUpload:
-    """Send the proposal or the reveal from the byte ``start`` on, since the tier above has the bytes before it."""
+    """Resume sending the proposal or the reveal at byte ``start``. The tier above has the earlier bytes."""
 
     start: int
 
@@ -579,7 +579,7 @@ class RelayPlan:
 
 @dataclass(frozen=True, slots=True)
 class TellQuarantined:
-    """Tell one device that the plan with this hash leaves it out."""
+    """Notify one device that the plan with this hash excludes it."""
 
     device: str
     plan: Digest
@@ -587,7 +587,7 @@ class TellQuarantined:
 
 @dataclass(frozen=True, slots=True)
 class TellRevoked:
-    """Tell one device that the revocation list with this version names its certificate."""
+    """Notify one device that the revocation list with this version names its certificate."""
 
     device: str
     serial: int
@@ -617,10 +617,10 @@ class PublishDeviceCount:
 
 @dataclass(frozen=True, slots=True)
 class CountRejection:
-    """Count and log a message that got no receipt of its own.
+    """Count and log a message that got no individual receipt.
 
     Attributes:
-        alarm: whether an operator should look, because a trusted sender signed a message that breaks the rules.
+        alarm: whether an operator should investigate, because a trusted sender signed a message that breaks the rules.
     """
 
     what: str

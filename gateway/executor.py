@@ -1,4 +1,4 @@
-"""Executes the instructions of the gateway's machines: stores, adds, signs and sends."""
+"""Execute the instructions of the gateway's state machines: store, add, sign and send."""
 
 from __future__ import annotations
 
@@ -57,12 +57,12 @@ class InstructionExecutor:
     Args:
         gateway: id of this gateway.
         machine: gives the instructions and takes their results.
-        journal, writer: read and write what is durable.
-        worker: runs what takes long.
+        journal, writer: read and write the durable state.
+        worker: runs slow jobs.
         signer: signs in the gateway's name.
-        below, above: connections to the own site and upstream.
+        below, above: connections to the gateway's site and upstream.
         site, upstream: their topics.
-        chunk_below, chunk_above: bytes of data that fit one message there, also a retained one.
+        chunk_below, chunk_above: bytes of data that fit into one message on each side, even a retained one.
         rejections: counts of rejected messages by reason.
         randomness: returns the given number of unpredictable bytes.
         clock: unix milliseconds.
@@ -124,7 +124,7 @@ class InstructionExecutor:
         return self._sum
 
     def restore(self, rnd: RoundMachine, stored: JournalContents) -> None:
-        """Build the sum of a round again from the journal.
+        """Rebuild the sum of a round from the journal.
 
         Raises:
             RemoteProtocolError: a stored update cannot be decrypted or decoded.
@@ -147,7 +147,7 @@ class InstructionExecutor:
         self._writer.send(lambda: self._publish_receipt(MemberKind.DEVICE, device, signed))
 
     async def drain(self) -> None:
-        """Wait until every message was sent or given up."""
+        """Wait until every message was sent or abandoned."""
         while self._tasks:
             await asyncio.gather(*self._tasks, return_exceptions=True)
             # From Python 3.12 on, `gather` of finished tasks does not yield, so their callbacks would never run.
@@ -159,9 +159,9 @@ class InstructionExecutor:
         """Count and log a rejected message.
 
         Args:
-            what: the message, in words.
+            what: a description of the message.
             reason, detail: why it was rejected.
-            alarm: whether an operator should look; logged as an error.
+            alarm: whether an operator should investigate. If so, it is logged as an error.
             about: sender of the message, as fields of the log line.
         """
         self._counters.add(str(reason))
@@ -205,7 +205,7 @@ class InstructionExecutor:
         """Store an accepted message with its receipt, and send the receipt once both are on disk."""
         receipt = self._receipt(message.message_id, message.header, None)
         self._writer.store(rows_of(receipt))
-        # The message has decoded values, which must not wait for the disk with its receipt.
+        # The message holds decoded values, which must not stay in memory while its receipt waits for the disk.
         kind, member = message.KIND, message.member
         self._writer.send(lambda: self._publish_receipt(kind, member, receipt))
 
@@ -439,7 +439,7 @@ class InstructionExecutor:
             about = {"device": device, "reason": str(RejectReason.OUTLIER)}
             text = "round %d: left out the update of %s as an outlier (score %.1f)"
             _log.warning(text, record.plan.round, device, score, extra=about)
-        # What gateways below say about devices of this site is ignored.
+        # What gateways below report about devices of this site is ignored.
         known = record.accepted.keys() | outliers
         outliers |= {name: score for each in below for name, score in each.outliers.items() if name not in known}
         longest = {name: score for each in below for name, score in each.longest.items()} | rnd.comparison.longest
@@ -509,13 +509,13 @@ class InstructionExecutor:
         size: int = 0,
         reads_journal: bool = True,
     ) -> None:
-        """Let the worker do something with the round's sum, unless the round ends before.
+        """Run a job on the round's sum in the worker, unless the round ends first.
 
         Args:
-            work: takes the sum.
-            then: takes what ``work`` returns, on the event loop.
+            work: called with the sum.
+            then: called on the event loop with the result of ``work``.
             updates: number of updates that ``work`` processes.
-            size: bytes that wait with it.
+            size: bytes that the job holds while it is queued.
             reads_journal: whether ``work`` reads what was stored so far, and so waits for the disk.
         """
         total = self._sum

@@ -1,8 +1,8 @@
 """The gateway's journal of the open round: one SQLite file in WAL mode, with one fsync for many records.
 
 The ``…_rows`` functions only build statements; `Journal.write` executes a batch of them in one transaction and returns
-once it is durable. It may run in another thread than the readers, which have a connection of their own. Bodies of
-updates are kept here alone, so that memory does not grow with the number of devices. When a round is over, its rows are
+once it is durable. It may run in a different thread from the readers, which have their own connection. Bodies of
+updates are kept only here, so that memory does not grow with the number of devices. When a round is over, its rows are
 deleted, and only the results of its updates stay (`results`).
 
 Bodies, and the secrets of a secure round, are deleted earlier, with the reveal. Secrets are overwritten, and
@@ -213,7 +213,7 @@ class Journal:
         path: the file; created if it is missing.
 
     Raises:
-        StorageError: it cannot be opened; a `CorruptStateError` if its content is at fault.
+        StorageError: it cannot be opened; a `CorruptStateError` if its content is invalid.
     """
 
     def __init__(self, path: Path) -> None:
@@ -382,7 +382,7 @@ class Journal:
 
 
 def _joined(batch: Sequence[Statement]) -> Iterator[Statement]:
-    """Join inserts into fewer statements, since this thread waits for the interpreter lock after each."""
+    """Merge inserts into fewer statements, since this thread waits for the GIL after each."""
     at = 0
     while at < len(batch):
         run = itertools.takewhile(lambda row: row[0] == _UPDATE, batch[at : at + _TOGETHER[0]])
@@ -416,7 +416,7 @@ def _counted(facts: dict[str, bytes], last_round: int) -> dict[bytes, int]:
         for name, value in facts.items()
         if name.startswith(_COUNTED)
     }
-    # Journals of older programs do not say whose round the last one was.
+    # Journals of older versions do not record which coordinator opened the last round.
     return counted if max(counted.values(), default=0) >= last_round else {**counted, b"": last_round}
 
 

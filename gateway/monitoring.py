@@ -26,7 +26,7 @@ class TelemetryCache:
     """Stores the last telemetry of each device.
 
     Args:
-        limit: most devices; further ones are rejected.
+        limit: maximum number of devices. Further ones are rejected.
     """
 
     def __init__(self, *, limit: int = limits.MAX_COHORT) -> None:
@@ -54,7 +54,7 @@ class TelemetryCache:
         return len(self._reports)
 
     def items(self) -> Iterator[tuple[str, Telemetry]]:
-        """Return all devices with their last telemetry, in the order of their first."""
+        """Return all devices with their last telemetry, ordered by their first report."""
         return iter(self._reports.items())
 
     def add_to(self, samples: Samples, *, version: int) -> None:
@@ -72,7 +72,7 @@ class GatewayCounters:
         self.commits_rejected = Counters()
 
     def presence(self, before: MemberState | None, after: MemberState | None) -> None:
-        """Count a device that was lost without a goodbye."""
+        """Count a device that was lost without a graceful disconnect."""
         if after is MemberState.LOST and before in (MemberState.READY, MemberState.SLEEPING):
             self.dropouts += 1
 

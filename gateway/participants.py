@@ -63,8 +63,8 @@ class Participants:
         """Record in the attendance which members missed the round.
 
         Args:
-            in_vain: whether the round waited until its deadline. If a quorum closed it before, those that are missing
-                may have been about to answer. Members that left while they were awaited have missed it in any case.
+            in_vain: whether the round waited until its deadline. If a quorum closed it earlier, the missing members may
+                have been about to answer. Members that left while they were awaited have missed it in any case.
         """
         missed = (self._left | self.expected if in_vain else self._left) - self._answered
         silent = self._invited - self._answered

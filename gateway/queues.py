@@ -32,7 +32,7 @@ class _BoundedQueue:
         self._less = asyncio.Event()
 
     async def room(self) -> None:
-        """Return once less than `ROOM` bytes wait."""
+        """Wait until fewer than `ROOM` bytes are queued."""
         while self._waiting_bytes >= ROOM:
             self._less.clear()
             await self._less.wait()
@@ -46,7 +46,7 @@ class JournalWriter(_BoundedQueue):
     """Queue of journal rows and of the sends that depend on them, in the order of the machine's instructions.
 
     Args:
-        journal: takes the rows.
+        journal: receives the rows.
         executor: one thread that writes the journal.
     """
 
@@ -80,7 +80,7 @@ class JournalWriter(_BoundedQueue):
         """Work until cancelled.
 
         Raises:
-            StorageError: the disk is full or broken; nothing that depended on it has left.
+            StorageError: the disk is full or broken. Nothing that depended on the write was sent.
         """
         loop = asyncio.get_running_loop()
         while True:
@@ -111,10 +111,10 @@ class _Job:
 
 
 class WorkQueue(_BoundedQueue):
-    """Runs jobs one after the other, and returns their results in the same order.
+    """Runs jobs sequentially, and returns their results in the same order.
 
     A single small job runs on the event loop, where it is done sooner. In the thread, hashing and adding release the
-    interpreter lock, and use another processor.
+    GIL, and use another core.
 
     Args:
         executor: one thread.
@@ -139,7 +139,7 @@ class WorkQueue(_BoundedQueue):
             work: what to run, perhaps in the thread.
             then: called on the loop, in the order of the calls.
             small: whether the loop may wait for it.
-            size: bytes that it holds on to.
+            size: bytes that it keeps in memory.
         """
         self._queue.append(_Job(work, then, small, size))
         self._waiting_bytes += size
@@ -162,7 +162,7 @@ class WorkQueue(_BoundedQueue):
                     self._running -= 1
                     self._release(job.size)
                     job.then(result)
-                # Each may be as large as the model, and the next job may take long to come.
+                # Each may be as large as the model, and the next job may not come soon.
                 del batch, results, job, result
 
 

@@ -1,4 +1,4 @@
-"""Turns messages from the brokers into verified events; counts and answers those that it rejects."""
+"""Turn messages from the brokers into verified events, and count and answer the rejected ones."""
 
 from __future__ import annotations
 
@@ -89,12 +89,12 @@ class GatewayReceiver:
         verifier: checks signatures and certificates.
         machine: decides whether to receive an update.
         executor: sends receipts and counts rejections.
-        relay: takes manifests, chunks and requests for chunks.
+        relay: receives manifests, chunks and requests for chunks.
         held: answers a coordinator that is behind this gateway.
         worker: decodes large messages.
         site, upstream: topics of the site and of the one above.
         gateway: id of this gateway.
-        budget: most bytes of incomplete messages from members.
+        budget: maximum bytes of incomplete messages from members.
         clock: the fleet's time, in unix milliseconds.
         on_event: called with each verified event.
         on_revocations: called with the bytes of a revocation list that took effect.
@@ -340,7 +340,7 @@ class GatewayReceiver:
                 self._reject(kind, member, header, RemoteProtocolError(reason, detail))
 
     def _is_foreign(self, kind: MemberKind, member: str, payload: bytes) -> bool:
-        """Return whether a message has another certificate than the one in the member's presence.
+        """Return whether a message has a different certificate from the one in the member's presence.
 
         On a shared broker it may come from another fleet, and then it must not remove the member from the round.
         """
@@ -541,8 +541,8 @@ class GatewayReceiver:
 
     def _node(self, presence: Presence, *, live: bool) -> None:
         self.node = presence
-        # Another session or time means that the node above, or its connection, was restarted; messages for it may be
-        # lost. A first presence that is live was published after this gateway's messages, and some brokers deliver
+        # A different session or time means that the node above, or its connection, was restarted. Messages for it may
+        # be lost. A first presence that is live was published after this gateway's messages, and some brokers deliver
         # retained ones only for exact subscriptions.
         before, self._upstream_birth = self._upstream_birth, (presence.session, presence.since)
         known = before is not None or live

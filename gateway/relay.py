@@ -1,11 +1,11 @@
-"""Relays the model: fetches the files of a manifest from upstream, publishes them at the site, clears obsolete ones.
+"""Relay the model: fetch a manifest's files from upstream, publish them at the site, and clear obsolete ones.
 
 Devices rely on the order: the model card and the patches, then the manifest, byte for byte. Whole model files come
 last, because they are large and few devices need them. Each file is listed in ``published.json`` *before* it is
 published, so that after a crash every retained file can still be cleared.
 
-One task relays the latest manifest. Every change wakes it, and it starts again from the top, which is cheap because
-steps that are done already are skipped.
+One task relays the latest manifest. Every change wakes it, and it starts again from the beginning, which is cheap
+because finished steps are skipped.
 """
 
 from __future__ import annotations
@@ -80,12 +80,12 @@ class Relay:
         upstream, site: their topics.
         request_chunks: publishes a `Need` to the tier above.
         on_served: called once a manifest, its model card and its patches are published.
-        is_coordinator: return whether a key is still a coordinator's; the version of a manifest that another key signed
-            is not a lower limit for the next one.
-        window: most chunks that are subscribed to at a time.
+        is_coordinator: returns whether a key is still a coordinator's. The version of a manifest that another key
+            signed is not a lower limit for the next one.
+        window: maximum number of chunks that are subscribed to at a time.
 
     Attributes:
-        fetcher: takes the chunks that arrive from upstream.
+        fetcher: receives the chunks that arrive from upstream.
     """
 
     def __init__(
@@ -152,10 +152,11 @@ class Relay:
         return self._event(self._current) if self._current else None
 
     def offer(self, manifest: Manifest, raw: bytes) -> None:
-        """Take a verified manifest.
+        """Accept a verified manifest.
 
         Raises:
-            RemoteProtocolError: `REPLAYED` for an older version, `CONFLICT` for another of the same, `MALFORMED`.
+            RemoteProtocolError: `REPLAYED` for an older version, `CONFLICT` for a different manifest of the same
+                version, `MALFORMED`.
         """
         latest = self._target or self._current
         if latest is not None and self._is_coordinator(parse_header(latest.raw).fields.sender):
@@ -184,7 +185,7 @@ class Relay:
         self._wake.set()
 
     def need(self, need: Need) -> None:
-        """Publish chunks again that a member lacks, each at most every two seconds, and none that is on its way."""
+        """Republish the chunks that a member lacks, each at most every two seconds, except those in flight."""
         ref = self._complete_ref(need.digest)
         if ref is None:
             return
@@ -265,7 +266,7 @@ class Relay:
         self._complete.add(ref.digest)
 
     def _publish(self, ref: BlobRef, *, later: bool = False) -> None:
-        # The coordinator cuts an object again when its chunk size is lowered.
+        # The coordinator re-chunks an object when its chunk size is lowered.
         if self._retained.get(ref.digest) == ref:
             return
         name = ref.digest[:16].hex()

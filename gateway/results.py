@@ -1,9 +1,9 @@
 """Results of the last rounds for the updates that this gateway accepted. No I/O.
 
 When a round is over, the gateway knows which of its updates the commit leaves out. Only the tier above knows whether a
-version holds the revealed sum (`shared.wire.results`). Once it has said so, the round is *settled*, and its result is
-published at the site. The ids of accepted updates are kept as long, so that a device that missed its receipt gets one
-when it sends the update again.
+version holds the revealed sum (`shared.wire.results`). Once it has reported that, the round is *settled*, and its
+result is published at the site. The ids of accepted updates are kept equally long, so that a device that missed its
+receipt gets one when it sends the update again.
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class SiteResults:
         self._settle()
 
     def take_upstream(self, above: Results) -> bool:
-        """Take the results that the tier above published; return whether those of the site have changed."""
+        """Record the results that the tier above published; return whether those of the site have changed."""
         self._above = above
         return self._settle()
 
@@ -173,7 +173,7 @@ def _round_of(record: SavedRound) -> SiteRound:
 
 
 def _reason_against_all(record: SavedRound) -> str:
-    """Return why no version can hold an update of this gateway; empty if one can."""
+    """Return why no version can include an update of this gateway; empty if one can."""
     if record.aborted:
         return record.aborted
     part = record.own_part() or any(record.child_part(each) for each in record.children)

@@ -1,15 +1,13 @@
-"""The machine of one round at one gateway, from its first update to the reveal. No I/O.
+"""The gateway's state machine for one round, from the first update to the reveal. No I/O.
 
 Rules (docs/concepts/protocol.md, Gateway 2 to 7):
 
 - ``open``: updates, declines and proposals from below are accepted. It closes when every expected gateway has proposed
-  and the quorum's fraction of the expected devices has answered, when it is full, at `close_time`, or
-  once the tier above accepts no more proposals. If the plan limits the time for training, a quorum waits
-  until stragglers have had that time.
-  No quorum closes a site that lacks updates or owners for a minimum, while its awaited devices can still bring them.
-  A site without a quorum closes with fewer answers once devices have had that time twice, unless they are asleep or
-  in a long transfer.
-  `Participants` has the expected members.
+  and the quorum's fraction of the expected devices has answered, when it is full, at `close_time`, or once the tier
+  above accepts no more proposals. If the plan limits the time for training, a quorum waits until stragglers have had
+  that time. No quorum closes a site that lacks updates or owners for a minimum, while its awaited devices can still
+  supply them. A site without a quorum closes with fewer answers once devices have had twice that time, unless they are
+  asleep or in a long transfer. `Participants` has the expected members.
 - ``proposed``: the set is fixed; the proposal is sent again until the coordinator's commit.
 - ``committed``: waits for the reveals of the gateways below that have members in the commit.
 - ``revealed``: the reveal is sent again until its receipt. If this gateway, or one below, must reject the commit by the
@@ -64,7 +62,7 @@ class GatewayContext:
     Attributes:
         gateway: its id.
         direct: whether the coordinator serves its upstream site.
-        level: 0 with devices alone below it.
+        level: its height in the tree. It is 0 if only devices are below it.
         settled: unix milliseconds until which presence may be incomplete after a start; until then, a round closes only
             at its deadline.
         awake: unix milliseconds by which timers have started the devices, if one has started this gateway; else 0.
@@ -101,7 +99,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         connected: whether there is a connection to the tier above.
 
     Raises:
-        RemoteProtocolError: `WRONG_SHAPE`: the plan asks for what this program does not do.
+        RemoteProtocolError: `WRONG_SHAPE`: the plan requires an unsupported feature.
     """
 
     NAME = "gateway round"
@@ -189,7 +187,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
                 return self._take_child_reveal(event)
             case ev.RevealMade():
                 return self._send_new_reveal(event, now)
-            # Proposed or revealed: the receipt of the tier above ends the repetitions.
+            # Proposed or revealed: the receipt of the tier above ends the retries.
             case ev.UpstreamReceiptArrived():
                 return self._take_receipt(event, now)
             case ev.RevocationsChanged(serials=serials):
@@ -375,7 +373,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
 
     @property
     def _end_of_training(self) -> int:
-        """The time by which every device has trained and sent what fits into the plan's time; 0 without such a time."""
+        """The time by which every device has trained and sent its update, or 0 if the plan sets no training time."""
         seconds = self.record.plan.training.seconds
         return max(self._opened, self.context.awake) + round(1000 * TRAINING_MARGIN * seconds) if seconds else 0
 
@@ -386,11 +384,11 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         return self._end_of_training or self._twice_the_time + max(0, self.context.awake - self._opened)
 
     def _wait_for_overdue(self) -> int:
-        """Return until when a site without a quorum waits for devices that have let their training time pass."""
+        """Return until when a site without a quorum waits for devices that have exceeded their training time."""
         enough = self.answered >= self.record.plan.quorum.overdue * len(self.expected)
         if not (enough and self._end_of_training) or self._shortfall:
             return NEVER
-        # The time of a device that was asleep begins whenever it wakes up, and a slow link takes what it takes.
+        # A sleeping device's time starts when it wakes up, and a slow link can take arbitrarily long.
         if (self._delayed - self._lost) & self._participants[MemberKind.DEVICE].awaited:
             return NEVER
         return 2 * self._end_of_training - self._opened
@@ -401,18 +399,18 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         working = devices.awaited - self._lost
         if not 0 < self._shortfall <= len(working) + len(devices.absent):
             return 0
-        # Closing now would void the other updates, so a device that is still at work gets all the time there is.
+        # Closing now would void the other updates, so a device that is still training gets all the remaining time.
         return NEVER if working else self._twice_the_time
 
     @property
     def _shortfall(self) -> int:
-        """The fewest further updates that this site needs for its sum, and for its share of the fleet's minimum."""
+        """The number of further updates that this site needs for its sum, and for its share of the fleet's minimum."""
         owners = [each.owner for each in self.record.accepted.values()]
         return max(self.rules.shortfall(owners), self._part(self.record.plan.quorum.share) - len(owners))
 
     @property
     def _twice_the_time(self) -> int:
-        """The end of twice the time that the devices took which have answered."""
+        """The time at which the round has lasted twice as long as the last answer took."""
         return 2 * self._participants[MemberKind.DEVICE].last_answer - self._opened
 
     def _withdraw(self, devices: set[str], reason: RejectReason) -> list[ev.Instruction]:
@@ -431,7 +429,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             return []
         outliers = {self._device_of[each]: score for each, score in event.outliers.items() if each in self._device_of}
         drop = self._withdraw(set(outliers), RejectReason.OUTLIER)
-        # The proposal is stored first: after a restart in between, outliers would be sought again among fewer updates.
+        # The proposal is stored first: after a restart in between, outliers would be detected again among fewer
+        # updates.
         return [self._propose(outliers), *drop]
 
     def _propose(self, outliers: dict[str, float]) -> ev.MakeProposal:
@@ -483,7 +482,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
 
     def _take_commit_again(self, event: ev.CommitArrived, now: int) -> list[ev.Instruction]:
         if self.record.commit is not None and event.header == self.record.commit.header:
-            # The tier above may have missed the reveal. A mere repetition by the broker does no harm.
+            # The tier above may have missed the reveal. A duplicate from the broker does no harm.
             return self._send(ev.SendReveal(), now) if self.state is RoundState.REVEALED else []
         detail = "the coordinator signed two commits for one proposal. This gateway keeps the first"
         return [ev.CountRejection("commit", RejectReason.CONFLICT, detail, alarm=self.record.commit is not None)]
@@ -602,7 +601,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         return self.record.plan.expires + KEPT if waits else None
 
     def resume(self, now: int) -> list[ev.Instruction]:
-        """Return instructions that a crash may have left undone; call this once the sum was built again."""
+        """Return instructions that a crash may have left undone; call this once the sum was rebuilt."""
         if self.state is not RoundState.COMMITTED:
             return []
         children = sorted(self.record.children.items())

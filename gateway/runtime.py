@@ -1,10 +1,10 @@
-"""The gateway as a running program: its connections, its tasks, and the objects that do the work.
+"""The gateway's runtime: its MQTT connections, its tasks and its components.
 
 The gateway is connected to its site and to the tier above, through one or two MQTT sessions. A connection has one last
 will. Where one session serves both sides, the will is the presence upstream, so that the coordinator does not wait for
 a gateway that crashed. Members of the site learn of the crash from the next presence on ``b/node``, which has another
 session number, and repeat whatever was not answered. Such a session may be with the site's own broker, bridged to the
-one above; when the bridge breaks, each broker publishes that on its side.
+one above. When the bridge breaks, each broker publishes that on its side.
 """
 
 from __future__ import annotations
@@ -292,7 +292,7 @@ class Gateway(Service):
         ]
 
     async def close(self) -> None:
-        """Finish what the threads have begun, and close the journal."""
+        """Wait for the threads' pending work, and close the journal."""
 
         def close() -> None:
             self._work_thread.shutdown()
@@ -302,7 +302,7 @@ class Gateway(Service):
         await asyncio.to_thread(close)
 
     async def say_goodbye(self) -> None:
-        """Tell the site and the tier above that this gateway stops."""
+        """Notify the site and the tier above that this gateway is stopping."""
         gone = self._presence.say(self.last_state)
         if self._below is self._above:
             # The session's will, and so its goodbye, is for the tier above; the site needs its own.
@@ -319,7 +319,7 @@ class Gateway(Service):
             )
 
     def workload(self, watch: IdleWatch) -> Workload:
-        """Return what this gateway has to do; it stays until the site's broker has the latest model."""
+        """Return this gateway's pending work. It keeps running until the site's broker has the latest model."""
         return max(
             self.machine.workload(self.clock()),
             watch.expected_from(self.receiver.node, now=steady_ms(), fleet_time=self.clock()),
@@ -396,7 +396,7 @@ class Gateway(Service):
         if self.relay.is_fetching:
             self.record_activity()
         self.receiver.receive(topic, payload, live=not retained)
-        # The broker gets its acknowledgement only after this, which slows down senders while memory is short.
+        # The broker gets its acknowledgment only after this, which slows down senders while memory is short.
         await self._worker.room()
         await self.writer.room()
         self._update_timer()
@@ -457,7 +457,7 @@ class Gateway(Service):
         self.update_status()
 
     async def _watch_clock(self) -> None:
-        """Follow changes of this machine's clock, and of what the tier above says about it."""
+        """Track changes of this machine's clock, and of the time that the tier above reports."""
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(health.EVERY):
@@ -470,7 +470,7 @@ class Gateway(Service):
                     await self._on_upstream_connected(True)
 
     async def _time_changed(self) -> None:
-        """Compute every deadline again after a clock change, and have the site's devices compare their clocks."""
+        """Recompute every deadline after a clock change, and have the site's devices compare their clocks."""
         _log.warning("%s", self.clock.describe() or "this machine's clock agrees with the fleet's again")
         self._await_members()
         if self._below.connected:

@@ -71,8 +71,8 @@ class SavedRound:
 
     Attributes:
         quarantined: devices on the plan's quarantine list.
-        devices, gateways: members that the round waited for as it opened. After a power cut, the site's broker may have
-            lost their presence, and they may start later than the gateway.
+        devices, gateways: members that the round waited for when it opened. After a power cut, the site's broker may
+            have lost their presence, and they may start later than the gateway.
         void: accepted updates that were withdrawn before the proposal, and why.
         aborted: why the gateway rejected the commit, and aborted the round; empty if it did not.
         answered: whether the tier above needs nothing more.

@@ -1,4 +1,4 @@
-"""The last subscription of a gateway that serves both of its sites over one connection.
+"""Share the last free MQTT subscription of a gateway that serves both of its sites over one connection.
 
 Such a gateway has nine permanent subscriptions, and `limits.MAX_SUBSCRIPTIONS` leaves it one more. The quarantine list
 has it at the start, so the list arrives before the plan that names it. A download takes it over for one chunk at a
@@ -20,7 +20,7 @@ class SpareSubscription:
     """Lends the quarantine list's subscription to the relay, for which it is the upstream connection.
 
     Args:
-        session: starts with a subscription to ``quarantine``.
+        session: the session, which starts with a subscription to ``quarantine``.
         quarantine: topic of the list.
     """
 

@@ -1,4 +1,4 @@
-"""The gateway's machine: opens and ends rounds, passes messages to the open one, reports to the tier above. No I/O.
+"""The gateway's state machine: opens and ends rounds, routes messages to the open one, reports upstream. No I/O.
 
 Rules (docs/concepts/protocol.md, Gateway):
 
@@ -9,9 +9,9 @@ Rules (docs/concepts/protocol.md, Gateway):
   round.
 - A revoked device is notified individually: when the list arrives, and after each later presence.
 - A later plan, or the end of the round, ends the round at once, and its journal is deleted. The results of the last
-  rounds are kept (`results`), since their devices may have been away.
+  rounds are kept (`results`), since their devices may have been offline.
 - The highest round is stored for each coordinator's key. When the owners remove a key, its rounds and its counter are
-  void: a thief may have used up all round numbers.
+  void: an attacker with the stolen key may have used up all round numbers.
 - The device count is sent when it changes, but not more often than `DEVICE_COUNT_EVERY`.
 """
 
@@ -80,7 +80,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
 
     Args:
         site: the site that this gateway serves.
-        context: position of the gateway in the fleet; ``level`` is looked up anew for every round.
+        context: position of the gateway in the fleet; ``level`` is looked up again for every round.
         members: the site's members. The machine takes ownership.
         last_round: the highest round ever opened or ended here.
         previous: the last round.
@@ -114,7 +114,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         self.last_round = last_round
         self.previous = previous or PreviousRound()
         self.results = SiteResults(results)
-        # Journals of older programs have one counter without a key, which still applies.
+        # Journals of older versions have one counter without a key, which still applies.
         self.counted: dict[bytes, int] = {b"": last_round} if counted is None else dict(counted)
         self.round: RoundMachine | None = None
         self.served: ev.ModelServed | None = None
@@ -134,7 +134,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         """Continue a round from the journal; call `resume` once its sum is built.
 
         Raises:
-            RemoteProtocolError: a newer program opened the round, and this one cannot continue it.
+            RemoteProtocolError: a newer version opened the round, and this one cannot continue it.
         """
         assert self.state is GatewayState.IDLE
         rnd = self._begin(record, ring, now)
@@ -207,7 +207,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
 
     def _decide(self, event: ev.Event, now: int) -> list[ev.Instruction]:
         match event:
-            # From the tier above: what opens and ends rounds.
+            # From the tier above: events that open and end rounds.
             case ev.UpstreamPlanArrived():
                 return self._take_plan(event, now)
             case ev.ModelServed():
@@ -226,7 +226,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
                     return self._take_report(event, now)
                 except RemoteProtocolError as error:
                     return [ev.CountRejection(f"{event.WHAT} of {event.member}", error.reason, error.detail)]
-            # Of one round: `RoundMachine` decides if it is the open one.
+            # Events of one round: `RoundMachine` handles them if it is the open one.
             case ev.OfRound():
                 if self.round is not None and event.plan == self.round.record.hash:
                     return self._to_round(event, now)
@@ -345,13 +345,13 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         )
         early, self._early_commit = self._early_commit, None
         if early is not None and early.plan == pending.hash:
-            # The set of updates is final, so devices that got the plan now would train in vain.
+            # The set of updates is final, so devices that got the plan now would waste their training.
             return [store, *self._to_round(early, now)]
         told = self._tell_quarantined(sorted(pending.quarantined))
         return [store, *told, ev.RelayPlan(pending.raw), *self._to_round(TimerFired(), now)]
 
     def _tell_quarantined(self, devices: Iterable[str]) -> list[ev.Instruction]:
-        """Tell those of these devices that are ready and that the round leaves out, so that they do not train."""
+        """Notify those of these devices that are ready and excluded from the round, so that they do not train."""
         if self.round is None:
             return []
         record = self.round.record
@@ -531,7 +531,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         return [ev.PublishDeviceCount(device_count)]
 
     def _tell_revoked(self, device: str, presence: Presence) -> list[ev.Instruction]:
-        """Tell a device that is not gone if its certificate is revoked: the short list does not name it."""
+        """Notify a connected or sleeping device if its certificate is revoked, since the short list omits it."""
         if presence.serial not in self._revocations.serials or presence.state in (
             MemberState.LOST,
             MemberState.DISCONNECTED,

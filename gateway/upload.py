@@ -1,4 +1,4 @@
-"""Sends a gateway's proposal or reveal to the tier above, each byte once unless it was lost."""
+"""Upload a gateway's proposal or reveal to the tier above, and resend only the bytes that were lost."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Connection(Link, Protocol):
 async def publish_frames(
     connection: Connection, topic: str, frames: list[bytes], confirmed: Callable[[int], None] = lambda _: None
 ) -> None:
-    """Publish frames in order, and call ``confirmed`` with the bytes of data that the broker has confirmed.
+    """Publish frames in order, and call ``confirmed`` with the bytes of data that the broker has acknowledged.
 
     Raises:
         SessionLostError, PublishRejectedError: as `Session.publish`.
@@ -48,10 +48,10 @@ class Upload:
     """One message on its way to the tier above.
 
     Args:
-        connection, topic: where to publish.
+        connection, topic: the connection and the topic to publish on.
         read: returns the message from the journal; None once its round is over.
         spawn: runs a publication in the background.
-        clock: milliseconds.
+        clock: returns the time in milliseconds.
         chunk: bytes of the message in one frame.
     """
 
@@ -89,7 +89,7 @@ class Upload:
             self._task = self._spawn(self._send_from(start))
 
     def cancel(self) -> None:
-        """Send no more: the message was answered, or its round is over."""
+        """Stop sending: the message was answered, or its round is over."""
         self._read = lambda: None
         if self._task is not None:
             self._task.cancel()

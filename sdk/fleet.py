@@ -96,7 +96,7 @@ class Fleet:
 
 
 def _run_in_thread(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine on a loop of its own: that of a notebook is running already, and waits for this call."""
+    """Run a coroutine on its own loop, because a notebook's loop is already running and blocked by this call."""
     loop = asyncio.new_event_loop()
     task = loop.create_task(coroutine)
 
@@ -119,13 +119,13 @@ async def _follow(
     stop: Callable[[dict[str, Any]], object] | None,
     show: Callable[[str], object],
 ) -> list[dict[str, Any]]:
-    """Start rounds, and return their rows when no further one follows."""
+    """Start rounds, and return their rows after the last one."""
     started = await client.ask(commands.StartRounds(settings=table))
     seen, history, pausing = started.round - (started.state == "collecting"), [], False
     if told := "; ".join(cohort_warnings(started.below_cohort)):
         show(told)
     while True:
-        # The coordinator is asked, since its published status stays the same when it dies.
+        # Ask the coordinator directly, since its published status stays the same when it dies.
         await asyncio.sleep(_ASK_EVERY)
         try:
             status = await client.ask(commands.GetStatus())

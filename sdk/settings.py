@@ -26,7 +26,7 @@ _ELSEWHERE: Final = {
 
 
 def rounds_table(rounds: int, settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the table for so many rounds; settings of ``[rounds.training]`` need no table of their own.
+    """Return the table for this many rounds. Settings of ``[rounds.training]`` may be given at the top level.
 
     Raises:
         ConfigError: a name is unknown, or there is no round.

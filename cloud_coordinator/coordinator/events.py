@@ -39,8 +39,7 @@ class EvaluationRequested:
 
     Attributes:
         fraction, labels: Which devices take part.
-        watch: Whether drift detection made the request. If so, the round releases the latest version if it is better on
-            devices.
+        watch: Whether drift detection asked. If so, the latest version is released if it is better on devices.
     """
 
     fraction: float = 1.0

@@ -7,8 +7,7 @@ Rules (`docs/concepts/protocol.md`, "General rules", 4):
   again.
 - An object is stored in the database before its first chunk is sent, so that after a crash every chunk that the broker
   may hold is known and can be cleared.
-- Chunks are cleared once neither the current nor the previous manifest names them, and only after the current one is
-  published.
+- Chunks are cleared once neither of the last two manifests names them, and after the current one is published.
 - Everything is queued at every start. The session republishes it whenever the broker may have lost it.
 """
 

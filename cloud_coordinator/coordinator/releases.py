@@ -137,8 +137,7 @@ class ReleaseLog:
     def is_worse(self, score: Score | None, tolerance: float, *, since: int = 0) -> bool:
         """Return whether a confirmed score is worse than that of the best release by more than ``tolerance``.
 
-        Scores on held-out examples count from version ``since`` on: a score that a device inflated must not last
-        forever.
+        Scores on held-out examples count from version ``since`` on, so that an inflated score expires.
         """
         if score is None or not score.confirmed:
             return False

@@ -72,7 +72,7 @@ class StatusPublisher:
         )
 
     def write_audit(self, *entries: AuditEntry, anchor: bytes = b"") -> None:
-        """Add entries as `AuditLog.append` does, and publish the new anchor: the broker keeps it over a restart."""
+        """Add entries as `AuditLog.append` does, and publish the new anchor, which the broker retains."""
         before = self.audit.anchor
         self.audit.append(*entries, now=self.clock(), anchor=anchor)
         if self.audit.anchor != before:

@@ -1,1 +1,1 @@
-"""What plain and secure rounds do differently at a gateway."""
+"""Gateway behavior that differs between plain and secure rounds."""

@@ -1,8 +1,8 @@
 """The interface of a round's mode (plain or secure) at a gateway. No code outside this package depends on the mode.
 
 `ModeRules` are the rules of one plan, without secrets: `RoundMachine` asks them what to accept and what to reveal.
-`Summation` is the sum of the open round: one vector for any number of devices, built again from the journal after a
-crash. It decodes and adds updates, with the secrets of the round if the mode has any.
+`Summation` is the sum of the open round: one vector for any number of devices, rebuilt from the journal after a crash.
+It decodes and adds updates, with the secrets of the round if the mode has any.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ class SiteComparison:
     """Result of comparing a site's updates.
 
     Attributes:
-        outliers: length of the updates to leave out, by device, in multiples of the median.
-        longest: length of the longest others, in the same unit.
+        outliers: the norm of each update to leave out, by device, in multiples of the median.
+        longest: the largest norms among the others, in the same unit.
     """
 
     outliers: dict[str, float] = field(default_factory=dict)
@@ -89,11 +89,11 @@ class ModeRules(ABC):
                 raise RemoteProtocolError(RejectReason.WRONG_SHAPE, f"{name} is {said}, expected {planned}")
 
     def compare(self, lengths: Mapping[str, UpdateLength]) -> SiteComparison:
-        """Compare the lengths of a site's updates, by device; nothing is compared if the mode hides them."""
+        """Compare the norms of a site's updates, by device. Nothing is compared if the mode hides them."""
         return SiteComparison()
 
     def shortfall(self, owners: Sequence[str]) -> int:
-        """Return the fewest further updates that a site needs for a sum, given the owner of each that it has."""
+        """Return how many more updates a site needs for a sum, given the owners of those that it has."""
         return 0
 
     def check_part(self, owners: Sequence[str], *, proposed: int) -> None:  # noqa: B027 - most modes accept all
@@ -109,14 +109,14 @@ class ModeRules(ABC):
 
     @abstractmethod
     def reveal_limit(self, members: int) -> int:
-        """Return the most bytes of a reveal from below that has up to ``members`` updates."""
+        """Return the maximum size in bytes of a reveal from below that has up to ``members`` updates."""
 
     @abstractmethod
     def open_reveal(self, header: SignedHeader, body: bytes | memoryview) -> tuple[Reveal, PartialSum | None]:
         """Check and decode a reveal from below; return it with what it adds to the sum, None if it is only forwarded.
 
         Raises:
-            RemoteProtocolError: the message, its sizes, or whatever can be seen of the sum is wrong.
+            RemoteProtocolError: the message, its sizes, or the visible part of the sum is invalid.
         """
 
     def reveal_work(self, own: int) -> int:
@@ -196,7 +196,7 @@ class Summation(ABC):
         return b""
 
     def nonces(self) -> tuple[NonceHash, ...]:
-        """Return this site's commitments to its share of the draw of buckets, for the proposal."""
+        """Return this site's commitments to its share of the bucket assignment, for the proposal."""
         return ()
 
     @property
@@ -219,8 +219,8 @@ class Summation(ABC):
     def release(self, own: PartialSum, members: Sequence[MessageId], source: UpdateSource) -> PartialSum:
         """Turn the exact sum of this site's updates into what leaves the gateway; called once for each sum.
 
-        Noise is added here and nowhere else, so overriding methods end by calling this one. A sum always gives the
-        same result, also after a crash or with a restored journal.
+        Noise is added here and nowhere else, so overriding methods end by calling this one. A sum always gives the same
+        result, even after a crash or with a restored journal.
 
         Args:
             own: the exact sum.
@@ -242,7 +242,7 @@ class Summation(ABC):
             self.subtract(self.open(parse_header(header), body))
 
     def rebuild(self, updates: Iterable[tuple[bytes, bytes]], reveals: Iterable[bytes]) -> None:
-        """Build the sum again from stored updates (headers and bodies) and reveals (whole messages)."""
+        """Rebuild the sum from stored updates (headers and bodies) and reveals (whole messages)."""
         for header, body in updates:
             self.add(self.open(parse_header(header), body))
         for raw in reveals:

@@ -1,11 +1,11 @@
-"""Plain rounds at a gateway: it reads every update, checks every value and adds the integers.
+"""Plain aggregation at a gateway: read every update, check every value and add the integers.
 
-It also leaves out updates that are far longer than the others of their site. Lengths are compared per weight, since a
-device with ten times the examples may move the model further. An update is left out if it is `Defense.proportion` times
-as long as the median of the others, and also fills a good part of the round's grid, whose scale follows from earlier
-rounds. So no device is left out because all others have converged, or because all updates grow with the learning rate.
-A device with much more data than the others lowers its own weight until its update is short enough
-(`fleetfed.device.training.weighting`), so the gateway does not have to believe how much work a device reports.
+It also leaves out updates with a far larger norm than the others of their site. Norms are compared per weight, since a
+device with ten times the examples may move the model further. An update is left out if its norm is `Defense.proportion`
+times the median of the others, and also fills a good part of the round's grid, whose scale follows from earlier rounds.
+So no device is left out because all others have converged, or because all updates grow with the learning rate. A device
+with much more data than the others lowers its own weight until its update is small enough
+(`fleetfed.device.training.weighting`), so the gateway does not have to trust the work that a device reports.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _NAMED: Final = 8
 
 
 class PlainRules(ModeRules):
-    """Rules of a plain round, which promises no minimum number of contributors."""
+    """Rules of a plain round, which guarantees no minimum number of contributors."""
 
     def summation(self, secrets: bytes, *, site: str) -> Summation:
         """Return an empty `PlainSum`."""
@@ -60,11 +60,11 @@ class PlainRules(ModeRules):
             raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the update exceeds the limit of {limit} bytes")
 
     def compare(self, lengths: Mapping[str, UpdateLength]) -> SiteComparison:
-        """Find updates that are far longer than the others."""
+        """Find updates with a far larger norm than the others."""
         return compare(lengths, proportion=(self.plan.defense or Defense()).proportion)
 
     def reveal_limit(self, members: int) -> int:
-        """Return the most bytes that the sum's values can need."""
+        """Return the maximum size of the sum's values, in bytes."""
         return max_words_body(self.ring, self.ring.capacity) + _HEADER_ROOM
 
     def open_reveal(self, header: SignedHeader, body: bytes | memoryview) -> tuple[Reveal, PartialSum | None]:
@@ -79,7 +79,7 @@ class PlainRules(ModeRules):
 class PlainSum(Summation):
     """The sum of updates that the gateway reads.
 
-    Tensors with moving statistics depend on a device's sensor, so they count neither for lengths nor for outliers.
+    Tensors with moving statistics depend on a device's sensor, so they count neither for norms nor for outliers.
     """
 
     def __init__(self, rules: ModeRules) -> None:
@@ -95,15 +95,15 @@ class PlainSum(Summation):
         """Decode an update to its integers and meta words, all in the plan's range.
 
         Raises:
-            RemoteProtocolError: `BODY_MISMATCH`, `DECOMPRESSION`, `OUT_OF_RANGE` and what else `decode_body` raises;
-                `OUTLIER` beyond the plan's norm bound.
+            RemoteProtocolError: `BODY_MISMATCH`, `DECOMPRESSION`, `OUT_OF_RANGE` and anything else that `decode_body`
+                raises; `OUTLIER` beyond the plan's norm bound.
         """
         values, meta = self.decode(open_body(header.fields, body))
         self._meta_words[header.fields.message_id] = meta
         return values, meta
 
     def decode(self, body: bytes | memoryview) -> tuple[Values, Words]:
-        """Do what `open` does, for a body whose hash was checked."""
+        """Decode an update like `open`, for a body whose hash was already checked."""
         values, meta = decode_values(body, self.ring)
         bound = self._defense.norm_bound if self._defense is not None else 0
         if bound:
@@ -150,7 +150,7 @@ class PlainSum(Summation):
         return {each.row: each.score for each in outliers(matrix, self._defense or Defense())}
 
     def release(self, own: PartialSum, members: Sequence[MessageId], source: UpdateSource) -> PartialSum:
-        """Combine own updates by the plan's rule, and limit the weight of each device in the reported accuracy.
+        """Combine this site's updates by the plan's rule, and limit the weight of each device in the reported accuracy.
 
         Meta words are always added: a false count or loss is bounded by its range.
         """
@@ -216,11 +216,11 @@ def measure(
     clips: Sequence[float],
     statistics: Collection[int] = (),
 ) -> UpdateLength:
-    """Measure an update by its values, or by its reported norm before clipping, whichever is longer.
+    """Measure an update by its values, or by its reported norm before clipping, whichever is larger.
 
     Args:
         values: integers within ±limit; zeros for moving statistics.
-        meta: its own words.
+        meta: the update's meta words.
         limit: largest integer.
         sizes, clips: the size and the clip of each tensor.
         statistics: indices of tensors that do not count.
@@ -242,13 +242,13 @@ def compare(lengths: Mapping[str, UpdateLength], *, proportion: float) -> SiteCo
     """Compare the updates of a site, by device.
 
     Args:
-        lengths: the length of each update. Fewer than two are not compared.
-        proportion: the multiple of the median length above which an update is left out; 0 for never.
+        lengths: the norm of each update. Fewer than two are not compared.
+        proportion: the multiple of the median norm above which an update is left out; 0 for never.
     """
     if len(lengths) < 2:
         return SiteComparison()
     per_weight = {device: length.fills / length.weight for device, length in lengths.items()}
-    # For a long update, this is the median of the others.
+    # For an update with a large norm, this is the median of the others.
     usual = max(sorted(per_weight.values())[(len(lengths) - 1) // 2], 1e-12)
     times = {device: value / usual for device, value in per_weight.items()}
     too_long = {

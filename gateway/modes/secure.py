@@ -1,4 +1,4 @@
-"""Secure aggregation at a gateway: it adds updates that it cannot read, and reveals no sum over too few of them.
+"""Secure aggregation at a gateway: add masked updates without reading them, and never reveal too small a cohort.
 
 Without buckets, updates are added to one sum as they arrive, and those that the commit leaves out are subtracted. With
 buckets, nobody knows before the commit which updates are added together. So each update is decrypted twice: when it
@@ -49,7 +49,7 @@ class RoundSecrets:
 
     Attributes:
         seal: opens the bodies of the round's updates.
-        nonce: its share of the random draw of buckets; the reveal publishes it.
+        nonce: its share of the random bucket assignment. The reveal publishes it.
     """
 
     seal: SealSecret
@@ -108,7 +108,7 @@ class MaskedRules(ModeRules):
             )
 
     def new_secrets(self, randomness: Callable[[int], bytes]) -> bytes:
-        """Return new keys of the round, and this site's share of the draw of buckets."""
+        """Return new keys of the round, and this site's share of the bucket assignment."""
         return RoundSecrets.new(randomness, self.secure.suite).encode()
 
     def summation(self, secrets: bytes, *, site: str) -> Summation:
@@ -119,7 +119,7 @@ class MaskedRules(ModeRules):
         return BucketSums(self, decoded, site=site) if self.secure.bucket else MaskedSum(self, decoded)
 
     def check_update(self, header: HeaderFields, extension: UpdateExtension) -> None:
-        """Reject an update with other sealed seeds, or of another size, than all updates of the round."""
+        """Reject an update whose sealed seeds or size differ from what the round requires."""
         super().check_update(header, extension)
         boxes = 3 if self.secure.helper else 2
         if (extension.mode, extension.suite, len(extension.boxes)) != (SECURE, self.secure.suite, boxes):
@@ -158,7 +158,7 @@ class MaskedRules(ModeRules):
             raise RemoteProtocolError(RejectReason.TOO_LARGE, detail)
 
     def reveal_limit(self, members: int) -> int:
-        """Return the most bytes of one masked sum, or of all buckets that ``members`` updates can fill."""
+        """Return the maximum size of one masked sum, or of all buckets that ``members`` updates can fill."""
         if not self.secure.bucket:
             return masked_size(self.ring) + _HEADER_ROOM
         return max(members // self.secure.minimum_cohort, 1) * self._bucket_size + _HEADER_ROOM
@@ -213,7 +213,7 @@ class MaskedSum(Summation):
 
     @property
     def noise_secret(self) -> bytes:
-        """The seal key of the round; the nonce would not do, since the reveal publishes it."""
+        """The seal key of the round; the nonce is unsuitable, since the reveal publishes it."""
         return self._secrets.seal.encode()
 
     def open(self, header: SignedHeader, body: bytes | memoryview) -> Words:

@@ -17,6 +17,6 @@ def rules_of(plan: Plan, ring: Ring) -> ModeRules:
         ring: the plan's arithmetic, from `derive_scheme`.
 
     Raises:
-        RemoteProtocolError: `WRONG_SHAPE`: the plan asks for what this program does not do.
+        RemoteProtocolError: `WRONG_SHAPE`: the plan requires an unsupported feature.
     """
     return PlainRules(plan, ring) if plan.secure is None else MaskedRules(plan, plan.secure, ring)

@@ -1,1 +1,1 @@
-"""The operator's client of the control protocol, and the dashboard."""
+"""The operator's client for the control protocol, and the dashboard."""

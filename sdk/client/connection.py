@@ -3,8 +3,8 @@
 aiomqtt connects in the event loop's default executor, which cannot be cancelled, and the process waits for that
 executor before it exits. On the caller's loop, Ctrl-C would wait for the timeouts of DNS, TCP, the proxy and TLS.
 
-The connection speaks MQTT 3.1.1, which has no properties. paho-mqtt closes an MQTT 5 connection at some legal
-properties, and a retained message would bring them again at every connect.
+The connection uses MQTT 3.1.1, which has no properties. paho-mqtt closes an MQTT 5 connection on some legal properties,
+and a retained message would deliver them again on every connect.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class _BlockingLoop(asyncio.SelectorEventLoop):
 
 
 class Connection:
-    """One attempt to connect, which begins at once, and the connection that results. Always `close` it.
+    """One connection attempt, which starts at once, and the resulting connection. Always `close` it.
 
     Args:
         config: the broker, and the operator's id as ``client_id``.
@@ -138,7 +138,7 @@ class Connection:
             _call_in(self._caller, self._on_message, message)
 
     def _close_at_end(self, tls: ssl.SSLSocket) -> None:
-        # paho-mqtt leaves its socket open after a failed WebSocket handshake, and when the DISCONNECT cannot leave.
+        # paho-mqtt leaves its socket open after a failed WebSocket handshake, and when the DISCONNECT cannot be sent.
         self._held.callback(tls.close)
 
     def _make_client(self, config: ConnectionConfig) -> aiomqtt.Client:
@@ -163,7 +163,7 @@ class Connection:
 
 
 def _resolve(future: asyncio.Future[T], function: Callable[[], T]) -> None:
-    """Call ``function``, and give its result or exception to a future of another thread, unless that is cancelled."""
+    """Call ``function``, and pass its result or exception to another thread's future unless it is cancelled."""
     try:
         settle = partial(future.set_result, function())
     except Exception as error:  # noqa: BLE001 - it is raised where the future is awaited
@@ -172,6 +172,6 @@ def _resolve(future: asyncio.Future[T], function: Callable[[], T]) -> None:
 
 
 def _call_in(loop: asyncio.AbstractEventLoop, callback: Callable[..., object], *arguments: object) -> None:
-    """Have another thread's loop make a call, unless that loop is closed."""
+    """Schedule a call on another thread's loop, unless that loop is closed."""
     with contextlib.suppress(RuntimeError):
         loop.call_soon_threadsafe(callback, *arguments)

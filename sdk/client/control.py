@@ -75,7 +75,7 @@ class OperatorConfig:
         """Read the file.
 
         Raises:
-            ConfigError: it is invalid; the message has the key and what to do.
+            ConfigError: the file is invalid. The message names the key and the fix.
         """
         return config.load(cls, path)
 
@@ -98,8 +98,7 @@ class ControlClient:
 
     Args:
         config: identity and broker.
-        timeout: seconds to wait for the connection, and again for each answer. A slow link gets the time that it
-            needs on top.
+        timeout: seconds to wait for the connection, and again for each answer. A slow link gets extra time.
     """
 
     def __init__(self, config: OperatorConfig, *, timeout: float = DEFAULT_TIMEOUT) -> None:
@@ -171,13 +170,13 @@ class ControlClient:
 
         Args:
             command: the command.
-            arguments: by name; values that MessagePack can encode.
+            arguments: the command's arguments by name. MessagePack must be able to encode them.
             timeout: seconds, for a command that takes longer than usual.
 
         Raises:
             RejectedError: the coordinator rejected the command; the exception has the label and explanation.
-            NoAnswerError: no response in time. A command that has not arrived by then is void; one that has may have
-                been carried out.
+            NoAnswerError: no response in time. A command that has not arrived by then expires. One that has arrived may
+                have been executed.
         """
         request = Request(command=command, arguments=dict(arguments or {}))
         response = await self._exchange(request, timeout=timeout)
@@ -199,8 +198,8 @@ class ControlClient:
         # A long request may wait behind one other.
         seconds += 2 * limits.transfer_seconds(len(codec.encode(request)))
         now = unix_ms() + self._behind
-        # The broker keeps a command for a coordinator that is away. It must not be carried out once its sender was told
-        # that nobody answered.
+        # The broker queues a command for an offline coordinator. It must not be executed after its sender has timed
+        # out.
         message = self._signer.sign(MessageKind.REQUEST, request, now=now, lifetime=max(1, round(seconds * 1000)))
         data = message.encode()
         if len(data) > limits.MAX_SMALL_MESSAGE:
@@ -224,7 +223,7 @@ class ControlClient:
             del self._pending[message.id]
 
     async def watch(self) -> AsyncIterator[Status]:
-        """Yield the coordinator's status now and at every change, without end."""
+        """Yield the coordinator's status now and after every change, indefinitely."""
         seen: Status | None = None
         while True:
             async with self._news:
@@ -240,13 +239,13 @@ class ControlClient:
 
     @property
     def is_away(self) -> bool:
-        """Whether nobody can answer now: there is no connection, or the coordinator has gone."""
+        """Whether the coordinator is unreachable: there is no connection, or it is offline."""
         return not self._session.connected or (
             self._coordinator is not None and self._coordinator.state is not MemberState.READY
         )
 
     async def _send(self, data: bytes, repeat: asyncio.Event) -> None:
-        """Send a request, and again whenever it may have been lost; the coordinator carries it out only once."""
+        """Send a request, and resend it whenever it may have been lost. The coordinator executes it only once."""
         pause = _FIRST_REPEAT
         while True:
             repeat.clear()

@@ -1,7 +1,7 @@
-"""Divide what an operator's processes share: connection slots, and the turn to transfer a model.
+"""File locks that coordinate an operator's processes: connection slots and model transfers.
 
-The locks are on files that the identity has anyway, so its directory may be read-only. The kernel releases the locks of
-a process that is killed.
+The locks are on the identity's existing files, so its directory may be read-only. The kernel releases the locks of a
+process that is killed.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class NoFreeSlotError(FleetFedError):
 def own_client_id(config: ConnectionConfig) -> Iterator[ConnectionConfig]:
     """Yield the settings with a client id that no other process on this machine uses until the block ends.
 
-    The id is that of a free slot, with the slot's certificate. It is random where the broker knows the operator by a
+    The id is that of a free slot, with the slot's certificate. It is random if the broker identifies the operator by a
     user name or by a certificate without slots.
 
     Raises:

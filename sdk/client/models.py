@@ -122,7 +122,7 @@ async def fetch_model(config: OperatorConfig, *, timeout: float, released: bool 
     Args:
         config: identity and broker.
         released: whether to download the current release instead, if there is one.
-        timeout: seconds in which no chunk arrives although the link is idle.
+        timeout: seconds to wait for a chunk while the link is idle.
 
     Raises:
         ConfigError: the operator's configuration or identity is invalid.

@@ -1,7 +1,7 @@
 """Keep one of an operator's processes connected to the broker.
 
-The broker keeps nothing for it between connections, and a message is confirmed when it arrives. A lost message is
-requested again by the code that waits for it.
+The broker keeps no session for it, and a message is acknowledged on arrival. A lost message is requested again by the
+code that waits for it.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class OperatorSession:
         """Stay connected until cancelled.
 
         Raises:
-            ExceptionGroup: of the exception that a handler raised.
+            ExceptionGroup: wraps the exception that a handler raised.
         """
         async with asyncio.TaskGroup() as group:
             group.create_task(self._handle_messages())
@@ -98,7 +98,7 @@ class OperatorSession:
         return self._rejection or await in_daemon_thread(partial(diagnose, self._addresses.config, timeout=_STEP))
 
     async def publish(self, topic: str, payload: bytes) -> None:
-        """Publish with QoS 1. The broker also confirms a message that its access list drops.
+        """Publish with QoS 1. The broker also acknowledges a message that its access list drops.
 
         Raises:
             SessionLostError: there is no connection, or it ended first.
@@ -109,7 +109,7 @@ class OperatorSession:
             async with self._pacer.publishing(topic, len(payload)):
                 await connection.call(lambda client: client.publish(name, payload, qos=1))
         except SessionLostError:
-            # On a slow link the ping waits behind long messages, and paho-mqtt takes the connection for dead.
+            # On a slow link the ping waits behind long messages, and paho-mqtt considers the connection dead.
             self._keepalive = max(self._keepalive, math.ceil(2 * limits.transfer_seconds(len(payload))))
             raise
 

@@ -1,4 +1,4 @@
-"""Exchange revocation lists and trust metadata with the coordinator, for the programs that sign them."""
+"""Exchange revocation lists and trust metadata with the coordinator, for the commands that sign them."""
 
 from __future__ import annotations
 

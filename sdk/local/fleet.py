@@ -36,7 +36,7 @@ class FleetProcesses:
         broker: ``embedded`` or ``mosquitto``.
         helper: whether a helper runs.
         metrics: whether all processes but the devices have a metrics endpoint, see `listens`.
-        on_restart: as for `Supervisor`.
+        on_restart: the callback described in `Supervisor`.
     """
 
     def __init__(

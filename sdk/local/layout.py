@@ -1,4 +1,4 @@
-"""Write the files of a local fleet into one directory: keys, access list, settings and data.
+"""Generate the directory of a local fleet: keys, access list, configuration files and data.
 
 ::
 
@@ -55,11 +55,11 @@ class Settings:
     """Settings of a local fleet; each table is copied as it is into the settings of its role.
 
     Attributes:
-        model: path of the .tflite, with its card beside it.
+        model: path of the .tflite, with its card in the same directory.
         validation: validation set of the coordinator; None for none.
         data: ``[data]`` table of each device, by id.
         rounds: ``[rounds]`` table of the coordinator.
-        tables: further tables of the coordinator's, such as ``clips``.
+        tables: additional coordinator tables, such as ``clips``.
         gateway: further settings of every gateway.
         device: further settings of every device.
         broker: further settings of every ``[broker]`` table.
@@ -126,7 +126,7 @@ class FleetDirectory:
 
     @property
     def operator(self) -> Path:
-        """Path of the operator's settings, which are written last: with them the fleet is complete."""
+        """Path of the operator's configuration. It is written last, so it marks the fleet as complete."""
         return self.path / "operator.toml"
 
     @property

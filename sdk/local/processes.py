@@ -1,4 +1,4 @@
-"""Start, watch and stop operating-system processes; none outlives the program that started it."""
+"""Supervise child processes: start, monitor and stop them. None outlives its parent."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ class Running:
 
 
 class Supervisor:
-    """Starts and watches the processes of one run. Call `stop` in the end; `failed` reports a process that died.
+    """Starts and watches the processes of one run. Call `stop` at the end. `failed` reports a process that died.
 
     Args:
         logs: directory for one log file per process.
@@ -123,7 +123,7 @@ class Supervisor:
                 stdout=asyncio.subprocess.PIPE if pipe else log,
                 stderr=log,
                 env={**os.environ, **(environment or {})},
-                # A process group of its own keeps Ctrl-C away from the process, so that the fleet is stopped in order.
+                # A separate process group shields the process from Ctrl-C, so that the fleet is stopped in order.
                 process_group=0,
                 preexec_fn=lambda: _die_with(parent),
             )

@@ -19,7 +19,7 @@ class RoundFacts:
     """One finished round.
 
     Attributes:
-        round, version: numbers; version 0 for a round that made none.
+        round, version: the round and version numbers. The version is 0 if the round made none.
         outcome: value of `messages.Outcome`.
         metric: metric of the model.
         score: score of the version on the coordinator's validation set; None if it was not evaluated.
@@ -68,7 +68,7 @@ def facts(row: RoundRow, metric: Metric, *, wire_up: int = 0, wire_down: int = 0
 
 
 def union(intervals: Iterable[tuple[int, int]], *, within: tuple[int, int]) -> int:
-    """Return the length of the union of intervals, cut to ``within``.
+    """Return the length of the union of intervals, clipped to ``within``.
 
     >>> union([(0, 4), (2, 6), (8, 9)], within=(1, 100))
     6
@@ -98,11 +98,11 @@ class Report:
         wire_bytes_up, wire_bytes_down: on the devices' MQTT connections, TLS and everything else included.
         gateway_bytes_up, gateway_bytes_down: the same on the gateways' connections to the tier above and below.
         float32_bytes_up, float32_bytes_down: traffic of the same rounds with uncompressed float32 updates and models.
-        seconds_per_round_median: from a round's opening to its close.
-        overhead_seconds_per_round_median: of these, when no device was training.
+        seconds_per_round_median: median time from a round's opening to its close.
+        overhead_seconds_per_round_median: the part of that time in which no device was training.
         device_rss_mb_max: largest resident memory of any device process.
-        model_sha256: of the coordinator's last version.
-        device_model_sha256: device to the hash of its model file at the end.
+        model_sha256: hash of the coordinator's last version.
+        device_model_sha256: hash of each device's final model file.
         seconds: duration of the whole run, including set-up and stop.
         setup_seconds: seconds until the first round opened.
         privacy: value of `privacy.Level`.
@@ -177,7 +177,7 @@ def build(
         devices, gateways: id to last ``status.json``.
         coordinator: its last ``status.json``.
         facts: further attributes, known from the run itself.
-        parameters: of the model.
+        parameters: number of model parameters.
     """
     made = [each for each in rounds if each.version]
     participations = sum(each.participants for each in made)
@@ -227,7 +227,7 @@ def _sum(statuses: Mapping[str, Mapping[str, Any]], direction: str) -> int:
 
 
 def plot(report: Report, path: Path) -> None:
-    """Plot the metric over the traffic of the devices, beside uncompressed float32 in the same rounds."""
+    """Plot the metric against the devices' traffic, compared with uncompressed float32 for the same rounds."""
     import matplotlib
 
     matplotlib.use("Agg")

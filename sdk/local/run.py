@@ -348,7 +348,7 @@ async def watch(
         client: client that is connected to the coordinator.
         screen: displays the progress.
         wanted: number of rounds to wait for.
-        metric: of the model.
+        metric: the model's metric.
         last: number of the last round before them.
         before: the devices' `traffic` before them.
     """
@@ -418,7 +418,7 @@ async def catch_up(fleet: FleetProcesses, version: int) -> None:
 
 
 def _metrics_location(fleet: FleetProcesses) -> str:
-    """Return where people find the metrics; Prometheus reads a file."""
+    """Return where to view the metrics. Prometheus reads a file instead."""
     path = layout.write_targets(fleet.directory, fleet.topology, fleet.listens)
     pages = "\n".join(f"  {name:<14} http://{listen}/metrics" for name, listen in fleet.listens.items())
     return f"Metrics endpoints (listed in {_relative(path)} for Prometheus's file_sd_configs):\n{pages}"

@@ -1,4 +1,4 @@
-"""The tree of a fleet: the coordinator's site at the root, gateways below it, devices as leaves."""
+"""The topology of a fleet: the coordinator's site at the root, gateways below it, and devices as leaves."""
 
 from __future__ import annotations
 

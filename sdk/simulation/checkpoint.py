@@ -1,4 +1,4 @@
-"""Keep a simulation's state in a file, so that the same call resumes after an interrupt."""
+"""Checkpoint a simulation to a file, so that the same call resumes after an interrupt."""
 
 from __future__ import annotations
 
@@ -42,9 +42,9 @@ class Checkpoint:
     """The file of one call of `simulate`: a SHA-256, and the msgpack map that it covers.
 
     Attributes:
-        path: where the file is.
+        path: the path of the file.
         call: the `fingerprint` of each part of the call, by the name that errors give that part.
-        rounds: how many the call asks for; the next call may ask for more.
+        rounds: the number of rounds requested. The next call may request more.
     """
 
     path: Path

@@ -1,4 +1,4 @@
-"""The data of simulated devices: partition examples among them, and read what each one has."""
+"""Partition examples among simulated devices, and load each device's data."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ FleetData = Sequence[Data] | Mapping[str, Data] | str | Path
 
 @dataclass(frozen=True, slots=True, eq=False)
 class DataSource:
-    """Examples as a worker gets them: in arrays, or as settings that say where to read them."""
+    """A worker's examples: either arrays, or settings that specify where to read them."""
 
     settings: DataConfig
     arrays: object = None
 
     @classmethod
     def of(cls, data: Data, defaults: DataConfig, *, name: str) -> DataSource:
-        """Return the source of some data; ``defaults`` has the ``holdout`` for those that name none.
+        """Return the source of some data. ``defaults`` supplies the ``holdout`` if the data has none.
 
         Raises:
             ConfigError: a setting is wrong.
@@ -48,10 +48,10 @@ class DataSource:
 
 
 def by_device(data: FleetData) -> dict[str, Data]:
-    """Return the data by device id; those of a list get the ids of `fleetfed demo`, ``d-01`` and so on.
+    """Return the data by device id. List items get the ids of `fleetfed demo`: ``d-01`` and so on.
 
     Raises:
-        ConfigError: they are not those of several devices.
+        ConfigError: the data is not a collection of per-device data.
     """
     if isinstance(data, str | Path):
         if not Path(data).is_dir():

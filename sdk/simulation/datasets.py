@@ -1,4 +1,4 @@
-"""Load the examples of a demo: scikit-learn's digits, MNIST, wrist accelerometers, or files of one's own."""
+"""Load the dataset of a demo: scikit-learn's digits, MNIST, wrist accelerometer data, or custom files."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ class Examples:
 
     Attributes:
         x: shape (n, ...).
-        y: shape (n, ...); class numbers are int32 of shape (n,).
+        y: shape (n, ...); class indices are int32 of shape (n,).
     """
 
     x: NDArray[Any]
@@ -85,9 +85,9 @@ class Partition:
         source: description of the examples.
         devices: one part per device.
         validation: validation set of the coordinator; no device has any of it.
-        how: description of the distribution.
+        how: description of the partitioning.
         owners: one name per device, where the examples have owners.
-        notes: what was left out or looks odd, for people.
+        notes: notes for the user on skipped or suspicious data.
     """
 
     source: str
@@ -125,12 +125,12 @@ def load(
     Args:
         source: ``digits``, or the path of a file: an ``.npz`` in the form of ``mnist.npz`` or ``hmp.npz``, or what
             devices read (docs/how-to/data.md). A directory has a file for each device, see `files`.
-        partitioning: settings of the distribution.
+        partitioning: the partitioning settings.
         card: card of the model, which the examples must fit.
-        reading: how to read files of one's own, such as the name of a table's label column; without a path.
+        reading: how to read custom files, such as the name of a table's label column; without a path.
 
     Raises:
-        ConfigError: the source is missing, does not fit the model, or is too small for so many devices.
+        ConfigError: the source is missing, does not fit the model, or is too small for this many devices.
     """
     rng = np.random.default_rng(partitioning.seed)
     path = Path(source)
@@ -181,7 +181,7 @@ def files(directory: Path) -> dict[str, Path]:
         if path.suffix.lower() not in _ENDINGS or path.stem == _VALIDATION_FILE:
             continue
         name = re.sub(r"[^a-z0-9_-]+", "-", path.stem.lower()).strip("-")[: limits.MAX_ID]
-        # Other members, and directories beside those of the devices, have these names.
+        # Other members, and the directories next to the devices' directories, use these names.
         if not name or name in _TAKEN or name.startswith("g-"):
             name = f"device-{name}"[: limits.MAX_ID]
         if name in found:
@@ -198,7 +198,7 @@ def files(directory: Path) -> dict[str, Path]:
 def _directory(
     directory: Path, rng: np.random.Generator, card: ModelCard | None, reading: DataConfig, notes: list[str]
 ) -> Partition:
-    """Return one file for each device; the validation set is a file of its own, or a fifth of each device's."""
+    """Return one file for each device; the validation set is a separate file, or a fifth of each device's."""
     extra = [path for ending in _ENDINGS if (path := directory / f"{_VALIDATION_FILE}{ending}").exists()][:1]
     whole = _read([*files(directory).values(), *extra], card, reading, notes)
     if extra:
@@ -304,12 +304,12 @@ def _partition(
 
 
 def volunteers(arrays: dict[str, NDArray[Any]], partitioning: PartitionConfig, rng: np.random.Generator) -> Partition:
-    """Assign one volunteer to each device; a fifth of each one's recordings, whole ones, is for validation.
+    """Assign one volunteer to each device. A fifth of each one's recordings is held out, whole, for validation.
 
     Args:
         arrays: HMP's ``samples`` (n, 3) end to end; ``lengths``, ``activity`` and ``volunteer`` of each recording; and
             the names of the ``volunteers``.
-        partitioning: 0 devices takes every volunteer who has enough examples.
+        partitioning: the partitioning settings. With 0 devices, every volunteer with enough examples is used.
         rng: chooses the recordings for validation.
 
     Raises:
@@ -352,7 +352,7 @@ def volunteers(arrays: dict[str, NDArray[Any]], partitioning: PartitionConfig, r
 def _windows(samples: NDArray[np.uint8]) -> NDArray[np.float32]:
     """Cut samples into half-overlapping windows of `WINDOW` samples, in g; shape (n, WINDOW, 3)."""
     count = 0 if len(samples) < WINDOW else 1 + (len(samples) - WINDOW) // _STRIDE
-    # The sensor's 6-bit codes stand for -1.5 g to 1.5 g.
+    # The sensor's 6-bit codes represent -1.5 g to 1.5 g.
     g = (-1.5 + 3.0 * samples.astype(np.float32) / 63.0).astype(np.float32)
     starts = np.arange(count)[:, None] * _STRIDE + np.arange(WINDOW)
     return g[starts] if count else np.empty((0, WINDOW, samples.shape[1]), np.float32)

@@ -1,4 +1,4 @@
-"""``[rounds.defense]`` in a simulation: apply a gateway's rules to all updates of a round, as if they were one site."""
+"""Simulate robust aggregation (``[rounds.defense]``): apply a gateway's rules to all updates as one site."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from fleetfed.shared.wire.messages import Plan
 
 
 def defend(results: Sequence[TaskResult], plan: Plan, ring: Ring) -> TaskResult:
-    """Return one result in place of those of all tasks: without outliers, and added by the plan's rule.
+    """Combine the results of all tasks into one: drop outliers, and aggregate by the plan's rule.
 
     Args:
-        results: with their single updates.
-        plan: with a defense.
+        results: the task results, including their individual updates.
+        plan: a plan that has a defense.
         ring: its arithmetic.
     """
     assert plan.defense is not None

@@ -1,4 +1,4 @@
-"""One simulated round from top to bottom: choose devices, let workers train them, add the sums, step the model."""
+"""Run one simulated round: select devices, train them in workers, aggregate the sums and update the model."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ class SimulatedRounds:
     """The rounds of one simulation; `simulate` describes the attributes.
 
     Attributes:
-        executors: by device id.
+        executors: the executors, by device id.
     """
 
     server: SimulatedServer
@@ -96,7 +96,7 @@ class SimulatedRounds:
         return make_row({"participants": (), **row, "seconds": time.perf_counter() - began})
 
     def _warn(self, results: Sequence[TaskResult]) -> None:
-        """Pass on remarks on the data, once for each of the first few devices: the others tend to have the same."""
+        """Pass on notes about the data, once each for the first few devices. The others tend to repeat them."""
         for device, note in sorted(item for each in results for item in each.notes.items()):
             if device not in self._warned and len(self._warned) < _MOST_WARNINGS:
                 self._warned.add(device)

@@ -1,4 +1,4 @@
-"""SCAFFOLD: devices correct their gradients for the way in which their data differ from the fleet's.
+"""SCAFFOLD: devices correct their gradients for client drift with control variates.
 
 Karimireddy et al. 2020, "SCAFFOLD: Stochastic Controlled Averaging for Federated Learning", algorithm 1 with option II.
 A real fleet cannot run it: that would take a second vector in each direction.
@@ -40,7 +40,7 @@ class ControlVariates:
         return np.zeros(parameters, dtype=np.float32) + self.fleet - self.devices.get(device, 0.0)
 
     def updated(self, new: Mapping[str, Floats], *, devices: int) -> ControlVariates:
-        """Return the variates after a round in which some of so many devices have made new ones."""
+        """Return the variates after a round in which some of the fleet's devices computed new ones."""
         change = sum(new[name] - self.devices.get(name, 0.0) for name in sorted(new))
         return ControlVariates(np.asarray(self.fleet + change / devices, dtype=np.float32), {**self.devices, **new})
 
@@ -53,10 +53,10 @@ def own_variate(task: TrainingTask, trained: Trained) -> Floats | None:
 
 
 def check_scaffold(settings: RoundConfig) -> None:
-    """Check that SCAFFOLD goes with the settings.
+    """Check that SCAFFOLD is compatible with the settings.
 
     Raises:
-        ConfigError: it does not.
+        ConfigError: it is not.
     """
     if settings.training.optimizer is not Optimizer.SGD or settings.training.momentum:
         raise ConfigError("scaffold requires plain SGD. Pass optimizer='sgd', momentum=0")

@@ -1,4 +1,4 @@
-"""Distribute examples over devices. All randomness comes from a given generator, so a seed reproduces a fleet.
+"""Partitioning schemes for IID and non-IID data. All randomness comes from a given generator, so runs reproduce.
 
 All functions return one index array per device; no example is assigned twice, and each device gets at least ``minimum``
 of them.
@@ -39,9 +39,9 @@ def dirichlet(
 ) -> list[Indices]:
     """Non-IID: for every class, the devices' shares are drawn from a Dirichlet distribution.
 
-    Hsu, Qi, Brown 2019, "Measuring the Effects of Non-Identical Data Distribution for Federated Visual
-    Classification", section 3. A small ``alpha`` gives each class to few devices, a large one nears `iid`.
-    Devices that end up with fewer than ``minimum`` examples take some from the largest.
+    Hsu, Qi, Brown 2019, "Measuring the Effects of Non-Identical Data Distribution for Federated Visual Classification",
+    section 3. A small ``alpha`` gives each class to few devices, a large one approaches `iid`. Devices that end up with
+    fewer than ``minimum`` examples take some from the largest.
 
     Args:
         labels: shape (n,).

@@ -1,4 +1,4 @@
-"""The coordinator of a simulation: makes plans and versions with the real one's functions, without broker or keys."""
+"""The simulated coordinator: builds plans and versions with the real one's code, without a broker or keys."""
 
 from __future__ import annotations
 
@@ -40,18 +40,18 @@ class _Base:
 
 
 class SimulatedServer:
-    """Makes one version after the other.
+    """Produces the successive model versions of a simulation.
 
     Args:
         run: the run to continue.
         config: the settings; ``state`` is a temporary directory.
-        store, blobs: empty; they hold the privacy account and the noise state.
-        strategy: an own server optimizer; None for that of the settings.
+        store, blobs: empty stores for the privacy account and the noise state.
+        strategy: a custom server optimizer, or None for the configured one.
         policy: the limits on plans and steps.
 
     Attributes:
-        run: with the latest version; the caller adds the rows of its history.
-        epsilon: what the private rounds so far have cost; None for none.
+        run: the run with the latest version. The caller adds the rows of its history.
+        epsilon: the privacy cost of the DP rounds so far, or None if there were none.
     """
 
     def __init__(
@@ -76,10 +76,10 @@ class SimulatedServer:
         self._spending: defaultdict[str, PrivacySpending] = defaultdict(PrivacySpending)
 
     def plan(self, *, seed: int) -> SignedPlan:
-        """Return the next plan. It is plain also for secure rounds, since masks cancel in the sum.
+        """Return the next plan. It is plain even for secure rounds, since masks cancel in the sum.
 
         Args:
-            seed: of the simulation.
+            seed: the seed of the simulation.
 
         Raises:
             ConfigError: the settings do not fit the model, or the policy forbids them.
@@ -122,10 +122,10 @@ class SimulatedServer:
         return ""
 
     def step(self, signed: SignedPlan, total: PartialSum, rule: MeanRule | None) -> Step:
-        """Make the next version of a round's sum, or of the mean that ``rule`` returns.
+        """Make the next version from a round's sum, or from the mean that ``rule`` returns.
 
         Raises:
-            StepError: no version can be made of it.
+            StepError: the sum cannot produce a version.
         """
         run, settings, sums = self.run, self._config.rounds, ExactSums()
         if settings.privacy is not None:
@@ -158,7 +158,7 @@ def recorded_rounds(state: Path) -> list[tuple[SignedPlan, frozenset[str]]]:
     """Return plan and contributors of each round that made a version, from a coordinator's state directory.
 
     Raises:
-        ConfigError: the directory has no database, the plans are no longer kept, or a round was private.
+        ConfigError: the directory has no database, the plans are no longer kept, or a round used DP.
     """
     if not (state / "coordinator.db").is_file():
         raise ConfigError(f"replay: {state} has no coordinator.db. Pass a copy of the coordinator's state directory")
@@ -177,7 +177,7 @@ def recorded_rounds(state: Path) -> list[tuple[SignedPlan, frozenset[str]]]:
 
 
 def _rule_alone(defense: Defense | None) -> Defense | None:
-    """Return how a defense adds updates, without its search for outliers: those are no contributors."""
+    """Return a defense's aggregation rule without its outlier detection, since outliers are not contributors."""
     if defense is None or defense.rule in (Rule.SUM, Rule.KRUM):
         return None
     return replace(defense, outlier_score=0.0, proportion=0.0)

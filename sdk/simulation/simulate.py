@@ -274,7 +274,7 @@ def _check_executors(
 
 
 def _rows(simulated: SimulatedRounds, plans: _Plans, *, made: int) -> Iterator[dict[str, Any]]:
-    """Run rounds until the run is over, and yield their rows; ``made`` versions are there from a checkpoint."""
+    """Run rounds until the run is over, and yield their rows. ``made`` versions come from a checkpoint."""
     aborts = 0
     try:
         for row in itertools.starmap(simulated.run, plans):

@@ -1,4 +1,4 @@
-"""One task of a simulated round: train some devices with a device's own code, and add their updates as a gateway does.
+"""A simulation worker's task: train some devices with the real device code, and sum their updates like a gateway.
 
 A task returns one sum of integers. So neither the number of workers nor their order changes a bit of the result, and a
 task can be repeated when its worker is lost.
@@ -43,8 +43,8 @@ class SimulatedDevice:
     """One device.
 
     Attributes:
-        pace: seconds that a batch takes it in this round; 0 for no time.
-        correction: as `TrainingTask.correction`, in this round.
+        pace: seconds per batch in this round, or 0 for instant.
+        correction: this round's `TrainingTask.correction`.
     """
 
     id: str
@@ -56,13 +56,13 @@ class SimulatedDevice:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundWork:
-    """What every task of a round gets; nothing here grows with the devices.
+    """What every task of a round gets. Its size does not grow with the number of devices.
 
     Attributes:
-        plan, card, model: of the round.
-        seed: as ``run.seed`` of every device.
+        plan, card, model: the round's plan, model card and model file.
+        seed: the ``run.seed`` of every device.
         trainer: makes trainers; None for TFLite.
-        single: whether to return each update beside the sum.
+        single: whether to return each update in addition to the sum.
     """
 
     plan: Plan
@@ -79,10 +79,10 @@ class TaskResult:
 
     Attributes:
         words: the sum, as `encode_words` returns it; empty without updates.
-        seconds: for each device in the sum, how long it trained at its pace.
+        seconds: the simulated training time of each device in the sum.
         declined: the reason for each other device.
         size: bytes of all updates' bodies.
-        bodies: each of them, if `RoundWork.single`.
+        bodies: the individual bodies, if `RoundWork.single` is set.
         variates: the new control variate of each device in the sum that had a correction.
         notes: a remark on the data of each device that has one.
     """
@@ -134,7 +134,7 @@ def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
 
 
 class _Workspace:
-    """The model file and the interpreter that the devices of a task use one after the other."""
+    """The model file and the interpreter that the devices of a task share in turn."""
 
     def __init__(self, work: RoundWork, directory: Path) -> None:
         self._work = work

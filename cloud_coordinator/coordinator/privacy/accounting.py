@@ -166,8 +166,7 @@ def calibrate(segment: Segment, budget: float, delta: float) -> float:
         delta: The delta of the guarantee.
 
     Raises:
-        ConfigError: No noise multiplier meets the budget, because the flag alone costs more, or dp-accounting is not
-            installed.
+        ConfigError: The budget cannot be met because the flag alone costs more, or dp-accounting is not installed.
     """
 
     def cost(multiplier: float) -> float:

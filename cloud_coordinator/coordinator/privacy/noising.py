@@ -59,7 +59,7 @@ class PrivateSums(ExactSums):
         return add_coordinator_noise(total, plan.privacy, self.noise)
 
     def next_clips(self, clips: ClipState, meta: MetaSum, plan: Plan, config: ClipConfig, card: ModelCard) -> ClipState:
-        """Return the clips with the norm that replaces them: they would depend on more than the budget covers."""
+        """Return the clips with the norm that replaces them, because clips would leak more than the budget covers."""
         return replace(clips, norm=next_norm(plan, meta, self._config))
 
 

@@ -33,8 +33,7 @@ class ObjectStore(BlobStore):
     """A `BlobStore` whose objects are also in an object store.
 
     Args:
-        root: The local directory. Objects that are only there, from before the object store was configured, are
-            uploaded first.
+        root: The local directory. Objects that predate the object store are uploaded first.
         url: The URL of the object store.
         options: Keyword arguments for fsspec, such as ``key``, ``secret`` and ``endpoint_url``.
 

@@ -1,4 +1,4 @@
-"""Show a fleet to its operator as a page in the browser: one more client of the control topics.
+"""The web dashboard, which shows a fleet to its operator as a client of the control topics.
 
 ::
 

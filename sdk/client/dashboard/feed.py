@@ -1,4 +1,4 @@
-"""Keep a `View` current: each published status triggers requests for what it does not contain."""
+"""Keep the dashboard's `View` current: each published status triggers requests for the remaining data."""
 
 from __future__ import annotations
 
@@ -34,13 +34,13 @@ _AWAY: Final = 1.0
 
 
 class Feed:
-    """Follows a fleet.
+    """Follows a fleet's status and updates the view.
 
     Args:
-        client: connected for as long as `run` runs. A coordinator that is silent for its timeout is called away.
+        client: stays connected while `run` runs. A coordinator that is silent for its timeout counts as offline.
 
     Attributes:
-        view: the present one; any thread may read it.
+        view: the current view. Any thread may read it.
     """
 
     def __init__(self, client: ControlClient) -> None:
@@ -67,7 +67,7 @@ class Feed:
         return self.view
 
     async def views(self) -> AsyncIterator[View]:
-        """Yield the present view and each later one, without end; a slow reader misses some."""
+        """Yield the current view and each later one, indefinitely. A slow reader skips some."""
         while True:
             changed = self._changed
             yield self.view
@@ -132,7 +132,7 @@ class Feed:
         )
 
     def _merged(self, rows: Sequence[RoundRow], *, latest: int) -> tuple[RoundRow, ...]:
-        """Return the known rounds and these; none above the latest, which a restored backup would leave."""
+        """Merge these rounds into the known ones. Drop any above the latest, which a restore would leave behind."""
         rounds = {row.round: row for row in (*self.view.rounds, *rows) if row.round <= latest}
         return tuple(rounds[number] for number in sorted(rounds)[-_ROUNDS:])
 

@@ -1,4 +1,4 @@
-"""Describe what a fleet is doing, and what delays it."""
+"""Build the dashboard's headline: what the fleet is doing, and what delays it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _STAGE: Final[Mapping[str, int]] = {State.OPENING: 0, State.COLLECTING: 1, State
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Headline:
-    """A description of the present round, or of the pause between two.
+    """A description of the current round, or of the pause between rounds.
 
     Attributes:
         title: The state in a few words.
@@ -50,7 +50,7 @@ def headline(view: View, *, now: int) -> Headline:
     """Return the description of a view.
 
     Args:
-        view: of the fleet.
+        view: the state of the fleet.
         now: unix milliseconds.
     """
     status = view.status

@@ -1,7 +1,7 @@
-"""Join the page into one file that loads nothing, live or with its data inside.
+"""Render the dashboard as one self-contained HTML file, either live or with embedded data.
 
-Devices write what it shows. So its script makes text nodes only, and its policy lets no other script run, also where a
-copy is opened from a disk.
+Its content comes from untrusted devices. So its script creates only text nodes, and its content security policy blocks
+all other scripts, even in a copy opened from disk.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def render(data: str = _NO_DATA) -> str:
     """Return the page.
 
     Args:
-        data: `to_json` of what a saved copy shows; without it the page asks the program that it comes from.
+        data: the `to_json` output to embed in a saved copy. Without it, the page fetches data from its server.
     """
     # A copy must not be able to end the element that holds its data.
     return _empty_page().replace("<!-- data -->", data.replace("<", "\\u003c"))
@@ -71,7 +71,7 @@ def content(view: View, *, now: int) -> Table:
     """Return everything that the page shows, by name.
 
     Args:
-        view: of the fleet.
+        view: the state of the fleet.
         now: unix milliseconds.
     """
     parts = {field.name: getattr(view, field.name) for field in dataclasses.fields(view)}
@@ -99,5 +99,5 @@ def _finite(value: Any) -> Any:
 
 
 def saved_copy(view: View, *, now: int) -> str:
-    """Return the page with the fleet inside, as it is now: one file that opens anywhere."""
+    """Return a snapshot of the dashboard with the fleet's data embedded, as one portable file."""
     return render(to_json(content(view, now=now) | {"saved": now}))

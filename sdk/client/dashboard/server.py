@@ -1,15 +1,15 @@
-"""Serve the page and its data on this machine alone, and send the commands of its buttons.
+"""The dashboard's HTTP server: serves the page and its data on localhost, and forwards its buttons' commands.
 
 Other users of the machine, and any page that the browser has open, can connect to 127.0.0.1 as well. So:
 
-- all but the empty page needs a token, which stands in the address behind the ``#``: browsers send it to nobody;
-- the name that the browser asked for must be this machine's: a stranger's name can be pointed here, and their page
-  could then read the answers;
-- only the commands of the page's buttons pass;
-- the token is never on a command line, which every user can read: the browser is given a private file that redirects.
+- Everything except the empty page needs a token. It is in the URL fragment (``#``), which browsers never send.
+- The requested host name must be this machine's. Otherwise an attacker could point their own name here (DNS rebinding),
+  and their page could read the responses.
+- Only the commands of the page's buttons are allowed.
+- The token is never on a command line, which every user can read. The browser opens a private file that redirects.
 
-The page asks each second for what has changed. A stream would need no questions, but a browser opens six connections to
-one address, and the seventh tab would hang.
+The page polls for changes every second. A stream would avoid polling, but a browser opens only six connections to one
+address, so the seventh tab would hang.
 
     =====  =========  ==========================================================
     GET    /          the page, without data
@@ -82,7 +82,7 @@ class Changes:
         self._number = 0
 
     def since(self, number: int, values: Mapping[str, Any]) -> str:
-        """Store the present values; return those that changed after the answer with this number."""
+        """Store the current values; return those that changed after the answer with this number."""
         with self._lock:
             changed = {name for name, value in values.items() if self._values.get(name, self) != value}
             if changed:
@@ -97,13 +97,13 @@ class Dashboard:
     """Serves the page of a client's fleet. Use as an asynchronous context manager.
 
     Args:
-        client: connected.
-        port: 0 for any that is free.
+        client: a connected client.
+        port: the port to listen on, or 0 for any free one.
         read_only: whether the page has no buttons, and commands are rejected.
-        config: the file that command lines on the page have to name; empty where they need none.
+        config: the configuration file that the commands shown on the page must name, or empty if they need none.
 
     Attributes:
-        feed: what is shown.
+        feed: the source of the displayed data.
     """
 
     def __init__(self, client: ControlClient, *, port: int = 0, read_only: bool = False, config: str = "") -> None:
@@ -158,7 +158,7 @@ class Dashboard:
         await asyncio.to_thread(webbrowser.open, file.as_uri())
 
     async def wait(self) -> None:
-        """Wait until the fleet can no longer be followed, which raises why."""
+        """Wait until the fleet can no longer be followed, and raise the cause."""
         await self._following
 
     # --- Answers ------------------------------------------------------------------------------------------------------

@@ -1,6 +1,6 @@
-"""Find the problems that an operator should solve, each with the command that does it. Pure.
+"""Find the problems that an operator should solve, each with the command that solves it. Pure.
 
-Sentences name what their source names: that a lost device is the one that a round waits for is not known here.
+Each message reports only its own source. For example, a lost device is not linked to the round that waits for it.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _ELSEWHERE: Final = frozenset({"quarantined", "its gateway is offline"})
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Remedy:
-    """A command that solves a problem, or shows more of it.
+    """A command that solves a problem, or shows its details.
 
     Attributes:
         line: The command line.
@@ -51,9 +51,9 @@ class Trouble:
     """A problem that an operator should solve.
 
     Attributes:
-        what: the fact, a sentence.
-        why: what else is known, and what it costs; commands in it stand in backticks.
-        severe: whether a whole site, or all rounds, suffer from it.
+        what: the problem, as one sentence.
+        why: further details and the impact. Commands in it are in backticks.
+        severe: whether it affects a whole site or all rounds.
     """
 
     what: str
@@ -66,7 +66,7 @@ def find_trouble(view: View, *, now: int) -> tuple[Trouble, ...]:
     """Return the problems of a fleet, the worst first.
 
     Args:
-        view: of the fleet.
+        view: the state of the fleet.
         now: unix milliseconds.
     """
     found = [
@@ -123,7 +123,7 @@ def _lost(view: View, now: int) -> Iterator[Trouble]:
 
 
 def _too_small(view: View) -> Iterator[Trouble]:
-    """Return the sites without a counted device, with the quarantined device that would change it."""
+    """Return the sites without a counted device, with the quarantined device that could fix that."""
     reasons = {row.device: row.reason for row in view.quarantined}
     for site in _short_sites(view):
         device = next(iter(site.quarantined), "")
@@ -141,7 +141,7 @@ def _quarantined(view: View) -> Iterator[Trouble]:
 
 
 def _short_sites(view: View) -> tuple[ShortSite, ...]:
-    """Return the sites that are too small, except those that are away, which `_sites` reports."""
+    """Return the sites that are too small, except those that are offline, which `_sites` reports."""
     away = {site.site for site in view.sites if site.state != MemberState.READY}
     return () if view.status is None else tuple(site for site in view.status.below_cohort if site.site not in away)
 
@@ -173,7 +173,7 @@ def _last_round(view: View) -> Iterator[Trouble]:
     remedy = row.remedy or ""
     if row.outcome == Outcome.ABORTED:
         why = _sentence(aborts.explain(row), remedy)
-        # One is soon made up for; two in a row are a fleet that learns nothing.
+        # One aborted round is soon made up for. Two in a row mean that the fleet is not learning.
         severe = [each.outcome for each in view.rounds[-2:]] == [Outcome.ABORTED] * 2
         yield Trouble(what=f"Round {row.round} produced no version.", why=why, severe=severe)
     elif (missing := aborts.absences(row)) and not (len(missing) == 1 and _is_told(view, row)):

@@ -1,4 +1,4 @@
-"""The state of a fleet at one moment, as the page, its saved copy and the terminal show it."""
+"""A snapshot of the fleet's state, as shown by the dashboard, its saved copy and the terminal."""
 
 from __future__ import annotations
 
@@ -26,24 +26,24 @@ class Site(GatewayRow):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class View:
-    """A fleet at one moment.
+    """A snapshot of a fleet.
 
     Attributes:
         fleet: its name.
-        operator: whose identity asks.
-        problem: why the rest is old, and what to do; empty while the coordinator answers.
-        status: as the coordinator published it last, without the history; None before the first.
+        operator: the operator whose identity makes the requests.
+        problem: why the other fields are stale, and what to do. It is empty while the coordinator answers.
+        status: the last published status, without the history, or None before the first.
         rounds: the last finished ones, oldest first (`fleetfed round status`).
-        settings: of the present rounds.
-        privacy: what these rounds promise, and have spent.
-        warnings: of the coordinator, about its configuration and the trust metadata.
-        sites: the gateways, with how many devices each has (`fleetfed fleet list`), quarantined ones apart.
-        devices: those in trouble first; all of a small fleet (`fleetfed fleet devices`).
-        devices_total: how many there are.
+        settings: the settings of the current rounds.
+        privacy: the privacy guarantee of these rounds, and the budget spent.
+        warnings: the coordinator's warnings about its configuration and the trust metadata.
+        sites: the gateways with their device counts (`fleetfed fleet list`). Quarantined devices are separate.
+        devices: the devices, those with problems first. Complete for a small fleet (`fleetfed fleet devices`).
+        devices_total: the total number of devices.
         quarantined: devices that later plans leave out.
-        versions: of the model, latest first (`fleetfed model list`).
-        parameters: of the latest version.
-        releases: latest first, and whether rounds make them (`fleetfed release list`).
+        versions: the model versions, latest first (`fleetfed model list`).
+        parameters: the number of parameters of the latest version.
+        releases: the releases, latest first, and whether they are automatic (`fleetfed release list`).
     """
 
     fleet: str

@@ -1,4 +1,4 @@
-"""Read MNIST and HMP as they are downloaded, and divide them among devices."""
+"""Read MNIST and HMP in their download formats, and partition them among devices."""
 
 from __future__ import annotations
 
@@ -43,8 +43,8 @@ def mnist(path: Path, seed: int, *, devices: int, by: str, examples: int | None 
 
     Args:
         path: see `MNIST`.
-        seed, devices, by: as for `partition`.
-        examples: how many to use, from the first one on; None for all.
+        seed, devices, by: the same as for `partition`.
+        examples: the number of examples to use from the start, or None for all.
 
     Raises:
         ConfigError: the files are missing or corrupt.
@@ -69,7 +69,7 @@ def _images(path: Path, part: str, prefix: str) -> Examples:
 
 
 def hmp(path: Path, seed: int) -> FleetExamples:
-    """Give each volunteer's recordings to one device; a fifth of all recordings, whole ones, are for the test.
+    """Give each volunteer's recordings to one device. A fifth of all recordings is held out, whole, for testing.
 
     Args:
         path: see `HMP`; or an ``.npz`` with the arrays that `datasets.volunteers` takes.

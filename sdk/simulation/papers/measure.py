@@ -1,4 +1,4 @@
-"""Train the rows of a table: federated, and on the same number of examples centrally and on each device alone."""
+"""Run each row of a table: federated training, and the centralized and local-only baselines with equal work."""
 
 from __future__ import annotations
 
@@ -37,10 +37,10 @@ class Measured:
     """The result of one row. Each list has a value for each round that made a version.
 
     Attributes:
-        accuracy: on the test examples. For devices alone there is one value, their mean at the end.
-        examples: trained on in the round, over all epochs and devices.
+        accuracy: test accuracy. The local-only baseline has one value, the devices' final mean.
+        examples: examples trained on in the round, over all epochs and devices.
         bytes_up, bytes_down, fleet_seconds: as in a `Run`; empty where nothing is federated.
-        rounds_of: in how many rounds each device took part.
+        rounds_of: the number of rounds that each device took part in.
     """
 
     accuracy: list[float]
@@ -55,9 +55,9 @@ class Bench:
     """Measures tables on one set of data; a second call reuses the rows and rounds that the first one finished.
 
     Args:
-        data: of devices and test.
-        directory: for finished rows, and the checkpoints of the others.
-        seed: as for `simulate`.
+        data: the devices' examples and the test examples.
+        directory: the directory for finished rows, and for the checkpoints of the others.
+        seed: the random seed, as for `simulate`.
         show: prints a line of progress.
     """
 

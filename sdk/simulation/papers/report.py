@@ -52,7 +52,7 @@ def _cells(table: Table, row: Measured) -> dict[str, str]:
 
 
 def plot(table: Table, rows: Mapping[str, Measured], path: Path) -> None:
-    """Draw the accuracy against the round, and beside it against the fleet's time or else against the traffic."""
+    """Plot accuracy by round, and in a second panel by the fleet's time or else by traffic."""
     figure = Figure(figsize=(10, 4), layout="constrained")
     panels: Any = figure.subplots(1, 2, sharey=True)
     by_round, by_cost = panels

@@ -18,15 +18,15 @@ class Table:
     """One table with its plot.
 
     Attributes:
-        title: says what is compared.
+        title: what is compared.
         model: the name of a built-in model.
         settings: arguments of `simulate` that all rows have.
         rows: further arguments, by the name of the row.
         later: arguments for more rounds, which follow those of each row; None for none.
-        baselines: whether central training and each device alone follow, with the work of the first row.
+        baselines: whether to add the centralized and local-only baselines, with the work of the first row.
         speeds: seconds per batch by class of device; devices get the classes in turn, as their label ``class``.
-        marks: accuracies of which to report the first round.
-        on_request: whether it takes long, and runs only if it is named.
+        marks: accuracies for which to report the first round that reaches them.
+        on_request: whether it is slow, and so runs only if it is named.
     """
 
     title: str
@@ -42,13 +42,13 @@ class Table:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Paper:
-    """The experiments after one paper.
+    """The experiments that reproduce one paper.
 
     Attributes:
-        file: the usual name of its data.
-        download: where to get them.
-        load: reads them from a path, and partitions them by a seed.
-        tables: by name.
+        file: the usual file name of its dataset.
+        download: where to download the dataset.
+        load: reads the dataset from a path, and partitions it with a seed.
+        tables: the tables, by name.
     """
 
     file: str
