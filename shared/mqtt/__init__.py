@@ -1,1 +1,1 @@
-"""The MQTT client. No other package touches its internals."""
+"""The MQTT client library that all roles share. No other package touches its internals."""

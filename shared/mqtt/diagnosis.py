@@ -1,7 +1,7 @@
-"""Diagnose why a client cannot connect to its broker, as far as this machine can tell.
+"""Diagnose why a client cannot connect to its broker, using only what this machine can observe.
 
-A broker that rejects a client's certificate just closes the connection, and libraries then say "Unspecified error".
-What is behind it often lies in the client's own directory: a certificate that has ended, or a clock that is wrong.
+A broker that rejects a client's certificate just closes the connection, and libraries then report "Unspecified error".
+The cause is often on the client's side: an expired certificate, or a wrong clock.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ def find_local_problem(connection: ConnectionConfig, *, now: int) -> str:
     """Return what is wrong with a client's own TLS and password files; empty if nothing is.
 
     Args:
-        connection: names the files.
-        now: by this machine's own clock, in unix milliseconds.
+        connection: the configuration that names the files.
+        now: this machine's time, in unix milliseconds.
     """
     files = connection.tls
     try:
@@ -80,7 +80,7 @@ def _certificates(connection: ConnectionConfig) -> tuple[list[ValidityPeriod], l
 
 
 def diagnose(connection: ConnectionConfig, *, timeout: float = 3.0) -> str:
-    """Say why there is no connection to the broker: what is known locally, else by trying each step alone."""
+    """Explain why there is no connection: from local checks, or else by trying each step separately."""
     known = find_local_problem(connection, now=unix_ms())
     return known or try_each_step(connection, timeout=timeout)
 
@@ -97,7 +97,7 @@ def explain_rejection(connection: ConnectionConfig, code: int, words: str) -> st
 
 
 def not_connected(to: str, cause: str) -> str:
-    """Return the line of a status that says why a program has no connection."""
+    """Return the status line that explains why a process has no connection."""
     return f"not connected to {to}" + (f": {cause}" if cause else "")
 
 
@@ -105,7 +105,7 @@ class ConnectionTrouble:
     """Logs why there is no connection: as a warning when the reason changes, and hourly.
 
     Args:
-        on_change: called when there is another cause, on the thread that found it.
+        on_change: called when the cause changes, on the thread that found it.
 
     Attributes:
         cause: why there is no connection; empty while there is one.
@@ -120,7 +120,7 @@ class ConnectionTrouble:
 
     @property
     def suspects(self) -> bool:
-        """Return whether connections end so often that another program may be behind it."""
+        """Return whether connections end so often that another process may be the cause."""
         return self._short >= _OFTEN
 
     def connected(self) -> None:
@@ -128,12 +128,12 @@ class ConnectionTrouble:
         self.cause = ""
 
     def failed(self, connection: ConnectionConfig, reason: str, *, answered: bool) -> None:
-        """An attempt failed. Reads files, and may try to connect once more: not for an event loop.
+        """Record a failed attempt. This reads files and may try to connect, so do not call it on an event loop.
 
         Args:
-            connection: where and as whom.
-            reason: in the words of the library.
-            answered: whether these are the broker's words, which say more than another attempt.
+            connection: the broker's address and the client's identity.
+            reason: the library's error message.
+            answered: whether the reason came from the broker, which makes another attempt unnecessary.
         """
         known = find_local_problem(connection, now=unix_ms())
         now = time.monotonic()
@@ -148,13 +148,13 @@ class ConnectionTrouble:
         _log.log(level, "%s: cannot connect to %s: %s", connection.client_id, where, self.cause)
 
     def lost(self, connection: ConnectionConfig, *, lasted: float, code: int | None) -> bool:
-        """A connection ended; return whether another program with the same identity certainly ended it.
+        """Record a lost connection. Return whether another process with the same identity certainly ended it.
 
         Args:
-            connection: where and as whom.
-            lasted: seconds.
-            code: the MQTT 5 reason code of the broker's DISCONNECT, or `NOT_AUTHORIZED` where the client may not even
-                say that it is there; an MQTT 3.1.1 broker just closes.
+            connection: the broker's address and the client's identity.
+            lasted: how long the connection lasted, in seconds.
+            code: the MQTT 5 reason code of the broker's DISCONNECT, or `NOT_AUTHORIZED` if the client may not even
+                publish its presence. An MQTT 3.1.1 broker just closes.
         """
         if code == ReasonCode.NOT_AUTHORIZED:
             self._complain(
@@ -181,7 +181,7 @@ class ConnectionTrouble:
         return taken_over
 
     def _complain(self, cause: str) -> None:
-        """Log ``cause`` as an error when it is news, and hourly."""
+        """Log ``cause`` as an error when it changes, and hourly."""
         self._blame(cause)
         now = time.monotonic()
         if self.cause != self._told or now - self._told_at >= _REPEAT:
@@ -195,10 +195,10 @@ class ConnectionTrouble:
 
 
 class CertificateWatch:
-    """Warns once a day of a client's certificates that end soon.
+    """Warns once a day about a client's certificates that expire soon.
 
     Args:
-        connection: names the TLS files.
+        connection: the configuration that names the TLS files.
     """
 
     def __init__(self, connection: ConnectionConfig) -> None:
@@ -207,7 +207,7 @@ class CertificateWatch:
         self._warnings: list[str] = []
 
     def check(self, own: Certificate) -> list[str]:
-        """Return a warning for each certificate that ends soon; they are read and logged once a day.
+        """Return a warning for each certificate that expires soon. They are read and logged once a day.
 
         Args:
             own: the certificate that the client signs with.
@@ -228,7 +228,7 @@ class CertificateWatch:
 
 
 def expiry_warning(what: str, certificate: ValidityPeriod, *, now: int) -> str:
-    """Return a warning 14 days before a certificate ends, or in the last third of a shorter life; else empty."""
+    """Return a warning 14 days before a certificate expires, or in the last third of a shorter lifetime."""
     left = certificate.ends - now
     if left > min(_WARN_BEFORE, (certificate.ends - certificate.begins) // 3):
         return ""

@@ -1,4 +1,4 @@
-"""Fetch one object chunk by chunk from retained topics.
+"""Download one object chunk by chunk from retained MQTT topics.
 
 Decides what to subscribe to, when to subscribe again, and when to ask the site's node to publish a chunk again.
 Devices drive a `Download` from their event loop. Gateways and operators use `fleetfed.shared.mqtt.fetcher`.
@@ -56,8 +56,8 @@ class Download:
         ref: reference from a verified manifest.
         store: receives the chunks.
         link: sends the requests.
-        on_progress: called while the download takes long.
-        window: most chunks subscribed to at a time.
+        on_progress: called during a long download.
+        window: maximum number of chunks subscribed to at a time.
     """
 
     def __init__(
@@ -92,11 +92,12 @@ class Download:
         return None if self.complete else self._deadline
 
     def begin(self, now: int) -> None:
-        """Subscribe to the first window; also after a reconnect, when subscriptions may be gone."""
+        """Subscribe to the first window. Call this again after a reconnect, when subscriptions may be gone."""
         if self._progress is None:
             missing = sum(part_size(self.ref, index) for index in self._missing)
             self._progress = Progress(self.ref.size, done=self.ref.size - missing, now=now)
-        # A broker that kept the session resends unconfirmed chunks automatically. A slow link must not get them twice.
+        # A broker that kept the session resends unacknowledged chunks automatically. A slow link must not get them
+        # twice.
         slow = self._slow or self._probed is not None
         self._last_chunk = now
         self._wait(now)
@@ -147,7 +148,7 @@ class Download:
             self._report(0, now)
 
     def probed(self, sent: int, now: int) -> None:
-        """Take the answer to a probe. On an idle link subscribe again, and ask for the chunks the second time."""
+        """Handle a probe's answer. On an idle link, resubscribe, and the second time also request the chunks."""
         if sent != self._probed:
             return
         idle = now - sent <= self._patience // 2

@@ -22,15 +22,15 @@ QUOTA_CODES: Final = {TOO_LARGE: "packet too large", 0x96: "message rate too hig
 
 
 class SessionLostError(FleetFedError):
-    """The connection ended before the broker confirmed.
+    """The connection ended before the broker's acknowledgment.
 
-    The broker may or may not have the message. Nothing is sent again behind the caller's back: whoever still
-    needs it publishes it again after the next connect, and receivers deduplicate.
+    The broker may or may not have the message. Nothing is resent automatically. A caller that still needs it
+    republishes it after the next connect, and receivers deduplicate.
     """
 
 
 class BrokerRejectedError(FleetFedError):
-    """The broker said no.
+    """The broker rejected a request.
 
     Attributes:
         topic: the topic or filter.
@@ -49,16 +49,16 @@ class BrokerRejectedError(FleetFedError):
 
 
 class PublishRejectedError(BrokerRejectedError):
-    """The broker does not take this message; an MQTT 3.1.1 broker cannot say so and confirms it instead."""
+    """The broker rejected this message. An MQTT 3.1.1 broker cannot report that, and acknowledges it instead."""
 
 
 class MessageTooLargeError(PublishRejectedError):
     """The message was not sent, because it is known to be too large.
 
     Args:
-        topic: of the message.
+        topic: the topic of the message.
         size, largest: bytes of its payload, and of the largest one that is allowed.
-        by: who sets the limit.
+        by: the source of the limit.
     """
 
     def __init__(self, topic: str, size: int, largest: int, by: str) -> None:
@@ -70,4 +70,4 @@ class MessageTooLargeError(PublishRejectedError):
 
 
 class SubscribeRejectedError(BrokerRejectedError):
-    """The broker does not grant this filter; many grant all and deliver nothing, so success proves little."""
+    """The broker rejected this filter. Many grant all filters and deliver nothing, so success proves little."""

@@ -28,15 +28,15 @@ class Subscriber(Protocol):
 
 
 class Fetcher:
-    """Downloads one object at a time. An interrupted download still takes the chunks that are on their way.
+    """Downloads one object at a time. An interrupted download still accepts the chunks in flight.
 
     Args:
         connection: subscribes to chunks. Its owner passes those that arrive to `chunk`.
         topics: the topics of the site that has the objects.
         store: receives the chunks.
-        on_progress: called while a download takes long.
+        on_progress: called during a long download.
         request: asks the site's node to publish chunks again; None for a member that may not ask.
-        window: most chunks that are subscribed to at a time.
+        window: maximum number of chunks subscribed to at a time.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class Fetcher:
         self._changed.set()
 
     def chunk(self, topic: BlobTopic, payload: bytes) -> None:
-        """Take a chunk that arrived.
+        """Handle a chunk that arrived.
 
         Raises:
             RemoteProtocolError: `BODY_MISMATCH`; the chunk stays wanted.

@@ -40,7 +40,7 @@ def check_topic(topic: str) -> None:
     """Reject a topic that nobody can publish on.
 
     Raises:
-        LocalProtocolError: it is empty, contains a wildcard or NUL, or is not text of at most 65,535 bytes.
+        LocalProtocolError: it is empty, contains a wildcard or NUL, or is not a string of at most 65,535 bytes.
     """
     try:
         size = len(topic.encode())

@@ -1,7 +1,7 @@
 """Count the bytes that a client sends and receives.
 
-The kernel counts what it carries for each TCP connection, TLS handshake and records included; reading its counters
-costs nothing until somebody asks. Where they are missing, a connection counts the bytes inside TLS instead.
+The kernel counts what it carries for each TCP connection, TLS handshake and records included. Its counters cost nothing
+until they are read. If they are unavailable, a connection counts the bytes inside TLS instead.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class ByteCount:
 
 
 def kernel_count(sock: socket.socket) -> ByteCount | None:
-    """Return the bytes that ``sock`` carried, without retransmissions; None where the kernel does not say."""
+    """Return the bytes that ``sock`` carried, without retransmissions; None if the kernel has no count."""
     if sys.platform != "linux" or not hasattr(socket, "TCP_INFO"):
         return None
     try:
@@ -49,7 +49,7 @@ def kernel_count(sock: socket.socket) -> ByteCount | None:
         return None
     (received,) = struct.unpack_from("=Q", info, _BYTES_RECEIVED)
     if len(info) >= _WANTED:
-        # What the kernel still holds is on its way: the last packet before a close must count.
+        # Bytes that the kernel still buffers count as sent, so that the last packet before a close is included.
         (waiting,) = struct.unpack_from("=I", info, _NOT_SENT)
         sent, again = struct.unpack_from("=QQ", info, _BYTES_SENT)
         return ByteCount(sent - again + waiting, received)
@@ -71,7 +71,7 @@ class ByteMeter:
             self._open.add(count)
 
     def closing(self, count: Callable[[], ByteCount]) -> None:
-        """Take a connection's final count; call this before its socket is closed."""
+        """Record a connection's final count; call this before its socket is closed."""
         with self._lock:
             self._open.remove(count)
             self._closed += count()

@@ -36,7 +36,7 @@ def tls_context(
     """Return the TLS context for a paho client; None for a connection without TLS.
 
     Args:
-        config: the connection.
+        config: the connection settings.
         on_socket: called with each socket of the context, before its handshake.
 
     Raises:
@@ -97,7 +97,7 @@ def connect(host: str, port: int, *, via: ProxyConfig, timeout: float) -> socket
     """Return a TCP connection to a server, through the proxy if there is one.
 
     Raises:
-        ConfigError: the proxy does not make one.
+        ConfigError: the proxy fails to connect.
         OSError: there is no proxy, and the server cannot be reached.
     """
     proxy = proxy_options(via)

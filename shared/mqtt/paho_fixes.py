@@ -1,9 +1,9 @@
 """Work around four bugs in paho-mqtt 2.2 using only its public API. See `docs/adr/0014` for measurements.
 
-- It takes a legal property of a message for malformed, and needs quadratic time for many properties.
+- It treats a legal message property as malformed, and needs quadratic time for many properties.
 - It leaves the socket of a failed handshake to the garbage collector.
 - It answers a WebSocket ping without the mask of RFC 6455, and may do so in the middle of another frame.
-- It disconnects at a reason code that MQTT 5 does not list for the packet, such as Mosquitto's 0x95 in a PUBACK.
+- It disconnects on a reason code that MQTT 5 does not list for the packet, such as Mosquitto's 0x95 in a PUBACK.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Distinguish a slow link from a lost message, using a request that every MQTT client and broker supports.
 
 A connection delivers its bytes in order, in both directions. So the answer to a request arrives after everything that
-either side had sent before. While bytes are on their way the answer is late, and nothing needs to be sent again. A
-prompt answer shows that the link is idle: what has not arrived by then is lost. Keep-alive ends a dead connection.
+either side had sent before. While bytes are in flight, the answer is late, and nothing needs to be sent again. A prompt
+answer shows that the link is idle: anything that has not arrived by then is lost. Keep-alive ends a dead connection.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ async def wait_while_busy(link: Link, futures: Collection[asyncio.Future[Any]], 
         with contextlib.suppress(SessionLostError):
             await probe(link)
             if time.monotonic() - began > prompt:
-                # A link that is never prompt must not keep the caller forever.
+                # A link that never answers promptly must not block the caller forever.
                 prompt *= 2
                 continue
         return any(each.done() for each in futures)

@@ -26,7 +26,7 @@ class Profile(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Quotas:
-    """What a broker allows one connection. The defaults limit nothing.
+    """A broker's limits for one connection. The defaults are unlimited.
 
     Attributes:
         chunk: bytes of data in a chunk. It leaves room for the frame, and fits a retained message.
@@ -34,7 +34,7 @@ class Quotas:
         retained: bytes of a retained payload.
         publishes: messages per second.
         bandwidth: payload bytes per second.
-        unconfirmed: payload bytes that may wait for the broker's confirmation.
+        unconfirmed: payload bytes that may wait for the broker's acknowledgment.
         retained_per_topic: retained messages per second on one topic.
         subscribes: SUBSCRIBE and UNSUBSCRIBE packets per second.
         connects: connections per second with one client id.

@@ -37,7 +37,7 @@ def spacing(rate: float) -> float:
 
 
 def reconnect_pause(config: ConnectionConfig) -> float:
-    """Return the least seconds between two connections; a broker's rates span the connections of a session."""
+    """Return the minimum seconds between two connections. A broker's rates span the connections of a session."""
     quotas = config.quotas
     return spacing(min(quotas.connects, quotas.subscribes, quotas.publishes))
 
@@ -52,18 +52,18 @@ def retry_pause(code: int, rejections: int) -> float:
 
 
 def remedy(config: ConnectionConfig, code: int) -> str:
-    """Return what to do about a rejection with one of the `QUOTA_CODES`."""
+    """Return the remedy for a rejection with one of the `QUOTA_CODES`."""
     text = f"Raise the broker's limit, or set [broker] profile (currently {config.profile})"
     return f"{text}, or lower chunk_kib (at the coordinator, for model chunks)" if code == TOO_LARGE else text
 
 
 class Pacer:
-    """Delays the packets of one client, so that they stay within the quotas. Packets of a kind leave in order.
+    """Delays the packets of one client, so that they stay within the quotas. Each kind is sent in order.
 
     Without a profile nothing waits, and no call yields to the event loop.
 
     Args:
-        config: names the profile.
+        config: the configuration that names the profile.
         lost: ends all waiting when it is done, since the connection is gone.
     """
 
@@ -78,7 +78,7 @@ class Pacer:
 
     @contextlib.asynccontextmanager
     async def publishing(self, topic: str, size: int, *, retain: bool = False) -> AsyncIterator[None]:
-        """Wait until a payload of ``size`` bytes may be sent; publish it and await the confirmation inside.
+        """Wait until a payload of ``size`` bytes may be sent. Publish it and await the acknowledgment inside.
 
         Raises:
             MessageTooLargeError: the profile does not allow it.
@@ -119,10 +119,10 @@ async def _sleep(seconds: float, lost: asyncio.Future[str] | None) -> None:
 
 
 class QuotaRejections:
-    """Counts, logs and retries what the broker rejects one client for a quota.
+    """Counts, logs and retries one client's requests that the broker rejects because of a quota.
 
     Args:
-        config: of the client.
+        config: the client's configuration.
         on_change: called when a rejection is logged.
     """
 
@@ -154,7 +154,7 @@ class QuotaRejections:
         *,
         attempts: float = ATTEMPTS,
     ) -> None:
-        """Make a request, and again after a pause while it is rejected for a quota. ``lost`` ends a pause.
+        """Make a request, and retry after a pause while a quota rejects it. ``lost`` ends a pause.
 
         Raises:
             BrokerRejectedError: the last of the ``attempts`` was rejected, or another attempt cannot succeed.

@@ -19,7 +19,7 @@ def try_each_step(config: ConnectionConfig, *, timeout: float) -> str:
     """Connect without MQTT, on the same path as a client, and return why it fails. Blocks.
 
     Args:
-        config: the connection.
+        config: the connection settings.
         timeout: seconds for each step.
     """
     where, who = f"{config.host}:{config.port}", config.client_id
@@ -50,7 +50,7 @@ def _try_protocol(secure: ssl.SSLSocket, config: ConnectionConfig) -> str:
     """Return what is wrong with the protocol inside TLS; empty if nothing is known.
 
     Raises:
-        OSError: the server rejects the client's certificate, or says nothing.
+        OSError: the server rejects the client's certificate, or does not respond.
     """
     if config.websocket:
         status = _request_upgrade(secure, config)

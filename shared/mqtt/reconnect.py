@@ -25,10 +25,10 @@ _PEACE: Final = 3600.0
 
 
 class Backoff:
-    """Full jitter: uniform between zero and a bound that doubles.
+    """Exponential backoff with full jitter: a uniform delay between zero and a bound that doubles.
 
-    A thousand clients that lose their broker together come back spread out. Two clients that fight over one
-    identity throw each other out ever more slowly, because only a connection that lasted resets the bound.
+    A thousand clients that lose their broker together reconnect spread out over time. Two clients that fight over one
+    identity disconnect each other ever more slowly, because only a connection that lasted resets the bound.
 
     >>> backoff = Backoff(random.Random(1), cap=8.0)
     >>> [bound for _ in range(6) for bound in [backoff.bound] if backoff.delay() <= bound]
@@ -64,7 +64,7 @@ class Backoff:
 
         Args:
             seconds: how long it lasted.
-            taken_over: another program with the same identity ended it, and would be thrown out in its turn.
+            taken_over: whether another process with the same identity ended it. Reconnecting would evict that one.
         """
         if seconds >= _PEACE:
             self._taken_over = 0
@@ -76,16 +76,16 @@ class Backoff:
 
 
 class Addresses:
-    """Goes from node to node, and stays where it works.
+    """Fails over between the nodes of a broker cluster, and stays with one that works.
 
-    The client's id decides where to begin, so that a fleet spreads over the nodes and a member that restarts finds the
-    node that it had. Where one node fails the next is tried at once; a pause comes when all have failed.
+    The client's id decides where to begin, so that a fleet spreads over the nodes and a member that restarts returns to
+    its previous node. If one node fails, the next is tried at once. The client pauses once all have failed.
 
     Args:
-        config: with all the addresses.
+        config: the configuration with all addresses.
 
     Attributes:
-        config: how to connect now: one host, one port.
+        config: the configuration for the current attempt, with one host and one port.
 
     Example::
 
@@ -102,7 +102,7 @@ class Addresses:
         self.config = self._nodes[self._at]
 
     def failed(self) -> bool:
-        """There is no connection at this node; returns whether to try the next one without a pause."""
+        """Record a failed attempt at this node. Return whether to try the next one without a pause."""
         self._at = (self._at + 1) % len(self._nodes)
         self.config = self._nodes[self._at]
         self._failed += 1
@@ -112,7 +112,7 @@ class Addresses:
         return False
 
     def lost(self, seconds: float) -> bool:
-        """A connection ended that lasted ``seconds``; returns whether to try the next node without a pause."""
+        """Record a lost connection that lasted ``seconds``. Return whether to try the next node without a pause."""
         if seconds >= STABLE:
             self._failed = 0
             return False
@@ -123,12 +123,12 @@ _only_v311: set[tuple[str, int]] = set()
 
 
 class VersionChoice:
-    """The version of MQTT to try next at one broker: 5 first, 3.1.1 if the broker does not know it.
+    """The MQTT version to try next at one broker: 5 first, then 3.1.1 if the broker does not support 5.
 
     An explicit rejection (CONNACK 0x84, or 0x01 from an old broker) is remembered for the life of the process. Some old
-    brokers just close the connection instead; since a broker that is going down does that too, the answer is 3.1.1 for
-    the next attempt only. Otherwise one restart at the wrong moment would cost the reason codes of MQTT 5 until the
-    process ends.
+    brokers just close the connection instead. A broker that is shutting down does that too, so 3.1.1 is used for the
+    next attempt only. Otherwise one restart at the wrong moment would cost the reason codes of MQTT 5 until the process
+    ends.
 
     Example::
 
@@ -143,17 +143,17 @@ class VersionChoice:
         self._closed_on_v5 = False
 
     def version5(self) -> bool:
-        """Return whether the next attempt speaks MQTT 5."""
+        """Return whether the next attempt uses MQTT 5."""
         if self._protocol is not Protocol.AUTO:
             return self._protocol is Protocol.V5
         return self._broker not in _only_v311 and not self._closed_on_v5
 
     def reset(self) -> None:
-        """Try MQTT 5 next: the broker accepted the client, or there was no connection to ask on."""
+        """Try MQTT 5 next: the broker accepted the client, or could not be reached."""
         self._closed_on_v5 = False
 
     def rejected(self, code: int) -> bool:
-        """The broker rejected with the MQTT 5 reason ``code``; returns whether to try 3.1.1 at once."""
+        """Record a rejection with the MQTT 5 reason ``code``. Return whether to try 3.1.1 at once."""
         if (
             code == ReasonCode.UNSUPPORTED_PROTOCOL_VERSION
             and self._protocol is Protocol.AUTO
@@ -165,7 +165,7 @@ class VersionChoice:
         return False
 
     def closed(self) -> bool:
-        """The broker closed instead of answering; returns whether to try 3.1.1 at once."""
+        """Record that the broker closed without answering. Return whether to try 3.1.1 at once."""
         if self._protocol is Protocol.AUTO and self.version5():
             self._closed_on_v5 = True
             return True

@@ -2,15 +2,15 @@
 
 Rules:
 
-- `RetainedMessages.put` says what a topic is to hold, with or without a connection. While there is one, whatever the
-  broker is not known to hold is published, in the order in which it was put.
-- A confirmed message counts as held until the broker may have lost it: a connection begins without the session that the
-  broker had kept, or the connection breaks within `UNSAVED` seconds after the confirmation. MQTT 5 section 4.3.2 makes
-  the broker a message's owner with its PUBACK, but Mosquitto writes to its disk now and then: one that is killed comes
-  back as it was some seconds before, with the sessions that it had then.
-- A new process does not know what the broker holds, and says everything once.
-- A message that the broker rejects is tried again every `REJECTED_WAIT` seconds, since its access list may change.
-  One that it rejects for a quota is tried again within seconds.
+- `RetainedMessages.put` sets a topic's retained message, with or without a connection. While connected, every message
+  that the broker is not known to hold is published, in the order of the calls.
+- An acknowledged message counts as held until the broker may have lost it: a connection begins without the session that
+  the broker had kept, or the connection breaks within `UNSAVED` seconds after the acknowledgment. MQTT 5 section 4.3.2
+  makes the broker a message's owner with its PUBACK, but Mosquitto writes to its disk only periodically. After a kill,
+  it restarts with its state and sessions from some seconds earlier.
+- A new process does not know what the broker holds, and publishes everything once.
+- A message that the broker rejects is retried every `REJECTED_WAIT` seconds, since its access list may change. One that
+  exceeds a quota is retried within seconds.
 """
 
 from __future__ import annotations
@@ -42,21 +42,21 @@ Payload = bytes | Callable[[], bytes]
 
 
 class PublishFunction(Protocol):
-    """Publishes one message and returns when the broker has confirmed it."""
+    """Publishes one message and returns when the broker has acknowledged it."""
 
     async def __call__(self, topic: str, payload: bytes, /, *, retain: bool) -> None: ...  # noqa: D102
 
 
 @dataclass(slots=True, eq=False)
 class _Message:
-    """The message that a topic is to hold.
+    """The message that a topic should retain.
 
     Attributes:
         payload: see `Payload`.
-        later: whether everything else goes first.
-        done: called when the broker has confirmed it for the first time.
-        held: when the broker confirmed it; None where it is not known to hold it.
-        retry: the next attempt, after a rejection.
+        later: whether to publish it after all others.
+        done: called when the broker has acknowledged it for the first time.
+        held: when the broker acknowledged it, or None if the broker is not known to hold it.
+        retry: the time of the next attempt, after a rejection.
         rejections: attempts in a row that were rejected for a quota.
         due: earliest time to publish it, after the topic's last message.
     """
@@ -75,8 +75,8 @@ class RetainedMessages:
 
     Args:
         publish: publishes on the current connection.
-        clock: seconds that only go forward.
-        spacing: least seconds between two messages on one topic. A message that waits is replaced by a newer one.
+        clock: returns monotonic time in seconds.
+        spacing: minimum seconds between two messages on one topic. A message that waits is replaced by a newer one.
     """
 
     def __init__(
@@ -99,10 +99,10 @@ class RetainedMessages:
         """Have the broker retain a message, and publish it again if it is the same as before.
 
         Args:
-            topic: where.
-            payload: what.
-            later: let everything else go first, such as what only a new member waits for.
-            done: called when the broker has confirmed it, unless something else was put there meanwhile.
+            topic: the topic to publish on.
+            payload: the message.
+            later: whether to publish it after all others, such as data that only a new member needs.
+            done: called when the broker has acknowledged it, unless it was replaced meanwhile.
         """
         old = self._messages.get(topic)
         self._forget(topic)
@@ -111,30 +111,30 @@ class RetainedMessages:
         self._changed.set()
 
     def doubt(self) -> None:
-        """The broker did not keep the client's session, and may have lost all that it retained."""
+        """Record that the broker did not keep the client's session, and may have lost all retained messages."""
         for message in self._messages.values():
             message.held = None
 
     def connected(self) -> None:
-        """There is a connection: publish whatever the broker is not known to hold."""
+        """Handle a new connection: publish everything that the broker is not known to hold."""
         if self._closed:
             return
         self._first.clear()
         self._later.clear()
         for topic, message in self._messages.items():
             if message.held is None:
-                # After a loss the few small messages are worth more than the many large ones between them.
+                # After a loss, the few small messages take priority over the many large ones between them.
                 last = message.later or callable(message.payload)
                 (self._later if last else self._first)[topic] = None
         self._online = True
         self._changed.set()
 
     def lost(self, *, will: str | None = None) -> None:
-        """The connection is gone.
+        """Handle a lost connection.
 
         Args:
-            will: a topic on which the broker may have spoken in the client's place; whoever put something there says
-                what is true now, after the next connect.
+            will: a topic on which the broker may have published the client's will. Its owner must put the current state
+                there after the next connect.
         """
         self._online = False
         now = self._clock()
@@ -146,7 +146,7 @@ class RetainedMessages:
 
     @property
     def is_publishing(self) -> bool:
-        """Whether the broker has yet to confirm or reject a message."""
+        """Whether the broker has yet to acknowledge or reject a message."""
         return bool(self._first or self._later or self._flying)
 
     async def settled(self) -> None:
@@ -156,7 +156,7 @@ class RetainedMessages:
             await self._changed.wait()
 
     def close(self) -> None:
-        """Publish nothing more."""
+        """Stop publishing."""
         self._closed, self._online = True, False
 
     async def run(self) -> None:
@@ -206,7 +206,7 @@ class RetainedMessages:
         try:
             await self._publish(topic, payload, retain=True)
         except SessionLostError:
-            # The next connection begins with what is not held.
+            # The next connection first publishes what the broker does not hold.
             return
         except PublishRejectedError as error:
             if self._messages.get(topic) is message:
@@ -218,7 +218,7 @@ class RetainedMessages:
     def _rejected(self, topic: str, message: _Message, error: PublishRejectedError) -> None:
         wait = REJECTED_WAIT
         if error.code in QUOTA_CODES:
-            # The session has named the quota.
+            # The session has already logged the quota.
             message.rejections += 1
             wait = retry_pause(error.code, message.rejections)
         elif topic not in self._rejections:
@@ -244,7 +244,7 @@ class RetainedMessages:
             _log.info("the broker now accepts %s", topic)
         if empty:
             self._cleared.append((topic, message))
-        # A cleared topic is nothing to keep up, once the broker cannot forget that it was cleared.
+        # A cleared topic needs no more tracking once the broker cannot lose the clearing.
         while self._cleared and (self._cleared[0][1].held or 0) < message.held - UNSAVED:
             self._drop(*self._cleared.popleft())
         # Once: the same message is published again after a connection is lost.

@@ -1,4 +1,4 @@
-"""Name an operator's connection slots: further TLS certificates, ``alice@1`` to ``alice@16``, for the same key.
+"""Name an operator's connection slots: extra TLS certificates, ``alice@1`` to ``alice@16``, for the same key.
 
 The fleet's brokers allow one connection per certificate name, so that nobody can take over another member's session.
 An operator runs several processes at once, and each connects with the certificate of a free slot.

@@ -46,7 +46,7 @@ def client_context(files: TlsFiles, *, system_ca: bool = False, client_certifica
         client_certificate: whether to present ``files.cert``.
 
     Raises:
-        ConfigError: a file is missing, unreadable, not PEM, or key and certificate do not belong together.
+        ConfigError: a file is missing, unreadable, not PEM, or key and certificate do not match.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -59,13 +59,13 @@ def client_context(files: TlsFiles, *, system_ca: bool = False, client_certifica
     if files.crl is not None:
         _load_revocations(context, files.crl)
     if _clock_is_unset(files.cert):
-        # Else a device without a battery for its clock could never connect, and never learn the time.
+        # Otherwise a device without a battery-backed clock could never connect, and never learn the time.
         context.verify_flags |= _NO_CHECK_TIME
     return context
 
 
 def _clock_is_unset(cert: Path) -> bool:
-    """Return whether this machine's clock is behind the time at which its own certificate was made."""
+    """Return whether this machine's clock is behind the time at which its own certificate was issued."""
     try:
         return any(unix_ms() < each.begins for each in x509.read(cert)[:1])
     except (OSError, ValueError):
@@ -86,10 +86,10 @@ def _load_authorities(context: ssl.SSLContext, ca: Path) -> None:
 
 
 def _load_identity(context: ssl.SSLContext, cert: Path, key: Path) -> None:
-    """Present ``cert`` with ``key``; warns where others than the owner may read the key.
+    """Present ``cert`` with ``key``. Warn if anyone but the owner can read the key.
 
     Raises:
-        ConfigError: a file is missing or unreadable, or they do not belong together.
+        ConfigError: a file is missing or unreadable, or they do not match.
     """
     _readable(cert, "the certificate (cert)")
     _readable(key, "the private key (key)")
@@ -97,7 +97,7 @@ def _load_identity(context: ssl.SSLContext, cert: Path, key: Path) -> None:
     if mode:
         _log.warning("%s: the private key is accessible to other users (mode %03o); run: chmod 600 %s", key, mode, key)
     try:
-        # The empty password turns OpenSSL's question on the terminal into an error.
+        # The empty password turns OpenSSL's terminal prompt into an error.
         context.load_cert_chain(cert, key, password=lambda: b"")
     except ssl.SSLError as error:
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""Connect a paho client, and move its bytes on asyncio's event loop."""
+"""Connect a paho client's socket, and run its reads and writes on asyncio's event loop."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ class Transport:
     """The socket of one paho client, from `open` to `close`.
 
     Args:
-        config: the broker's address, the network between, and the credentials.
-        version5: whether to speak MQTT 5, or else 3.1.1.
-        meter: counts the bytes, those of a failed handshake too.
+        config: the broker's address, the network settings, and the credentials.
+        version5: whether to use MQTT 5, or else 3.1.1.
+        meter: counts the bytes, including those of a failed handshake.
         on_end: called with a reason if the connection ends without paho's ``on_disconnect``.
         clean: whether to discard the session that the broker has kept.
 
     Attributes:
-        client: the paho client. It only queues packets, and does not confirm messages automatically.
+        client: the paho client. It only queues packets, and does not acknowledge messages automatically.
         sent_at, received_at: the loop's time of the last write and read.
         paused: whether reading is paused.
         writing: whether paho is writing at this moment.
@@ -53,7 +53,7 @@ class Transport:
         self.client.connect_timeout = config.connect_timeout
         # paho's window cannot follow the broker's Receive Maximum, so `BrokerConnection` keeps the window.
         self.client.max_inflight_messages = 0
-        # With this callback even CONNECT is only queued, so an attempt that was given up never takes over the session.
+        # With this callback even CONNECT is only queued, so an attempt that was abandoned never takes over the session.
         self.client.on_socket_register_write = lambda *_: self._write_soon()
         self.sent_at = self.received_at = 0.0
         self.paused = self.writing = False
@@ -71,13 +71,13 @@ class Transport:
         self._estimate = ByteCount()
 
     async def open(self) -> None:
-        """Connect through proxy, TLS and WebSocket, and send CONNECT. Call `close` afterward, also if this fails.
+        """Connect through proxy, TLS and WebSocket, and send CONNECT. Call `close` afterward, even if this fails.
 
         Raises:
             OSError, ValueError: a step failed.
             ConfigError: a TLS file or password file is missing or invalid.
         """
-        # Not the loop's executor: a program that ends would wait for a broker that does not answer.
+        # Not the loop's executor, because an exiting process would wait for an unresponsive broker.
         threading.Thread(target=self._connect, name="mqtt-connect", daemon=True).start()
         await asyncio.wrap_future(self._connected)
         self._watched = self._socket
@@ -85,7 +85,7 @@ class Transport:
         self._write()
 
     def _connect(self) -> None:
-        """Do what blocks. This runs in a thread, which has the client to itself meanwhile."""
+        """Run the blocking part of the connect, in a thread that has exclusive use of the client."""
         if not self._connected.set_running_or_notify_cancel():
             return
         config, client = self._config, self.client
@@ -166,7 +166,7 @@ class Transport:
             self._loop.remove_reader(self._watched)
 
     def resume_reading(self) -> None:
-        """Read again."""
+        """Resume reading."""
         self.paused = False
         self.received_at = self._loop.time()
         if self._watched is not None and self.client.socket() is not None:
@@ -179,7 +179,7 @@ class Transport:
         try:
             paho_fixes.read(self.client)
         except Exception as error:  # noqa: BLE001
-            # paho's parser raises whatever a broken packet causes.
+            # paho's parser may raise any exception for a malformed packet.
             self._on_end(f"the broker sent an invalid packet: {error!r}")
         self.count(received=2)
         self.received_at = self._loop.time()

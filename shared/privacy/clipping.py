@@ -1,10 +1,10 @@
-"""One device's contribution under differential privacy: integers with an exactly bounded L2 norm.
+"""Clip and round one device's update for differential privacy, to integers with an exactly bounded L2 norm.
 
-The noise is measured against the norm of what is *sent*: integers, on the plan's grid. Rounding stochastically
-makes vectors longer, by chance without a bound that helps; so the device scales to a smaller norm first, rounds, checks
-the integers' norm in integer arithmetic and rounds again until it holds (Kairouz et al. 2021, "The Distributed Discrete
-Gaussian Mechanism", section 4.1). How much smaller follows from the number of coordinates alone: the rounded vector
-keeps the bound with probability 1 - exp(-1/2) or more, and nearly always once a level is small against a coordinate.
+The noise is calibrated to the norm of what is *sent*: integers on the plan's grid. Stochastic rounding can lengthen a
+vector, with no useful worst-case bound. So the device first scales to a smaller norm. It then rounds, checks the norm
+in integer arithmetic, and rounds again until the bound holds (Kairouz et al. 2021, "The Distributed Discrete Gaussian
+Mechanism", section 4.1). The smaller norm depends only on the number of coordinates. The rounded vector meets the bound
+with probability at least 1 - exp(-1/2), and nearly always if a level is small relative to a coordinate.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ _RETRIES: Final = 64
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Clipped:
-    """One device's integers.
+    """One device's clipped and rounded update.
 
     Attributes:
         values: int16, shape (dimension,), within ``±grid.limit`` and the norm's bound.
-        beyond: whether the delta was longer than the bound and was scaled down.
+        beyond: whether the delta exceeded the bound and was scaled down.
     """
 
     values: NDArray[np.int16]
@@ -39,7 +39,7 @@ class Clipped:
 
 
 def rounded_norm(norm: float, dimension: int) -> float:
-    """Return the bound that a rounded vector keeps with probability 1 - exp(-1/2) if it was within ``norm`` before.
+    """Return the bound that a rounded vector meets with probability 1 - exp(-1/2) if it was within ``norm`` before.
 
     Kairouz et al. 2021, theorem 1, with ``beta = exp(-1/2)``; all in levels.
     """
@@ -48,7 +48,7 @@ def rounded_norm(norm: float, dimension: int) -> float:
 
 
 def unrounded_norm(clip: float, dimension: int) -> float:
-    """Return the longest norm that still may be rounded within ``clip``: the inverse of `rounded_norm`.
+    """Return the largest norm that can still be rounded within ``clip``: the inverse of `rounded_norm`.
 
     Raises:
         ValueError: the levels are too coarse for this many coordinates.
@@ -70,12 +70,12 @@ def clip_and_round(delta: Floats, grid: Grid, *, clip: float, rng: np.random.Gen
         delta: float32 or float64, shape (dimension,). Not changed.
         grid: the plan's grid.
         clip: L2 bound of the result, in levels.
-        rng: source of the rounding; the guarantee does not depend on it.
+        rng: randomness for the rounding. The guarantee does not depend on it.
 
     Raises:
         NonFiniteDeltaError: NaN or infinity in the delta.
         ValueError: wrong shape, or a clip that rounding alone would exceed.
-        LocalProtocolError: the bound cannot be kept, which arithmetic rules out.
+        LocalProtocolError: the bound cannot be met, which is mathematically impossible.
     """
     if delta.shape != (grid.dimension,) or delta.dtype.kind != "f":
         raise ValueError(
@@ -96,8 +96,8 @@ def clip_and_round(delta: Floats, grid: Grid, *, clip: float, rng: np.random.Gen
     for _ in range(_RETRIES):
         if _round(delta, grid, scale, values, rng) <= most:
             return Clipped(values=values, beyond=norm > allowed)
-    # Toward zero no vector grows. Not unbiased, and one in 10**14 devices. Not in an assertion: `python -O` removes
-    # those with all that they call.
+    # Rounding toward zero never increases the norm. It is biased, but only one device in 10**14 gets here. This is not
+    # an assertion, because `python -O` would remove the call.
     if _round(delta, grid, scale, values, None) > most:
         raise LocalProtocolError(f"a delta scaled to {allowed:g} still exceeds the clip of {clip:g} levels")
     return Clipped(values=values, beyond=norm > allowed)

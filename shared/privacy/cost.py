@@ -1,8 +1,8 @@
 """A lower bound on the privacy cost of a plan's noise, to detect a claimed epsilon that is too small.
 
-The coordinator's accountant (dp-accounting, with SciPy) works out the epsilon that a plan promises. Devices and
-gateways have neither, and no reason to believe a coordinator that noise is to protect them from; so they check the
-promise with what Python has. `docs/concepts/privacy.md` ("Accounting") has the arguments.
+The coordinator's accountant (dp-accounting, with SciPy) computes the epsilon that a plan promises. Devices and gateways
+have neither library, and cannot trust the coordinator that the noise protects them from. So they check the claim in
+pure Python. `docs/concepts/privacy.md` ("Accounting") has the arguments.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Parameters(Protocol):
 
 
 def continuous(sigma: float) -> float:
-    """Return the variance of the continuous Gaussian that is worth a discrete one of parameter ``sigma``."""
+    """Return the variance of the continuous Gaussian equivalent to a discrete one of parameter ``sigma``."""
     # Below that there is no such Gaussian, and the plan is rejected anyway (`mechanism.LEAST_SIGMA`).
     return max(sigma * sigma - _ROUNDING * _ROUNDING, 1e-9)
 
@@ -68,25 +68,25 @@ def column_square(band: int, slack: float = 0.0) -> float:
     """Squared norm of a column: what one participation adds to the squared sensitivity, for a clip of 1.
 
     Args:
-        band: of the matrix.
+        band: the bandwidth of the matrix.
         slack: what rounding adds to the norm of every element but the first.
     """
     return 1.0 + math.fsum((c + slack) ** 2 for c in coefficients(band)[1:])
 
 
 def noise_granularity(sigma: float) -> int:
-    """Return in how many parts of a level correlated noise of ``sigma`` levels comes: a power of two."""
+    """Return into how many parts correlated noise of ``sigma`` levels divides a level: a power of two."""
     return 1 << max(0, min(_FINEST, _WIDTH - math.ceil(math.log2(sigma))))
 
 
 def gaussian_precision(given: Parameters, dimension: int) -> float:
-    """Squared sensitivity over variance of all that is Gaussian in one participation; 0 for none."""
+    """Squared sensitivity over variance of all Gaussian noise in one participation; 0 for none."""
     if given.mechanism is Mechanism.SKELLAM:
         return 0.0
     sigma = given.noise_multiplier * given.clip
     if given.mechanism is Mechanism.MATRIX:
-        # What is taken back is rounded to the grid of the noise: in two fleets that differ by a device, by at most one
-        # step more or less in each coordinate.
+        # The canceled noise is rounded to the noise's grid. Between two fleets that differ by a device, that changes
+        # each coordinate by at most one step.
         fine = noise_granularity(sigma)
         slack = math.sqrt(dimension) / (fine * given.clip)
         return (given.clip * fine) ** 2 * column_square(given.band, slack) / continuous(sigma * fine)
@@ -102,12 +102,12 @@ def skellam_bounds(l2: float, dimension: int, variance: float) -> tuple[tuple[fl
     Theorem 3.5, for integer vectors.
 
     Args:
-        l2: sensitivity, in levels.
-        dimension: coordinates.
-        variance: of the noise that is certain, in squared levels.
+        l2: the L2 sensitivity, in levels.
+        dimension: the number of coordinates.
+        variance: the variance of the guaranteed noise, in squared levels.
 
     Returns:
-        Twice ``(rho, xi)``: the divergence of the whole order ``a`` is at most ``rho * a + xi``.
+        Two pairs ``(rho, xi)``. The divergence of integer order ``a`` is at most ``rho * a + xi``.
     """
     l1 = min(math.sqrt(dimension) * l2, l2 * l2)
     rho, square = l2 * l2 / (2 * variance), variance * variance
@@ -128,7 +128,7 @@ def participation_cost(privacy: Privacy, dimension: int) -> Cost:
     """Return the cost of one participation.
 
     Args:
-        privacy: of the plan.
+        privacy: the plan's DP parameters.
         dimension: coordinates of a contribution.
     """
     if privacy.mechanism is not Mechanism.SKELLAM:
@@ -140,12 +140,12 @@ def participation_cost(privacy: Privacy, dimension: int) -> Cost:
 
 
 def add_costs(*costs: Cost) -> Cost:
-    """Return the cost of all of these."""
+    """Return the composed cost of all of these."""
     return tuple(math.fsum(each) for each in zip(*(cost for cost in costs if cost), strict=True))
 
 
 def is_within_budget(cost: Cost, epsilon: float, delta: float) -> bool:
-    """Return whether a cost is within a budget, as far as the theorems tell."""
+    """Return whether a cost is within a budget, according to the known bounds."""
     if not cost:
         return True
     epsilon = epsilon * (1 + _SLACK) + 1e-6
@@ -156,14 +156,14 @@ def is_within_budget(cost: Cost, epsilon: float, delta: float) -> bool:
 
 
 def check_promise(privacy: Privacy, dimension: int) -> None:
-    """Reject a plan whose noise does not earn the epsilon that it promises.
+    """Reject a plan whose noise is too small for the epsilon that it claims.
 
     Args:
-        privacy: of the plan.
+        privacy: the plan's DP parameters.
         dimension: coordinates of a contribution.
 
     Raises:
-        ValueError: the promise is better than any theorem that this program knows.
+        ValueError: none of the implemented bounds supports the claim.
     """
     cost = tuple(privacy.max_participations * each for each in participation_cost(privacy, dimension))
     if not is_within_budget(cost, privacy.epsilon, privacy.delta):
@@ -180,7 +180,7 @@ def gaussian_delta(ratio: float, epsilon: float) -> float:
 
 
 def _log_tail(x: float) -> float:
-    """Logarithm of the chance that a standard Gaussian exceeds ``x``."""
+    """Logarithm of the probability that a standard Gaussian exceeds ``x``."""
     if x < _FAR:
         return math.log(math.erfc(x / math.sqrt(2)) / 2)
     square = x * x
@@ -188,7 +188,7 @@ def _log_tail(x: float) -> float:
 
 
 def _renyi(rho: float, xi: float, delta: float) -> float:
-    """Return the least epsilon of a divergence of ``rho * a + xi`` (Canonne et al. 2020, proposition 12)."""
+    """Return the smallest epsilon of a divergence of ``rho * a + xi`` (Canonne et al. 2020, proposition 12)."""
     if not delta:
         return math.inf
     found = math.inf

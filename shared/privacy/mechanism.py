@@ -1,4 +1,4 @@
-"""The noise that each party adds, derived from the signed plan alone.
+"""The DP mechanisms: the noise that each party adds, derived only from the signed plan.
 
 ===============  ======================  ==========================  ======================================
 mechanism        a device                a leaf gateway, per sum     the coordinator, to the sum of all
@@ -9,9 +9,9 @@ matrix           -                       -                           Gaussian, c
 skellam          a share, Skellam        -                           -
 ===============  ======================  ==========================  ======================================
 
-All of it is in levels, integers, drawn from a key (`noise`). Devices take a fresh key for their one update of a
-round, which they store before it leaves. Gateways and the coordinator derive theirs from a stored secret of the round
-and from the sum itself (`key_for`).
+All noise is integer, in levels, and drawn from a key (`noise`). A device uses a fresh key for its one update per round,
+and stores the update before sending it. Gateways and the coordinator derive their keys from a stored round secret and
+from the sum itself (`key_for`).
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ LEAST_SIGMA: Final = 4.0
 
 
 def flag_sigma(privacy: Privacy) -> float:
-    """Deviation of the noise on the sum of what devices say of their clips: +-1, so twice that on a count."""
+    """Deviation of the noise on the sum of the devices' clip flags. Flags are +-1, so it is twice that on a count."""
     return 2 * privacy.flag_noise
 
 
 def device_sigma(privacy: Privacy) -> tuple[float, float]:
-    """Deviations of a device's share of the noise, on values and on what it says of its clip; zeros for none."""
+    """Deviations of a device's share of the noise, on its values and on its clip flag; zeros for none."""
     if privacy.mechanism is not Mechanism.SKELLAM:
         return 0.0, 0.0
     share = 1 / math.sqrt(privacy.honest)
@@ -52,14 +52,14 @@ def device_sigma(privacy: Privacy) -> tuple[float, float]:
 
 
 def gateway_sigma(privacy: Privacy) -> tuple[float, float]:
-    """Deviations of what a leaf gateway adds to each sum that it reveals; zeros for none."""
+    """Deviations of the noise that a leaf gateway adds to each sum that it reveals; zeros for none."""
     if privacy.mechanism is not Mechanism.SECURE_CENTRAL:
         return 0.0, 0.0
     return privacy.noise_multiplier * privacy.clip, flag_sigma(privacy)
 
 
 def coordinator_sigma(privacy: Privacy) -> tuple[float, float]:
-    """Deviations of what the coordinator adds to the sum of all; zeros where devices add everything.
+    """Deviations of the noise that the coordinator adds to the total; zeros if devices add all of it.
 
     For `Mechanism.MATRIX` it is that of the noise before it is correlated.
     """
@@ -85,10 +85,10 @@ def ring_noise(privacy: Privacy | None) -> RingNoise | None:
 
 
 def check_privacy(plan: Plan) -> None:
-    """Reject a plan whose privacy cannot be what it says.
+    """Reject a plan whose privacy parameters cannot provide the stated guarantee.
 
     Raises:
-        ValueError: which rule it breaks.
+        ValueError: the plan is invalid. The message names the rule that it breaks.
     """
     privacy = plan.privacy
     if privacy is None:
@@ -153,12 +153,13 @@ def check_privacy(plan: Plan) -> None:
 def key_for(secret: bytes, *content: bytes | memoryview) -> bytes:
     """Return the key of the noise on one sum: 32 bytes.
 
-    The same sum always gets the same noise, whatever died, was restored or asked again in between: two copies of it
-    with two noises would average out. Another sum gets unrelated noise: two with one noise would give their difference.
+    The same sum always gets the same noise, even after a crash, a restore or a repeated request. Otherwise two noisy
+    copies could be averaged. A different sum gets independent noise, since two sums with the same noise reveal their
+    difference.
 
     Args:
-        secret: of the round, stored, known to the noise's party alone and destroyed at the round's end.
-        content: what the noise is added to, every byte that matters.
+        secret: the stored round secret. Only the party that adds the noise knows it, until the round ends.
+        content: all relevant bytes of the sum that the noise is added to.
     """
     hashed = hashlib.sha256()
     for part in content:
@@ -167,11 +168,11 @@ def key_for(secret: bytes, *content: bytes | memoryview) -> bytes:
 
 
 def add_gateway_noise(partial: PartialSum, secret: bytes) -> PartialSum:
-    """Return a sum with a leaf gateway's noise in it, masked or not; the same where the mechanism adds none here.
+    """Return a sum, masked or not, with a leaf gateway's noise; unchanged if the mechanism adds none here.
 
     Args:
-        partial: not to be shown to anybody without the noise; its ring says how much.
-        secret: of the round (`key_for`).
+        partial: the sum, which must not be revealed without noise. Its ring specifies the amount.
+        secret: the round's secret (`key_for`).
 
     Raises:
         LocalProtocolError: noise is due and there is no secret.
@@ -183,23 +184,23 @@ def add_gateway_noise(partial: PartialSum, secret: bytes) -> PartialSum:
         raise LocalProtocolError("the sum needs noise, but there is no secret to derive it from")
     key = key_for(secret, partial.count.to_bytes(8, "little"), partial.words.data.cast("B"))
     values = gaussian(ring.layout.dimension, ring.noise.released, key)
-    # As drawn: cut to its lane by itself it would lose the carry into the next one, and what leaves would be a function
-    # of sum and noise, no longer of their sum alone.
+    # Add the noise as drawn. Truncating it to its lane first would lose the carry into the next lane. The output would
+    # then depend on sum and noise separately, not only on their sum.
     words = ring.layout.pack(values, ring.meta.shift(0, gaussian_flag(ring.noise.released_flag, key)), wrap=True)
     words += partial.words
     return PartialSum(ring, words, partial.count)
 
 
 def add_device_noise(values: Values, meta: Words, ring: Ring, privacy: Privacy, key: bytes) -> tuple[Integers, Words]:
-    """Return a contribution with the device's share of the noise in it; the same where it adds none.
+    """Return a contribution with the device's share of the noise added; unchanged if it adds none.
 
     With noise it is packed as it is (``wrap=True``): a value that exceeds its lane costs accuracy, never privacy.
 
     Args:
-        values: clipped and rounded, shape (dimension,).
-        meta: of `MetaLayout.encode_private`.
-        ring: of the plan.
-        privacy: of the plan.
+        values: the clipped and rounded values, shape (dimension,).
+        meta: the result of `MetaLayout.encode_private`.
+        ring: the plan's ring.
+        privacy: the plan's DP parameters.
         key: 32 unpredictable bytes, used once and then forgotten.
     """
     sigma, said = device_sigma(privacy)

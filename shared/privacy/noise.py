@@ -1,11 +1,12 @@
 """Deterministic integer noise: the same key produces the same noise on every machine.
 
-The randomness is ChaCha20 (`secure.prg`); the distributions are exact to 128 bits (`tables`). No floating point decides
-anything, so there are no gaps between representable numbers that could tell a value from its neighbor (Mironov 2012).
+The randomness is ChaCha20 (`secure.prg`); the distributions are exact to 128 bits (`tables`). Sampling uses no floating
+point, so there are no gaps between representable numbers that could distinguish a value from its neighbor (Mironov
+2012).
 
-A discrete Gaussian wider than a table is the sum ``x + k y`` of two narrower ones. With
-``s = 1 / hypot(k / sx, 1 / sy)`` its probabilities are those of the wide one times a factor within
-``1 +- 2 exp(-2 pi**2 s**2)`` (Poisson summation); here ``s`` is at least 3.4, the factor nearer to one than 2**-300.
+A discrete Gaussian wider than a table is the sum ``x + k y`` of two narrower ones. With ``s = 1 / hypot(k / sx, 1 /
+sy)`` its probabilities are those of the wide one times a factor within ``1 +- 2 exp(-2 pi**2 s**2)`` (Poisson
+summation). Here ``s`` is at least 3.4, so the factor is within 2**-300 of one.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ def discrete_gaussian(count: int, sigma: float, key: bytes) -> Integers:
     """Return ``count`` independent discrete Gaussian integers.
 
     Args:
-        count: how many.
+        count: the number of samples.
         sigma: their parameter, 0.05 to 2**40; from 2 on it is their standard deviation to many digits.
         key: 32 bytes, secret, used for nothing else.
 
@@ -62,7 +63,7 @@ def skellam(count: int, sigma: float, key: bytes) -> Integers:
     """Return ``count`` independent Skellam integers of variance ``sigma**2``.
 
     Args:
-        count: how many.
+        count: the number of samples.
         sigma: 0.05 to `MOST_SKELLAM`.
         key: 32 bytes, secret, used for nothing else.
 
@@ -102,15 +103,15 @@ def _add(total: Integers, table: ThresholdTable, key: bytes, factor: int) -> Non
 
 
 def magnitudes(table: ThresholdTable, uniform: NDArray[np.uint64]) -> tuple[Integers, NDArray[np.int64]]:
-    """Count the thresholds whose upper halves each number reaches, and say which numbers that does not decide.
+    """Count the thresholds whose upper halves each number reaches, and report the ties.
 
     Args:
-        table: of the distribution.
+        table: the distribution's table.
         uniform: the upper 64 bits of uniform 128-bit numbers.
 
     Returns:
-        The magnitudes, int64; and the places where a threshold has the same upper half, so that the lower half counts:
-        one in 2**40 or so.
+        The magnitudes as int64, and the positions where a threshold has the same upper half, so that the lower half
+        decides. About one in 2**40 is such a tie.
     """
     high = table.high
     found = table.guide[uniform >> _UNIFORM_SHIFT]
@@ -137,7 +138,7 @@ def _settle(
     key: bytes,
     factor: int,
 ) -> None:
-    """Decide the ties by the lower halves of their numbers, a stream of its own."""
+    """Break the ties with the lower halves of their numbers, which come from a separate stream."""
     low = np.zeros(max(tied) + 1, dtype=np.uint64)
     add_mask(low, derive(key, Label.NOISE, b"low"))
     for i in tied:

@@ -2,8 +2,8 @@
 
 A table holds, for each magnitude ``m``, the threshold ``round(2**128 * P(|X| <= m))``. Sampling is counting the
 thresholds that a uniform 128-bit number reaches (`noise`); the sign is one more fair bit. So a sample's distribution is
-within ``length * 2**-129`` of the exact one in total variation: for a vector of 2**20 coordinates about 2**-95, which
-no delta in use can see. 64 bits would not do: 5e-11 per vector, multiplied by ``1 + exp(epsilon)`` and the number of
+within ``length * 2**-129`` of the exact one in total variation: for a vector of 2**20 coordinates about 2**-95, far
+below any delta in use. 64 bits are not enough: 5e-11 per vector, multiplied by ``1 + exp(epsilon)`` and the number of
 devices, exceeds a delta of 1e-6 within the first round.
 
 Both distributions come from recurrences on scaled integers, which need nothing but Python: a device has no mpmath.
@@ -38,7 +38,7 @@ class ThresholdTable:
 
     Attributes:
         high: upper 64 bits of each threshold in ascending order, uint64, with a last one that is never passed.
-        low: lower 64 bits, uint64, as long.
+        low: lower 64 bits, uint64, of the same length.
         guide: how many thresholds lie wholly below each number of `GUIDE_BITS` bits, int32.
     """
 
@@ -48,11 +48,11 @@ class ThresholdTable:
 
     @property
     def length(self) -> int:
-        """Thresholds."""
+        """The number of thresholds."""
         return len(self.high) - 1
 
     def magnitude(self, uniform: int) -> int:
-        """Return the magnitude that a 128-bit number stands for."""
+        """Return the magnitude that a 128-bit number maps to."""
         high = np.uint64(uniform >> 64)
         first = int(np.searchsorted(self.high[:-1], high, side="left"))
         last = int(np.searchsorted(self.high[:-1], high, side="right"))
@@ -85,7 +85,7 @@ def discrete_gaussian(sigma: float) -> ThresholdTable:
     """Return the table of ``P(k) ~ exp(-k**2 / (2 sigma**2))`` (Canonne, Kamath, Steinke 2020).
 
     Raises:
-        ValueError: sigma is beyond what a table is made for.
+        ValueError: sigma is outside the range that tables support.
     """
     _check(sigma)
     exact = Fraction(sigma) ** 2 * 2
@@ -108,12 +108,12 @@ def skellam(sigma: float) -> ThresholdTable:
     """Return the table of the difference of two Poisson variables of mean ``sigma**2 / 2`` each.
 
     Raises:
-        ValueError: sigma is beyond what a table is made for.
+        ValueError: sigma is outside the range that tables support.
     """
     _check(sigma)
     variance = Fraction(sigma) ** 2
     # P(k) ~ I_k(variance), by Miller's backward recurrence I_{k-1} = I_{k+1} + (2k / variance) I_k, normalized at the
-    # end. It begins far enough out that what it begins with does not matter.
+    # end. It starts far enough out that the initial values do not matter.
     at = int(16 * sigma) + 64
     above, here, weights = 0, 1 << _SCALE, []
     numerator, denominator = variance.numerator, variance.denominator
