@@ -1,4 +1,4 @@
-"""The only place that reads the machine's clocks."""
+"""Clocks and time formatting. No other module reads the system clocks."""
 
 from __future__ import annotations
 
@@ -32,18 +32,18 @@ _of_children = 0.0
 
 
 def add_processor_time(seconds: float) -> None:
-    """Count processor time that a child process has used as that of this program."""
+    """Add a child process's CPU time to this process's total."""
     global _of_children  # noqa: PLW0603
     _of_children += seconds
 
 
 def processor_seconds() -> float:
-    """Return the processor time that this program has used."""
+    """Return the CPU time that this process has used."""
     return time.process_time_ns() / 1e9 + _of_children
 
 
 def processor_ms() -> int:
-    """Return the milliseconds of processor time that this program has used for one member."""
+    """Return the milliseconds of CPU time that this process has used for one member."""
     return int(1000 * processor_seconds()) // SHARING.get()
 
 

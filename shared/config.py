@@ -18,15 +18,15 @@ T = TypeVar("T")
 
 
 def load(cls: type[T], path: Path, *, defaults: Mapping[str, Any] | None = None) -> T:
-    """Read a TOML file as ``cls``; relative paths in it begin at the file's directory.
+    """Read a TOML file as ``cls``; relative paths in it are resolved from the file's directory.
 
     Args:
         cls: a dataclass.
-        path: of the file.
+        path: the file to read.
         defaults: values for settings that ``cls`` requires and the file does not have.
 
     Raises:
-        ConfigError: with the file, the key and what to do.
+        ConfigError: the file is invalid. The message names the file, the key and the fix.
     """
     return build(cls, {**(defaults or {}), **read(path)}, where=str(path), base=path.parent)
 
@@ -56,10 +56,10 @@ def build(cls: type[T], table: dict[str, Any], *, where: str, base: Path = Path(
         cls: a dataclass.
         table: parsed TOML.
         where: the file's name, for messages.
-        base: the directory that relative `Path` values begin at.
+        base: the directory that relative `Path` values are resolved from.
 
     Raises:
-        ConfigError: with the file, the key and what to do.
+        ConfigError: the table is invalid. The message names the file, the key and the fix.
     """
     try:
         return schema.build(cls, table, directory=base)

@@ -12,8 +12,8 @@
     └── StorageError             durable state is missing or corrupt
         └── CorruptStateError        a file's content is wrong; whoever runs the program adds the remedy
 
-One bad message is not an exception path of the program: a receiver catches `RemoteProtocolError`,
-counts its `reason` and continues. Everything else stops the work at hand.
+A bad message never stops a process. A receiver catches `RemoteProtocolError`, counts its `reason` and continues. Every
+other error stops the current work.
 """
 
 from __future__ import annotations
@@ -122,11 +122,11 @@ class RejectReason(StrEnum):
 
 
 class FleetFedError(Exception):
-    """The root of everything raised on purpose."""
+    """The base class of all errors that FleetFed raises deliberately."""
 
 
 class ConfigError(FleetFedError):
-    """A setting or a file that a person wrote is wrong; the message says what to do about it."""
+    """A setting or a file that a person wrote is wrong. The message gives the fix."""
 
 
 class DirectoryInUseError(ConfigError):
@@ -176,11 +176,11 @@ class DataError(ConfigError):
 
 
 class LocalProtocolError(FleetFedError):
-    """We asked for something that the protocol forbids."""
+    """The local code requested something that the protocol forbids."""
 
 
 class IllegalTransitionError(LocalProtocolError):
-    """A state machine met an event that would lead to a state which may not follow its own.
+    """A state machine received an event that would cause an illegal transition.
 
     Attributes:
         machine: name of the machine.
@@ -219,7 +219,7 @@ class RemoteProtocolError(FleetFedError):
 
 
 class NotReadyError(FleetFedError):
-    """A program that runs on demand could not begin its work, for example because no broker answered."""
+    """A process that runs on demand could not begin its work, for example because no broker answered."""
 
 
 class StorageError(FleetFedError):
@@ -227,10 +227,10 @@ class StorageError(FleetFedError):
 
 
 class CorruptStateError(StorageError):
-    """A file's content is wrong, although the disk works. The remedy depends on the program, which adds it.
+    """A file's content is wrong, although the disk works. The remedy depends on the service, which adds it.
 
     Attributes:
-        path: the file; None for the program's database.
+        path: the file; None for the service's database.
     """
 
     def __init__(self, detail: str, path: Path | None = None) -> None:

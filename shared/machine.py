@@ -1,7 +1,7 @@
 """Base class of all state machines: one event handler and a table of allowed transitions.
 
-A machine decides and does nothing else: `Machine.handle` takes an event and the time and returns instructions; the
-role's ``runtime.py`` performs them and feeds what comes of it back as events. No clock, no randomness, no I/O.
+A machine only decides. `Machine.handle` takes an event and the time, and returns instructions. The role's
+``runtime.py`` executes them, and feeds their results back as events. A machine has no clock, randomness or I/O.
 
 >>> class Light(StrEnum):
 ...     OFF = "off"
@@ -61,7 +61,7 @@ class Machine(ABC, Generic[S, E, A]):
     Times are unix milliseconds.
 
     Attributes:
-        NAME: what errors call the machine.
+        NAME: the machine's name in error messages.
         MOVES: for each state the states that may follow it; a state without an entry is final.
     """
 
@@ -94,7 +94,7 @@ class Machine(ABC, Generic[S, E, A]):
         return tuple(self._recent_events)
 
     def handle(self, event: E, now: int) -> list[A]:
-        """Handle one event; return what is to be done, in order. Events are logged at level debug.
+        """Handle one event; return its instructions in order. Events are logged at level debug.
 
         Raises:
             IllegalTransitionError: the event would lead to a state that may not follow the current one.
@@ -109,7 +109,7 @@ class Machine(ABC, Generic[S, E, A]):
 
     @abstractmethod
     def _decide(self, event: E, now: int) -> list[A]:
-        """Change the machine for one event, and return what is to be done, in order."""
+        """Change the machine for one event, and return its instructions in order."""
 
     def next_deadline(self) -> int | None:
         """Return the time of the machine's next timer event, in unix milliseconds; None for never."""

@@ -74,10 +74,10 @@ def build(cls: type[T], table: Any, *, directory: Path | None = None) -> T:
     """Build a dataclass from a table.
 
     Args:
-        cls: its annotations are the schema, `Range` and `Length` its bounds.
+        cls: the dataclass. Its annotations are the schema, with `Range` and `Length` as bounds.
         table: one entry for each field; those with a default may be missing.
-        directory: the directory of the settings file that the table is from: relative paths begin there, and unknown
-            keys are rejected. None for a message, whose sender may be newer and say more.
+        directory: the directory of the settings file that the table is from: relative paths are resolved from there,
+            and unknown keys are rejected. None for a message, whose sender may be newer and send more fields.
 
     Raises:
         SchemaError: a value does not fit.

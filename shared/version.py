@@ -26,5 +26,5 @@ def software_version(role: str) -> str:
 
 
 def other_format(what: str, found: object, expected: int = FORMAT) -> str:
-    """Return the sentence that says that ``what`` has another format than this program uses."""
+    """Return the message that ``what`` has a different format than this version uses."""
     return f"{what} has format {found}, but FleetFed {VERSION} uses format {expected}"

@@ -1,15 +1,15 @@
 """A tier's running sum of updates: accumulate, subtract, merge and report.
 
-Laws, bit for bit and for any contributions that the capacity admits (the tests state them as properties):
+These laws hold bit for bit for any contributions within the capacity. The tests check them as properties:
 
 - order: accumulating in any order gives the same words;
 - tree: merging the reports of any partition of the contributions, at any depth, gives the words of the flat sum;
 - inverse: accumulate followed by subtract of the same contribution changes nothing, nor does merge followed by unmerge;
-- ends: `report` consumes; every later call raises, so one sum cannot be counted twice.
+- finality: `report` consumes the sum. Every later call raises, so one sum cannot be counted twice.
 
-They hold because a word is an integer modulo 2**64 and nothing is ever divided before the end. Memory is the one vector
-of words, whatever the number of contributors, which may be a memory map; and, where values are bytes, one of 16 bits
-that some hundred contributions go through.
+They hold because a word is an integer modulo 2**64 and nothing is ever divided before the end. Memory use does not
+depend on the number of contributors. It is one vector of words, which may be a memory map. Byte-sized values also use a
+16-bit vector that buffers a few hundred contributions.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ _HEADROOM: Final = 8
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RingNoise:
-    """The noise that sums of a round carry when they travel; what the coordinator adds at the end is no part of it.
+    """The noise in a round's sums in transit. It excludes the noise that the coordinator adds at the end.
 
     Attributes:
-        each: standard deviation of what every contribution brings along.
-        released: of what a leaf gateway adds to each sum that it reveals.
-        sums: how many such sums a round has at most.
-        adaptive: whether contributions say if they were beyond the clip.
-        each_flag, released_flag: the same deviations for the sum of what they say.
+        each: standard deviation of the noise in each contribution.
+        released: standard deviation of the noise that a leaf gateway adds to each revealed sum.
+        sums: maximum number of such sums in a round.
+        adaptive: whether contributions report whether they exceeded the clip.
+        each_flag, released_flag: the same deviations for the sum of these flags.
     """
 
     each: float = 0.0
@@ -74,9 +74,9 @@ class Ring:
 
     Attributes:
         layout: lanes and meta words.
-        meta: what the meta words may say.
+        meta: the layout and bounds of the meta words.
         bits: signed bits of one contribution's values.
-        noise: what noise the lanes have to hold beside them; None for a round without differential privacy.
+        noise: the noise that the lanes must also hold, or None without differential privacy.
     """
 
     layout: LaneLayout
@@ -108,7 +108,7 @@ class Ring:
 
     @property
     def capacity(self) -> int:
-        """Most contributions of which no lane can overflow."""
+        """The maximum number of contributions for which no lane can overflow."""
         most = self.layout.lane_max // levels(self.bits)
         if self.noise is None or self.limit(most) <= self.layout.lane_max:
             return most
@@ -131,7 +131,7 @@ class Ring:
         return levels(self.bits) + RingNoise(each=self.noise.each).slack(1)
 
     def limit(self, count: int) -> int:
-        """Largest magnitude that a lane's sum of ``count`` contributions can have when it travels."""
+        """Largest magnitude that a lane's sum of ``count`` contributions can have in transit."""
         return count * levels(self.bits) + (0 if self.noise is None else self.noise.slack(count))
 
 
@@ -160,7 +160,7 @@ class PartialSum:
         return PartialSum(ring, ring.layout.pack(*self.ring.layout.unpack(self.words)), self.count)
 
     def meta(self) -> MetaSum:
-        """Return what the meta words say.
+        """Return the decoded meta words.
 
         Raises:
             RemoteProtocolError: BELOW_MINIMUM or OUT_OF_RANGE.
@@ -173,7 +173,7 @@ class Accumulator:
 
     Args:
         ring: the plan's arithmetic.
-        capacity: most contributions that may ever be in it; the plan's cohort limit.
+        capacity: maximum number of contributions, which is the plan's cohort limit.
         words: uint64, shape (ring.layout.n_words,), zeros or what an earlier run left: used in place (a memory map of a
             large model). A fresh vector by default.
         count: contributions already in ``words``.
@@ -192,7 +192,7 @@ class Accumulator:
         self._words: Words | None = ring.layout.zeros() if words is None else words
         ring.layout.check_words(self._words)
         self._count = count
-        # What is in the sum and not yet in the words, and the largest magnitude that it can have.
+        # The buffered part of the sum that is not yet in the words, and its largest possible magnitude.
         self._narrow: Values | None = None
         self._reach = 0
 
@@ -207,7 +207,7 @@ class Accumulator:
         Args:
             values: signed integers, shape (dimension,).
             meta: uint64, shape (ring.meta.words,).
-            count: contributions in it, as the signed list says.
+            count: contributions in it, according to the signed list.
             checked: whether values and meta are known to be in this ring's range; their shapes are checked anyway.
 
         Raises:
@@ -225,9 +225,9 @@ class Accumulator:
         self._count += count
 
     def subtract(self, values: Values, meta: Words, *, count: int = 1) -> None:
-        """Take out what `accumulate` added: a commit may leave contributors out.
+        """Subtract what `accumulate` added, since a commit may leave contributors out.
 
-        The caller answers for its having been added; the sum itself cannot tell.
+        The caller must ensure that it was added. The sum cannot check that.
 
         Raises:
             RemoteProtocolError: WRONG_SHAPE or OUT_OF_RANGE; the sum is unchanged.
@@ -258,9 +258,9 @@ class Accumulator:
         self._count += other.count
 
     def unmerge(self, other: PartialSum) -> None:
-        """Take out what `merge` added.
+        """Subtract what `merge` added.
 
-        The caller answers for its having been added; the sum itself cannot tell.
+        The caller must ensure that it was added. The sum cannot check that.
 
         Raises:
             RemoteProtocolError: WRONG_SHAPE for another ring; the sum is unchanged.
@@ -274,7 +274,7 @@ class Accumulator:
         self._count -= other.count
 
     def report(self) -> PartialSum:
-        """Hand the sum over; this object rejects everything from now on.
+        """Return the final sum. Every later call on this object raises.
 
         Raises:
             LocalProtocolError: already reported.
@@ -289,11 +289,11 @@ class Accumulator:
         return self._words
 
     def _whole(self) -> Words:
-        """Return the words, with everything in them."""
+        """Return the words, including the buffered part."""
         words = self._open()
         if self._reach:
             assert self._narrow is not None
-            # Wrapped: it is what changed since the last time, which may reach further than any sum.
+            # Wrap, because this is the change since the last time, which may be larger than any sum.
             self.ring.layout.add(words, self._narrow, np.zeros(self.ring.meta.words, dtype=np.uint64), wrap=True)
             self._narrow.fill(0)
             self._reach = 0
@@ -332,7 +332,7 @@ class Accumulator:
 def check_range(values: Values, limit: int, *, secret: bool = False) -> None:
     """Raise RemoteProtocolError (OUT_OF_RANGE) if a value's magnitude exceeds ``limit``.
 
-    The error says how far the values reach, unless they are ``secret``: errors end in logs and messages.
+    The error includes the values' magnitude unless they are ``secret``, since errors reach logs and messages.
     """
     if values.size and (int(values.min()) < -limit or int(values.max()) > limit):
         span = "" if secret else f" ({values.min()} to {values.max()})"
@@ -385,7 +385,7 @@ def decode_words(body: bytes | bytearray | memoryview, ring: Ring, *, count: int
 def encode_masked(partial: PartialSum) -> memoryview:
     """Return a masked partial's words as they travel, little-endian: they are uniform, and nothing compresses them.
 
-    The bytes are the partial's own wherever the processor has the same order: a large sum is not copied.
+    On a little-endian processor the bytes share the partial's memory, so a large sum is not copied.
     """
     return partial.words.astype("<u8", copy=False).data.cast("B")
 
@@ -413,10 +413,10 @@ def decode_masked(body: bytes | bytearray | memoryview, ring: Ring, *, count: in
 
 
 def masked_size(ring: Ring) -> int:
-    """Return the bytes of every masked partial."""
+    """Return the size in bytes of every masked partial."""
     return 8 * ring.layout.n_words
 
 
 def max_words_body(ring: Ring, count: int) -> int:
-    """Return more bytes than any valid partial of ``count`` contributors needs."""
+    """Return an upper bound on the size of a valid partial with ``count`` contributors."""
     return max_body(ring.layout.dimension, ring.limit(count), ring.layout.meta_words)

@@ -61,7 +61,8 @@ class ProfileSum:
 
     Attributes:
         devices: how many there are.
-        means, variances: of each feature over the devices, in the order of `AnalyticsQuery.features`.
+        means, variances: the mean and variance of each feature over the devices, in the order of
+            `AnalyticsQuery.features`.
     """
 
     devices: int
@@ -75,11 +76,11 @@ def analytics_words(analytics: AnalyticsQuery) -> int:
 
 
 def encode_analytics(analytics: AnalyticsQuery, comparison: Comparison | None, profile: Sequence[float]) -> list[int]:
-    """Return one device's words. Numbers beyond what a word holds, about 33 million, are cut to that.
+    """Return one device's words. Numbers beyond what a word holds, about 33 million, are clamped.
 
     Args:
-        analytics: of the plan.
-        comparison: of its two versions; None if the device made none.
+        analytics: the plan's analytics query.
+        comparison: the scores of its two versions, or None if the device made no comparison.
         profile: ``analytics.features`` finite numbers; empty if the device made none.
     """
     words = [0] * _COMPARISON * bool(analytics.compare)
@@ -97,10 +98,10 @@ def encode_analytics(analytics: AnalyticsQuery, comparison: Comparison | None, p
 def decode_analytics(
     analytics: AnalyticsQuery, words: Sequence[int], *, count: int, metric: Metric
 ) -> tuple[Comparison | None, ProfileSum | None]:
-    """Return what the summed words of ``count`` devices say; None for a measurement that no device made.
+    """Decode the summed words of ``count`` devices. A measurement that no device made is None.
 
     Raises:
-        RemoteProtocolError: `OUT_OF_RANGE`: so many devices cannot have sent these words.
+        RemoteProtocolError: `OUT_OF_RANGE`: this many devices cannot have sent these words.
     """
     start = _COMPARISON * bool(analytics.compare)
     return (
@@ -132,7 +133,7 @@ def _decode_profile(words: Sequence[int], count: int, classes: int) -> ProfileSu
         return None
     sums = [word - devices * _ZERO for word in words[1::3]]
     squares = [high * _BASE + low for high, low in zip(words[2::3], words[3::3], strict=True)]
-    # This stays in integers: floats would lose a small variance beside a large mean.
+    # This stays in integers: floats would lose a small variance next to a large mean.
     spreads = [devices * square - total * total for total, square in zip(sums, squares, strict=True)]
     _require(min(spreads) >= 0 and (devices > 1 or not any(spreads)), "the data profile has an impossible variance")
     # Each share may have been rounded up.

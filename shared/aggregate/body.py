@@ -7,7 +7,7 @@
         u64 LE x M     meta words
         packed values
 
-How the values are packed follows from the peak alone:
+The packing depends only on the peak:
 
 - peak 0: nothing at all;
 - peak up to 127: ``m`` values to a byte in base ``2 * peak + 1``, the first of them the lowest digit, each digit
@@ -42,7 +42,7 @@ def encode_body(values: Values, meta: Words | None = None, *, limit: int, level:
     Args:
         values: signed integers, shape (dimension,).
         meta: uint64, shape (M,); nothing by default.
-        limit: largest magnitude that the receiver will take; ``levels(bits)`` for one update, that times the number of
+        limit: largest magnitude that the receiver accepts; ``levels(bits)`` for one update, that times the number of
             contributors for a sum.
         level: as in `compression.compress`.
 
@@ -89,7 +89,7 @@ def decode_body(
 
 
 def max_body(dimension: int, limit: int, meta_words: int = 0) -> int:
-    """Return more bytes than any valid body needs: what a receiver checks an announced size against."""
+    """Return an upper bound on the size of a valid body, against which a receiver checks the announced size."""
     return _PEAK.size + max_compressed(8 * meta_words + packed_size(dimension, limit))
 
 
@@ -131,7 +131,7 @@ def unpack_symbols(packed: Bytes, peak: int, dimension: int) -> Values:
     """Return ``dimension`` values from bytes of length ``packed_size(dimension, peak)``.
 
     Raises:
-        RemoteProtocolError: OUT_OF_RANGE for a byte that is no symbol, MALFORMED for padding that is not zero.
+        RemoteProtocolError: OUT_OF_RANGE for a byte that is not a symbol, MALFORMED for padding that is not zero.
     """
     if packed.size != packed_size(dimension, peak):
         raise RemoteProtocolError(

@@ -36,7 +36,7 @@ Values = NDArray[np.signedinteger[Any]]
 
 
 def levels(bits: int) -> int:
-    """Return the largest magnitude of a signed ``bits``-bit symbol: symmetric, so that minus it is one too.
+    """Return the largest magnitude of a signed ``bits``-bit symbol. The range is symmetric.
 
     Raises:
         ValueError: ``bits`` is not in 2..16.
@@ -54,9 +54,9 @@ def choose_lane_bits(bits: int, cohort_cap: int, guard_bits: int = 1, *, noise: 
 
     Args:
         bits: signed quantization bits, 2..16.
-        cohort_cap: most contributions that will ever be added.
-        guard_bits: bits kept free, so that a wrong sum fails the range check instead of passing for a right one.
-        noise: how far noise may carry a lane beside the contributions (`accumulator.RingNoise.slack`).
+        cohort_cap: maximum number of contributions that will ever be added.
+        guard_bits: bits kept free, so that a wrong sum fails the range check instead of looking valid.
+        noise: how far noise may move a lane beyond the contributions (`accumulator.RingNoise.slack`).
 
     Raises:
         ValueError: an argument is out of range, or no lane of 64 bits is wide enough.
@@ -117,7 +117,7 @@ class LaneLayout:
         return -(1 << (self.lane_bits - 1))
 
     def zeros(self) -> Words:
-        """Return the sum of nothing: uint64 of shape (n_words,)."""
+        """Return an empty sum: uint64 of shape (n_words,)."""
         return np.zeros(self.n_words, dtype=np.uint64)
 
     def pack(self, values: Values, meta: Words, *, wrap: bool = False) -> Words:
@@ -146,8 +146,8 @@ class LaneLayout:
             values: signed integers, shape (dimension,).
             meta: uint64, shape (meta_words,).
             negate: subtract instead.
-            wrap: take values of any size, as the ring takes sums: the words of a sum are the sum of the words for them
-                too. For noise, which must be added as it was drawn.
+            wrap: accept values of any size, and wrap them as the ring wraps sums, so that packing stays additive. This
+                is for noise, which must be added as drawn.
 
         Raises:
             RemoteProtocolError: WRONG_SHAPE, or OUT_OF_RANGE if a value does not fit a lane.

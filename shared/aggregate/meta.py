@@ -1,7 +1,7 @@
-"""Meta words of an update, summed by the same additions: counts, weights, metrics, clip statistics.
+"""The meta words of an update, which are summed with its values: counts, weights, metrics and clip statistics.
 
-Each meta word is one whole uint64 word behind the lanes (`lanes.LaneLayout.meta_words`), a non-negative integer;
-numbers with a fraction are in fixed point. In order:
+Each meta word is one whole uint64 word after the lanes (`lanes.LaneLayout.meta_words`), a non-negative integer; numbers
+with a fraction are in fixed point. In order:
 
 ====================  =========================================================================================
 count                 1
@@ -18,8 +18,9 @@ analytics             the answers to the plan's query, if it has one (`fleetfed.
 ====================  =========================================================================================
 
 One contribution's word is below 2**46, so that the sum over the largest cohort (100,000, below 2**17) stays below
-2**63; a loss or an error beyond it is cut, and an accuracy above 1 rejected. Under differential privacy every number
-that leaves a device would have to be clipped, noised and paid for, so only two words are left (`MetaLayout.private`)::
+2**63; a loss or an error beyond it is clamped, and an accuracy above 1 rejected. Under differential privacy every
+number that leaves a device would have to be clipped, noised and charged to the budget, so only two words are left
+(`MetaLayout.private`)::
 
     count     1: who takes part is public, only what they say is protected
     beyond    +1 if the delta was longer than the clip, -1 if not, 0 where the clip is fixed; noised like the values
@@ -69,7 +70,7 @@ class Contribution:
     Attributes:
         weight: w, at least 1.
         examples: training examples seen, over all epochs.
-        training_loss: mean over them.
+        training_loss: mean loss over these examples.
         holdout_examples: examples held out; 0 for none.
         holdout_score: mean of their metrics; 0 where there are none.
         holdout_loss: mean over them; 0 where there are none.
@@ -107,18 +108,18 @@ class MetaSum:
         count: contributions.
         weight: summed weights.
         examples: training examples seen in all.
-        training_loss: weighted mean of the devices' training losses; None under differential privacy, as all that
-            follows but ``beyond``.
+        training_loss: weighted mean of the devices' training losses; None under differential privacy, like all later
+            fields except ``beyond``.
         holdout_examples: held-out examples in all.
         holdout_score: mean metric over all held-out examples; None if there are none.
         holdout_loss: mean over all held-out examples; None if there are none.
         clipped: per tensor, the fraction of the coordinates of all contributions that were clipped.
         log2_rms: per tensor, mean over the contributions.
         work: geometric mean of ``examples * weight / weight_cap``.
-        beyond: under differential privacy with a clip that adapts: the noised fraction of the contributions that were
-            longer than it, perhaps below 0 or above 1; None elsewhere.
+        beyond: the noisy fraction of contributions that exceeded an adaptive DP clip. It may be below 0 or above 1.
+            None without an adaptive DP clip.
         comparison, profile: answers to the plan's analytics query; None if no device gave one.
-        unconfirmed: the parts that come from so few masked sums that one device may have made them up.
+        unconfirmed: the parts that come from so few masked sums that one device may have forged them.
     """
 
     count: int
@@ -142,8 +143,8 @@ class PrivateMeta:
     """The meta words of a round under differential privacy.
 
     Attributes:
-        adaptive: whether devices say if they were beyond the clip.
-        slack: how far noise may carry the sum of what they say.
+        adaptive: whether devices report whether they exceeded the clip.
+        slack: how far noise may move the sum of these flags.
     """
 
     adaptive: bool = False
@@ -158,8 +159,8 @@ class MetaLayout:
         sizes: coordinates of each tensor.
         weight_cap: largest weight that the plan allows.
         private: the reduced words of a round under differential privacy; None for all of them.
-        metric: of the model.
-        analytics: of the plan; None for none.
+        metric: the model's metric.
+        analytics: the plan's analytics query, or None.
     """
 
     sizes: tuple[int, ...]
@@ -191,8 +192,7 @@ class MetaLayout:
     def encode(self, contribution: Contribution) -> Words:
         """Return one contribution's meta words: uint64 of shape (words,).
 
-        Losses, errors and totals beyond what a word holds are cut to it; a device cannot do better than report the
-        largest.
+        Losses, errors and totals that exceed a word are clamped to its maximum.
 
         Raises:
             ValueError: a number is out of range or NaN, or a tuple has the wrong length.
@@ -229,7 +229,7 @@ class MetaLayout:
         return np.array(words, dtype=np.uint64)
 
     def decode(self, words: Words, *, count: int | None = None) -> MetaSum:
-        """Return what the summed meta words say.
+        """Decode the summed meta words.
 
         Args:
             words: uint64, shape (words,).
@@ -278,8 +278,8 @@ class MetaLayout:
     def level_holdout(self, total: Words, each: Sequence[Words]) -> Words:
         """Return summed words in which no contribution has more held-out examples than the median one.
 
-        How many it has, and how many are right, is a device's own word. So one lie among three devices or more moves
-        an accuracy by its share, and no further.
+        A device reports its own number of examples and correct predictions. With this cap, one false report among three
+        or more devices moves the accuracy by at most its share.
 
         Args:
             total: sum of the words, uint64 of shape (words,).
@@ -306,7 +306,7 @@ class MetaLayout:
         said = word - _MODULUS if word >= _MODULUS // 2 else word
         most = (n if private.adaptive else 0) + private.slack
         if not -most <= said <= most:
-            # The message does not say how far: the value has no noise yet, and errors end in logs and messages.
+            # The message omits the value, because it has no noise yet and errors reach logs and messages.
             raise RemoteProtocolError(
                 RejectReason.OUT_OF_RANGE, f"the count of clipped updates exceeds the limit of ±{most}"
             )
@@ -325,7 +325,7 @@ class MetaLayout:
 
 
 def meta_words(tensors: int, analytics: AnalyticsQuery | None = None) -> int:
-    """Return M for a model of so many tensors, in a plan with this analytics query."""
+    """Return M for a model of this many tensors, in a plan with this analytics query."""
     return _SCALARS + 2 * tensors + (0 if analytics is None else analytics_words(analytics))
 
 

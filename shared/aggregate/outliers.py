@@ -1,4 +1,4 @@
-"""Find the updates of a plain round that lie far from the others of their site. No I/O.
+"""Detect outliers among a site's updates in a plain round. No I/O.
 
 An update is a row of integers on the plan's grid. Everything is computed exactly (products and sums of integers stay
 below 2**53) or elementwise in float64, in blocks of columns. So a matrix on disk needs little memory, and a gateway
@@ -76,7 +76,7 @@ def _gram(matrix: Matrix) -> Floats:
 def _scored(gram: Floats, limit: float) -> dict[int, Outlier]:
     norms = np.sqrt(np.diag(gram))
     safe = np.where(norms > 0, norms, 1.0)
-    # Updates are normalized, so that a long one cannot bend the mean direction, and each is compared with the mean of
+    # Updates are normalized, so that a large one cannot skew the mean direction, and each is compared with the mean of
     # the others.
     cosines = gram / np.outer(safe, safe)
     own = np.diag(cosines)

@@ -1,9 +1,9 @@
 """Project updates onto a public subspace. The projection is linear, so it commutes with sums, masked or not.
 
 A plan may give each large tensor a basis B of random signs, drawn from the plan's seed and new in every round. Written
-as a matrix X, the tensor then travels as ``B^T X``, which is ``rank / rows`` of its values, and the coordinator lifts
-the mean of what traveled to the nearest matrix that has it: ``B (B^T B)^-1 Y``. An update of the form ``B Z`` comes
-back whole, so devices train ``Z`` (`device.subspace`) and nothing of what they learned is thrown away.
+as a matrix X, the tensor then is sent as ``B^T X``, which is ``rank / rows`` of its values, and the coordinator lifts
+the mean of the projections to the nearest matrix with that projection: ``B (B^T B)^-1 Y``. An update of the form ``B
+Z`` is recovered exactly, so devices train ``Z`` (`device.subspace`) and no training is lost.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def check_projection(projection: Projection, sizes: tuple[int, ...]) -> None:
     """Reject a projection that does not fit the model, or whose bases would be larger than it.
 
     Args:
-        projection: the plan's.
+        projection: the plan's projection.
         sizes: values of each tensor of the model.
 
     Raises:
@@ -52,7 +52,7 @@ class Subspace:
     """A projection's bases.
 
     Args:
-        projection: fits ``sizes`` (`check_projection`).
+        projection: a projection that fits ``sizes`` (`check_projection`).
         sizes: values of each tensor.
         by_rows: normalize the rows of the bases instead of their columns: a value then moves about as far as one of
             the numbers that it is made of.
@@ -76,7 +76,7 @@ class Subspace:
         return out
 
     def expand(self, numbers: NDArray[F]) -> NDArray[F]:
-        """``B Z``: the update that ``numbers``, of shape (dimension,), stand for; of their dtype."""
+        """Return ``B Z``, the update that ``numbers`` of shape (dimension,) represent, in their dtype."""
         out = np.empty(self.parameters, dtype=numbers.dtype)
         for basis, whole, small in self._spans(out, numbers):
             if basis is None:
@@ -89,7 +89,7 @@ class Subspace:
     def lift(self, mean: Matrix) -> Matrix:
         """Return the nearest update to the projected one, float64 of shape (parameters,).
 
-        Without BLAS, whose order of additions changes with the number of threads.
+        This avoids BLAS, whose order of additions changes with the number of threads.
 
         Args:
             mean: float64, shape (dimension,).
@@ -101,7 +101,7 @@ class Subspace:
                 continue
             exact = basis.astype(np.float64)
             gram = np.einsum("ij,ik->jk", exact, exact)
-            # In a small basis two columns of signs may be the same: then the shortest solution.
+            # In a small basis two columns of signs may be equal. Use the minimum-norm solution then.
             dual = np.einsum("ij,jk->ik", exact, np.linalg.pinv(gram, hermitian=True))
             np.einsum("ij,jk->ik", dual, small.reshape(exact.shape[1], -1), out=whole.reshape(len(exact), -1))
         return out

@@ -12,8 +12,8 @@ What rounding and clipping lost may be carried to the device's next update (erro
     q = quantize(delta, grid, weight=w, rng=rng, residual=residual)
     # send q.values with q.clipped and q.log2_rms in the meta words; once the update counts: residual += q.lost
 
-What a fleet gets and what the device still carries then always add up to the deltas that count, in whatever order it
-becomes known which do: ``lost`` is the delta less what was sent, whatever the residual was.
+The sent values and the residual then always add up to the counted deltas, in whatever order the results arrive.
+``lost`` is the delta minus what was sent, regardless of the residual.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class NonFiniteDeltaError(LocalProtocolError):
 
 @dataclass(frozen=True, slots=True)
 class Grid:
-    """The integers that a round's plan lets a device say.
+    """The quantization grid: the integers that a round's plan lets a device send.
 
     Attributes:
         sizes: coordinates of each tensor, in the weight table's order.
@@ -79,7 +79,7 @@ class Grid:
 
     @property
     def dimension(self) -> int:
-        """Coordinates in all."""
+        """The total number of coordinates."""
         return sum(self.sizes)
 
     @property
@@ -105,8 +105,8 @@ class Quantized:
         log2_rms: per tensor, log2 of the root mean square of the weighted delta ``delta * w / weight_cap``, which is
             what the clip has to fit; without the residual, whose size follows from the clip itself. At least that of an
             eighth of a level, so that half a fleet whose tensor does not move cannot shrink it for the others.
-        lost: float32, shape (dimension,): the weighted delta less what ``values`` say, which may have had a part of the
-            residual in it; None if no residual was given.
+        lost: float32, shape (dimension,): the weighted delta minus the dequantized ``values``, which may include part
+            of the residual; None if no residual was given.
     """
 
     values: Values
@@ -131,12 +131,13 @@ def quantize(
     From 9 bits on it computes in float64.
 
     Args:
-        delta: float32 or float64, shape (dimension,): trained weights less the round's base. Not changed.
+        delta: float32 or float64, shape (dimension,): trained weights minus the round's base. Not changed.
         grid: the plan's grid.
         weight: w, 1..weight_cap; a device with more examples counts as weight_cap.
         rng: the device's private generator.
-        residual: what the updates that count lost in all, float32 of shape (dimension,); zeros to start error feedback.
-        stochastic: unbiased rounding; False rounds to nearest, which error feedback may be worth trading it for.
+        residual: the total quantization error of the counted updates, float32 of shape (dimension,); zeros to start
+            error feedback.
+        stochastic: whether to round without bias. False rounds to nearest, which may be better with error feedback.
 
     Raises:
         NonFiniteDeltaError: NaN or infinity in the delta or the residual.
@@ -160,7 +161,7 @@ def quantize(
         for at in range(start, stop, _CHUNK):
             to = min(at + _CHUNK, stop)
             x, u = scratch[: to - at], noise[: to - at]
-            # Overflow to infinity is rejected below with a reason; the warning would say less.
+            # Overflow to infinity is rejected below with a reason, which is more useful than the warning.
             with np.errstate(over="ignore", invalid="ignore"):
                 np.multiply(delta[at:to], share * scale, out=x, casting="same_kind")
                 square += float(np.dot(x, x))

@@ -8,8 +8,8 @@ secure round (`RobustRule`). The simulator calls both.
 - The geometric median is the point with the least sum of distances to all inputs. It is found by Weiszfeld's iteration
   (Pillutla et al. 2022, "Robust Aggregation for Federated Learning").
 
-All inputs count alike, because weight must not buy influence. Sums have a fixed order, so the same inputs give the same
-bits. No I/O.
+All inputs count equally, so a claimed weight gives no influence. Sums have a fixed order, so the same inputs give the
+same bits. No I/O.
 """
 
 from __future__ import annotations

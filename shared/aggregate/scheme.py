@@ -17,10 +17,10 @@ class Scheme:
     """The arithmetic of a round.
 
     Attributes:
-        ring: lanes, meta words and limits; its dimension is that of the vectors that travel.
-        grid: the integers that a device may say, for the coordinates that travel.
+        ring: lanes, meta words and limits; its dimension is that of the vectors that are sent.
+        grid: the quantization grid of the coordinates that are sent.
         sizes: values of each tensor of the model.
-        projection: how they travel; None for as they are.
+        projection: the projection of these tensors, or None to send them whole.
     """
 
     ring: Ring
@@ -29,7 +29,7 @@ class Scheme:
     projection: Projection | None = None
 
     def project(self, delta: Floats) -> Floats:
-        """Return the numbers that travel for an update, of shape (grid.dimension,): all of it without a projection."""
+        """Return the numbers to send for an update, of shape (grid.dimension,): all of it without a projection."""
         return delta if self.projection is None else Subspace(self.projection, self.sizes).project(delta)
 
     def lift(self, mean: Matrix) -> Matrix:
@@ -41,7 +41,7 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
     """Return the scheme that a plan fixes for a model.
 
     Args:
-        plan: as signed.
+        plan: the signed plan.
         sizes: coordinates of each tensor of the model.
 
     Raises:
@@ -91,13 +91,13 @@ def _checked_noise(plan: Plan) -> RingNoise | None:
     """Return the noise that lanes need room for.
 
     Raises:
-        ValueError: the plan's privacy cannot be what it says.
+        ValueError: the plan's privacy parameters are invalid.
     """
     if plan.privacy is None:
         return None
     if plan.analytics is not None or plan.evaluation:
         raise ValueError("a differentially private round cannot request measurements, because they carry no noise")
-    # Imported late: a device in rounds without differential privacy carries nothing of this.
+    # Imported late, so that devices in rounds without differential privacy do not load it.
     from fleetfed.shared.privacy.mechanism import check_privacy, ring_noise
 
     check_privacy(plan)

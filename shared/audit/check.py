@@ -30,12 +30,12 @@ def read_logs(
 
     Args:
         path: the current log.
-        identity: of the program that writes it; None leaves the signers unchecked.
+        identity: the identity of the service that writes it. None leaves the signers unchecked.
         since: unix milliseconds before which a break or a missing earlier log is not a problem.
         wanted: whether to return an entry.
 
     Returns:
-        The report of each log. That of a log which the program did not write has no entries.
+        The report of each log. The report has no entries if the service did not write that log.
 
     Raises:
         ConfigError: a log cannot be read.
@@ -94,7 +94,7 @@ def check_anchor(path: Path, report: AuditReport, anchors: Path) -> AuditReport:
 
 
 def _is_certified(head: Head, identity: Identity) -> bool:
-    """Return whether the authority issued a head's key to this program's role, even if it has expired since."""
+    """Return whether the authority issued a head's key to this service's role, even if it has expired since."""
     if head.key == identity.key.public:
         return True
     try:

@@ -5,16 +5,17 @@ its state directory::
 
     {"entry":7,"at":"2026-12-21T09:53:00.123Z","who":"alice","what":"round.start","about":{"rounds":5},"hash":"5f3c…"}
 
-``hash`` is the SHA-256 of the hash before it and of the line up to ``,"hash"``. ``audit.head`` beside the log has the
-number of entries and the last hash, signed with the program's own key, and the certificate of that key.
+``hash`` is the SHA-256 of the hash before it and of the line up to ``,"hash"``. ``audit.head`` next to the log has the
+number of entries and the last hash, signed with the service's own key, and the certificate of that key.
 
-An old head is still validly signed, so a signature does not show that a log was cut. An *anchor* does: a copy of a head
-that is kept outside the directory. A program has its last head in memory, the coordinator also has it in its retained
-status on the broker, and `fleetfed audit --anchors` keeps more. A program that misses entries logs `BROKEN`.
+An old head is still validly signed, so a signature does not show that a log was truncated. An *anchor* does: a copy of
+a head that is kept outside the directory. A service has its last head in memory, the coordinator also has it in its
+retained status on the broker, and `fleetfed audit --anchors` keeps more. A service that finds missing entries logs
+`BROKEN`.
 
-An entry is durable before its deed is confirmed. The head is written after the entry, so whatever follows the signed
-part belongs to a deed that was never confirmed: a crash left it there, and the next `AuditLog.append` removes it. A
-crash just after an entry may also undo its deed, which is logged again when it is repeated.
+An entry is durable before its action is confirmed. The head is written after the entry. So anything after the signed
+part was left by a crash and never confirmed, and the next `AuditLog.append` removes it. A crash just after an entry may
+also undo its action, which is logged again when it is repeated.
 """
 
 from __future__ import annotations
@@ -55,12 +56,12 @@ _END: Final = ',"hash":"{}"}}\n'
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AuditEntry:
-    """One deed.
+    """One logged action.
 
     Attributes:
-        who: an operator, a device, or the user who ran a command on the program's machine.
+        who: an operator, a device, or the user who ran a command on the service's machine.
         what: the command or event, such as ``round.start``.
-        about: its arguments; bytes among them are logged as their number, and long ones are shortened.
+        about: its arguments; bytes among them are logged as their length, and long ones are shortened.
         rejected: why it was rejected; empty if it was done.
         number, at: position in the log, from 1, and unix milliseconds; `AuditLog.append` sets both.
     """
@@ -115,11 +116,11 @@ class Head:
 
 
 class AuditLog:
-    """The log of one program, for writing.
+    """The writer of one service's audit log.
 
     Args:
-        directory: state directory of the program.
-        key: its signing key. A program with a new key begins a new log, and keeps the old one beside it.
+        directory: the service's state directory.
+        key: its signing key. A service with a new key begins a new log, and keeps the old one next to it.
         certificate: the encoded certificate of that key, by which the log is verified once the key is replaced.
 
     Attributes:
@@ -135,16 +136,16 @@ class AuditLog:
     def append(self, *entries: AuditEntry, now: int, anchor: bytes = b"") -> None:
         """Add entries; they are durable when this returns. Without any, only begin, check or repair the log.
 
-        Call it last in the transaction that carries out the deed: the transaction also keeps other processes from
+        Call it last in the transaction that performs the action. The transaction also keeps other processes from
         writing at the same time.
 
         Args:
-            entries: to add.
+            entries: the entries to add.
             now: unix milliseconds.
             anchor: an earlier `anchor` to check the log against, in addition to this object's own.
 
         Raises:
-            StorageError: the log cannot be written, so the deed must not be confirmed.
+            StorageError: the log cannot be written, so the action must not be confirmed.
             RemoteProtocolError: ``anchor`` is not a head that this key signed. Nothing was written.
         """
         if anchor:
@@ -161,7 +162,7 @@ class AuditLog:
                 text += line + _END.format(last).encode()
             with self._path.open("ab") as file:
                 if os.geteuid() == 0:
-                    # A command that root runs must not lock out the service, which has a user of its own.
+                    # A command that root runs must not lock out the service, which runs as its own user.
                     directory = self._path.parent.stat()
                     os.fchown(file.fileno(), directory.st_uid, directory.st_gid)
                 file.truncate(head.size)
@@ -209,7 +210,7 @@ class AuditLog:
             if (problem := missing_entries(self._path, head, earlier)) and not self._was_restored(since=earlier.at):
                 notes.append(self._broken(problem))
         if not notes:
-            # Not the file's bytes: somebody without the key can pad them until no status holds them.
+            # Not the file's bytes: anyone could pad them without the key until they fit into no status.
             self.anchor = self._encode_head(head)
         return head, notes
 
@@ -255,7 +256,7 @@ class AuditLog:
 
 
 async def watch_log(check: Callable[[], Awaitable[None]]) -> None:
-    """Await ``check`` at intervals, so that a log that was cut is noticed even if no entry follows."""
+    """Await ``check`` at intervals, so that a truncated log is detected even if no entry follows."""
     while True:
         try:
             await check()
@@ -286,12 +287,12 @@ def missing_entries(path: Path, head: Head, earlier: Head) -> str:
 
 @dataclass(frozen=True, slots=True)
 class AuditReport:
-    """What a log says, and whether it can be believed.
+    """The entries of a log, and the result of verifying it.
 
     Attributes:
         entries: those that were asked for.
         count: number of all entries.
-        head: the log's; None without a valid one.
+        head: the log's head, or None if it has no valid one.
         problem: the first entry that was changed, removed or cut off, or what is wrong with the head; empty if the
             log is as it was written.
         gaps: numbers of the entries before which others may be missing, because a backup was restored.
@@ -317,8 +318,8 @@ def read_log(
     """Read a log and check every entry; entries after a wrong one are still returned.
 
     Args:
-        path: the log, with its head beside it.
-        key: public key of the program that wrote it; None for the key in the head, which the caller has to compare.
+        path: the log, with its head next to it.
+        key: public key of the service that wrote it; None for the key in the head, which the caller has to compare.
         wanted: whether to return an entry.
 
     Raises:

@@ -161,7 +161,7 @@ class ListContributors(Query[replies.ContributorPage]):
 
 
 class CostGroup(StrEnum):
-    """What one row of costs stands for."""
+    """The grouping of the rows of costs."""
 
     ROUND = "round"
     SITE = "site"

@@ -37,7 +37,7 @@ class CommandError(FleetFedError):
 
 
 class CommandFailedError(FleetFedError):
-    """A command failed; the message says why and what to do."""
+    """A command failed; the message gives the cause and the fix."""
 
 
 class NoAnswerError(FleetFedError):

@@ -36,11 +36,11 @@ def check_finite(values: Array, what: str) -> Array:
     """Check that these are numbers that are finite as float32; return them unchanged.
 
     Args:
-        values: shape (n, ...), one example after the other.
-        what: the values are, and where, for messages.
+        values: shape (n, ...), with examples along the first axis.
+        what: a description of the values and their source, for messages.
 
     Raises:
-        DataError: they are something else, or NaN, infinity or a number that is too large is among them.
+        DataError: they are not numbers, or one of them is NaN, infinite or too large.
     """
     if values.dtype.kind not in "biuf":
         raise DataError(DataProblem.UNREADABLE, f"{what} has dtype {values.dtype}, expected numbers")

@@ -57,5 +57,5 @@ class DataConfig:
 
     @property
     def label_columns(self) -> tuple[str, ...]:
-        """Names of a table's columns that are no inputs but what is to be learned."""
+        """Names of a table's label columns."""
         return (self.label,) if isinstance(self.label, str) else self.label

@@ -1,7 +1,7 @@
 """Load examples from files or a sensor, fit them to the model and split them by content.
 
-`docs/how-to/data.md` says how data must look. Examples stay in the type that they were stored in (one byte per pixel,
-say) and become float32 batch by batch, times `Dataset.scale`; so a device holds its data once, and small::
+`docs/how-to/data.md` describes the data formats. Examples stay in their stored dtype, such as one byte per pixel. They
+become float32 batch by batch, times `Dataset.scale`. So a device holds one compact copy::
 
     dataset = load(DataConfig(path=Path("digits.npz")), card)
     training, holdout = split(dataset, holdout=0.2, seed=7)
@@ -38,10 +38,10 @@ class Dataset:
 
     Args:
         x: numbers of any type, shape (n, ...); for several inputs a dict of such arrays, or a structured array.
-        y: class numbers or other numbers, shape (n, ...); (n, 0) where the examples themselves are learned.
-        scales: for each input, the factor for its values on their way into a model; 0 for integers that stay so.
-        names: of the classes, where they have names.
-        notes: what was left out or looks odd, for people.
+        y: class indices or other numbers, shape (n, ...); (n, 0) if the target is the input.
+        scales: for each input, the factor for its values before they enter a model; 0 for integers that stay integers.
+        names: the class names, if any.
+        notes: notes for the user on skipped or suspicious data.
         columns: names of the table columns that the inputs were read from, in order.
         target_dtype: the dtype in which a model takes ``y``; by default its own.
 
@@ -77,7 +77,7 @@ class Dataset:
 
     @cached_property
     def y(self) -> Array:
-        """All targets: int32 class numbers or float32 numbers, shape (n, ...). It may be a copy."""
+        """All targets: int32 class indices or float32 numbers, shape (n, ...). It may be a copy."""
         return self._targets(slice(None) if self._rows is None else self._rows)
 
     def batch(self, indices: Indices) -> tuple[Array, Array]:
@@ -148,11 +148,12 @@ def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = 
 
     Args:
         config: the source.
-        card: of the model. Without one the data are only read; their labels may be any text or numbers, or be missing.
+        card: the model's card. Without one, the data is only read, and labels may be strings, numbers or missing.
         arrays: examples in memory, as a sensor's function returns them, in place of the source; None for none.
 
     Raises:
-        DataError: the data are missing, corrupt, too large, or do not fit; the message says where and what to do.
+        DataError: the data is missing, corrupt or too large, or does not fit. The message gives the location and the
+            fix.
         ConfigError: a setting is wrong.
     """
     targets = Targets(card)
@@ -205,13 +206,13 @@ def source_stamp(config: DataConfig) -> tuple[object, ...]:
 def split(dataset: Dataset, *, holdout: float, seed: int) -> tuple[Dataset, Dataset]:
     """Split into training and held-out examples by their content, without copying them.
 
-    The seed and its own input values decide the side of each example. So it stays there when others are added, removed
-    or reordered, and when its label is corrected. The held-out share is ``holdout`` on average, not exactly.
+    An example's split depends only on the seed and its input values. So it is stable when others are added, removed or
+    reordered, and when its label is corrected. The held-out share is ``holdout`` on average, not exactly.
 
     Args:
         dataset: at least one example.
-        holdout: part to hold out, 0..0.9.
-        seed: of the split.
+        holdout: the fraction to hold out, 0..0.9.
+        seed: the seed of the split.
 
     Returns:
         Training and held-out data. The former is never empty, the latter only if its share is below half an example or

@@ -1,6 +1,6 @@
 """Read examples and labels from ``.npz``, ``.npy``, IDX and CSV files, within size limits.
 
-What a file is follows from how it begins, not from its name. Nothing is ever unpickled.
+The format is detected from a file's first bytes, not from its name. Nothing is ever unpickled.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class Content(NamedTuple):
     Attributes:
         x: the examples along the first axis, one array for each input of the model. A single one has any name.
         y: their labels, as they were written; None for none.
-        notes: what was left out, for people.
+        notes: notes for the user on skipped data.
         columns: names of the table columns that the examples were read from, in order; empty for arrays.
     """
 
@@ -74,7 +74,7 @@ def count(content: Content, where: str) -> int:
     """Return the number of examples, which each array has.
 
     Raises:
-        DataError: they have different numbers, or are no arrays of examples.
+        DataError: the arrays differ in length, or are not arrays of examples.
     """
     arrays = {**content.x, **({} if content.y is None else {"labels": content.y})}
     if not all(part.ndim for part in arrays.values()):
@@ -92,7 +92,7 @@ def read(config: DataConfig, path: Path, targets: Targets) -> Content:
     """Read the examples of one file, or of a pair of files.
 
     Raises:
-        DataError: it is missing, corrupt, too large, or has no clear meaning.
+        DataError: it is missing, corrupt, too large, or is ambiguous.
     """
     try:
         return _reader(path)(config, path, targets)
@@ -170,7 +170,7 @@ def _reader(path: Path) -> Callable[[DataConfig, Path, Targets], Content]:
     """
     if path.is_dir():
         raise ConfigError(unsupported.explain_directory(path))
-    # Reading a pipe would block the program until another one writes into it.
+    # Reading a pipe would block this process until another one writes into it.
     if path.exists() and not path.is_file():
         raise DataError(DataProblem.MISSING, f"{path} is not a regular file. To use it, {unsupported.USE_FUNCTION}")
     with _unpacked(path) as file:
@@ -223,7 +223,7 @@ def choose_arrays(
         if x is not None:
             found = {"x": x}
         elif targets.card is None and y is not None and len(names) > 2:
-            # Perhaps the inputs of a model that is still to come.
+            # These may be the inputs of a model that is not known yet.
             found = {name: name for name in names if name != y}
         else:
             raise _missing(where, names, config.x, "set x to the name of the input array")
@@ -279,7 +279,7 @@ class _ArrayReader:
                 raise ConfigError(
                     f"{where} contains Python objects, which are never loaded; save numeric arrays instead"
                 )
-            # A header may promise any size.
+            # A header may claim any size.
             size = math.prod(shape) * dtype.itemsize
             self._used += size
             if self._used > self._config.max_mib * MIB:
@@ -355,7 +355,7 @@ class _Rows:
                     "set label to the name of the label column"
                 )
         found = [column for column in labels.values() if column is not None]
-        # What may be the name of a class is read by itself; other labels are numbers like the inputs.
+        # A cell that may be a class name is parsed separately. Other labels are numbers like the inputs.
         self._label = found[0] if len(found) == 1 and targets.of_classes else None
         self._numbers = found if self._label is None and (targets.needed or targets.card is None) else []
         ignored = {table.column(name) for name in config.ignore} | set(found)
@@ -391,12 +391,12 @@ class _Rows:
                         known.clear()
                     known[label] = self._targets.number(label)
                 numbers = list(map(float, cells if table.separator == "," else self._with_points(cells)))
-                # NaN, infinity and what no float32 holds all show in the sum.
+                # NaN, infinity and values too large for float32 all show up in the sum.
                 if not abs(sum(numbers)) <= _LARGEST:
                     raise ValueError
             except ValueError as error:
                 column, reason = self._diagnose(line, label, cells)
-                # Only the end of a row can be missing: what is wrong before it was written so.
+                # Truncation affects only the end of a row. An earlier error was in the original data.
                 if table.is_truncated and column == len(table.names) - 1:
                     table.drop_last_row()
                     break
@@ -441,7 +441,7 @@ class _Rows:
 
 
 def _check_order(names: Sequence[str], where: str) -> None:
-    """Reject numbered columns in a muddled order, such as p0, p1, p10, p11, …, p2: a program sorted them as text."""
+    """Reject numbered columns in a lexicographic order, such as p0, p1, p10, p11, …, p2."""
     numbers: dict[str, list[int]] = {}
     for name in names:
         stem = name.rstrip("0123456789")
@@ -456,11 +456,11 @@ def _check_order(names: Sequence[str], where: str) -> None:
 
 
 def _wrong_number(cell: str, spare: str, *, decimal_commas: bool) -> str:
-    """Return why a cell is no number that can be trained on, and what to do; empty for a good one.
+    """Return why a cell is not a usable number, and what to do; empty for a good one.
 
     Args:
         cell: its text.
-        spare: name of its column, if that may be left out: it is not what the model learns.
+        spare: the name of its column, if that column may be dropped because it is not a label.
         decimal_commas: whether numbers may have these.
     """
     if not cell.strip():

@@ -38,7 +38,7 @@ def draw(fingerprints: Fingerprints, seed: int) -> Fingerprints:
     """Return a uniform random number for each example that depends only on its content and the seed.
 
     An input that occurs very often is a common value, such as a combination of a few switches, and not one example. Its
-    copies beyond `_COPIES` get draws of their own, so that no holdout set takes all of them.
+    copies beyond `_COPIES` get independent draws, so that no holdout set takes all of them.
     """
     drawn = _mix(fingerprints ^ _mix(np.array([seed], dtype=np.uint32)))
     ordered = np.sort(drawn)

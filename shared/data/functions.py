@@ -1,7 +1,7 @@
 """Load examples through custom functions: sensor sources and preprocessing.
 
-A function gives a pair ``(x, y)``, or a dict with the arrays that an ``.npz`` would have; a sensor may also yield such
-batches one after the other, and for a model that learns its own input ``x`` alone is enough.
+A function returns a pair ``(x, y)``, or a dict with the arrays that an ``.npz`` would have. A sensor may also yield a
+sequence of such batches. For an autoencoder, ``x`` alone is enough.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _MOST_EMPTY: Final = 1000
 
 
 def read(config: DataConfig, targets: Targets) -> Content:
-    """Ask the function of the settings for its examples.
+    """Call the configured data function, and return its examples.
 
     Raises:
         DataError: it fails, or gives no examples, or too many.
@@ -43,7 +43,7 @@ def read(config: DataConfig, targets: Targets) -> Content:
 
 
 def process(config: DataConfig, content: Content, targets: Targets) -> Content:
-    """Let the processing function of the settings change what was read.
+    """Apply the configured preprocessing function to the loaded data.
 
     Raises:
         DataError: it fails, or gives no examples.
@@ -74,7 +74,7 @@ def _batches(values: Iterator[Any], config: DataConfig, targets: Targets) -> Ite
         progress.advance()
         examples += more
         size += batch.nbytes
-        # Checked while reading: a sensor's generator may well have no end.
+        # Checked while reading: a sensor's generator may be infinite.
         if size > config.max_mib * MIB or examples > config.max_examples:
             raise size_error(config.function, config, f"the first {examples} examples ({size / MIB:.1f} MiB)")
         yield batch

@@ -38,8 +38,8 @@ class FittedInput(NamedTuple):
 
     Attributes:
         x: in the type that they were stored in, shape (n, ...).
-        scale: factor for them on their way into a model; 0 for integers, which become int32.
-        notes: what looks odd, for people.
+        scale: the factor to apply before they enter a model; 0 for integers, which become int32.
+        notes: notes for the user on suspicious data.
     """
 
     x: Array
@@ -53,11 +53,11 @@ def fit(parts: dict[str, Array], expected: Sequence[Input], *, scale: float, whe
     Args:
         parts: one array for each input, by its name; that of a single one does not matter.
         expected: the model's inputs, in whose order the examples are returned; none while there is no model.
-        scale: what the settings say; 0 chooses.
-        where: the examples come from, for messages.
+        scale: the configured factor, or 0 to choose it automatically.
+        where: the source of the examples, for messages.
 
     Raises:
-        DataError: they are no examples, or not the model's; the message says what to do.
+        DataError: the arrays are not examples, or do not fit the model. The message gives the fix.
     """
     if not expected:
         return {name: _fit(part, None, scale, _place(where, name, parts)) for name, part in parts.items()}
@@ -97,7 +97,7 @@ def _fit(x: Array, expected: Input | None, scale: float, where: str) -> FittedIn
 
 
 def _shaped(x: Array, shape: tuple[int, ...], where: str) -> Array:
-    """Give examples the model's shape, or say why it is not clear how."""
+    """Reshape examples to the model's shape, or explain why that is ambiguous."""
     fitting = reshape_examples(x, shape)
     if fitting is not None:
         return fitting
@@ -115,7 +115,7 @@ def _shaped(x: Array, shape: tuple[int, ...], where: str) -> Array:
 
 
 def _whole(x: Array, expected: Input, where: str) -> Array:
-    """Check the numbers of words or categories; they are indices into a table, so each must be inside it."""
+    """Check token or category ids. They are indices into a table, so each must be in range."""
     low, high = expected.range or _WORDS
     good = passes(x, lambda block: (block >= low) & (block <= high) & (block % 1 == 0))
     if not good.all():
@@ -186,5 +186,5 @@ def _compare_range(signed: Array, expected: Input, where: str) -> tuple[str, ...
         raise DataError(DataProblem.UNFIT, f"{where}: {found}; {remedy}")
     if far:
         return (f"{found}; check the {far} values that are far out of range",)
-    # Only said: a sensor at rest is no mistake.
+    # This is only a note, because a sensor at rest is not an error.
     return (f"{found}; check that the data uses the same unit",) if values.max() < largest / 50 else ()

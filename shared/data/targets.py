@@ -20,11 +20,11 @@ class Targets:
     """Reads the labels of one data set.
 
     Args:
-        card: of the model. While there is none, labels may be classes, their names or other numbers, or be missing.
+        card: the model's card. Without one, labels may be class indices, class names or other numbers, or be missing.
 
     Attributes:
         card: the same.
-        names: of the classes. Without a model they are collected in the order in which they come.
+        names: the class names. Without a model, they are collected in order of appearance.
     """
 
     def __init__(self, card: ModelCard | None = None) -> None:
@@ -94,14 +94,14 @@ class Targets:
         Args:
             y: labels along the first axis; None for none.
             examples: how many there are.
-            where: they come from, for messages.
+            where: the source of the labels, for messages.
 
         Returns:
-            Class numbers or other numbers, shape (examples, *target_shape); shape (examples, 0) for none. Targets with
+            Class indices or other numbers, shape (examples, *target_shape); shape (examples, 0) for none. Targets with
             several values each keep their dtype, since they may be as large as the examples; see `dtype_of`.
 
         Raises:
-            DataError: they are not what the model learns.
+            DataError: the labels do not fit the model's task.
         """
         if y is None or (self.card is not None and not self.needed):
             if y is not None and self.card is not None and y.shape[1:] == self.card.output_shape:
@@ -118,12 +118,12 @@ class Targets:
         return self._as_classes(y, where) if self.of_classes else self._as_numbers(y, where)
 
     def dtype_of(self, y: Array) -> type[np.generic]:
-        """Return the dtype in which a model takes what `fit` returned: int32 for class numbers, else float32."""
+        """Return the dtype in which a model takes what `fit` returned: int32 for class indices, else float32."""
         are_classes = self.of_classes if self.card else y.size and _are_below(y, _MOST_LABELS)
         return np.int32 if are_classes else np.float32
 
     def _as_classes(self, y: Array, where: str) -> Array:
-        """Class numbers of numbers, names of classes, or one column per class with a single 1."""
+        """Convert numbers, class names or one-hot columns to class indices."""
         shape = (self.card.target_shape if self.card else None) or ()
         if y.ndim == len(shape) + 2 and y.shape[-1] == 1:
             y = y[..., 0]
@@ -172,7 +172,7 @@ class Targets:
 
 
 def _packed(numbers: Array) -> Array:
-    """Numbers as int32 where they may be those of classes, else as float32."""
+    """Return numbers as int32 if they may be class indices, else as float32."""
     return numbers.astype(np.int32 if _are_below(numbers, _MOST_LABELS) else np.float32, copy=False)
 
 

@@ -1,7 +1,7 @@
 """Stream CSV files in the common encodings and with the common separators.
 
-What has one meaning is read: a byte order mark, semicolons, blank lines, comments, a header that stands there twice
-because files were joined, a last line that a power cut tore. All else is rejected with file, line, column and remedy::
+Anything unambiguous is accepted: a byte order mark, semicolons, blank lines, comments, a repeated header in joined
+files, or a last line truncated by a power cut. Everything else is rejected with file, line, column and remedy::
 
     with path.open("rb") as file, decoded(file) as text:
         table = TextTable(str(path), text, key="label")
@@ -45,11 +45,11 @@ codecs.register_error("fleetfed-latin1", _as_latin1)
 
 
 def open_text(file: IO[bytes]) -> TextIO:
-    """Return the text of a file that is open at its beginning, in the encoding that its first bytes tell."""
+    """Return the text of a file that is open at its beginning, in the encoding that its first bytes indicate."""
     begin = file.read(4)
     file.seek(0)
     encoding = next((name for mark, name in _ENCODINGS if begin.startswith(mark)), "utf-8")
-    # Without a byte order mark, the zeros beside the first two letters tell UTF-16.
+    # Without a byte order mark, zeros next to the first two letters indicate UTF-16.
     if [byte == 0 for byte in begin] == [False, True, False, True]:
         encoding = "utf-16-le"
     elif [byte == 0 for byte in begin] == [True, False, True, False]:
@@ -58,22 +58,22 @@ def open_text(file: IO[bytes]) -> TextIO:
 
 
 class TextTable:
-    """One table: its column names at once, its rows one by one.
+    """A CSV table whose column names are read at once, and whose rows are streamed.
 
     Args:
         where: name of the file, for messages.
-        text: at its beginning.
-        key: name of a column; it tells a header from a comment.
+        text: the text, positioned at its start.
+        key: name of a column, which distinguishes a header from a comment.
         remedy: what to do where the column has another name.
         needed: whether the table must have the column.
 
     Attributes:
-        names: of the columns, without surrounding blanks.
-        separator: between two cells.
-        notes: what was left out, for people.
+        names: the column names, without surrounding whitespace.
+        separator: the cell separator.
+        notes: notes for the user on skipped data.
 
     Raises:
-        ConfigError: it is no text, or has no such column.
+        ConfigError: it is not text, or has no such column.
     """
 
     def __init__(self, where: str, text: TextIO, *, key: str, remedy: str = "", needed: bool = True) -> None:
@@ -147,7 +147,7 @@ class TextTable:
             yield self._line - lines + 1, cells
 
     def lines(self) -> Iterator[str]:
-        """Yield the text of each row, without an unnamed first column: pandas numbers the rows anew there."""
+        """Yield the text of each row, without an unnamed first column: pandas numbers the rows again there."""
         for line in self._lines:
             if line.strip() and not _is_comment(line):
                 yield (line if self.names[0] else line.partition(self.separator)[2]).strip()
@@ -162,7 +162,7 @@ class TextTable:
         self._note(f"line {self._line} is incomplete and was skipped")
 
     def error(self, line: int, text: str, column: int | None = None) -> ConfigError:
-        """Return an error with its place."""
+        """Return an error with its location."""
         at = "" if column is None else f", column {self.names[column]!r}"
         return ConfigError(f"{self.where}: line {line}{at}: {text}")
 
@@ -199,7 +199,7 @@ class TextTable:
             text = line.strip()
             if text.startswith("PK\x03\x04"):
                 raise ConfigError(f"{self.where} is a workbook or an archive, not a text table; save it as CSV")
-            # What Excel writes, and wants, where the separator is not that of the computer's language.
+            # Excel writes and expects this line if the separator differs from that of the system locale.
             if text[:4].lower() == "sep=" and len(text) == 5:
                 told = text[4]
                 continue

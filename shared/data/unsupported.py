@@ -68,7 +68,7 @@ def explain_file(path: Path, head: bytes) -> str:
     """Return an error message for a file of a known format that is not read; empty for any other file.
 
     Args:
-        path: of the file.
+        path: the file's path.
         head: its first `HEAD_BYTES` bytes, after gzip.
     """
     for signature, name, remedy in _SIGNATURES:

@@ -1,1 +1,1 @@
-"""The .tflite file: weight table, delta patches, interpreter."""
+"""The .tflite model file: model card, weight table, delta patches and interpreter."""

@@ -1,8 +1,8 @@
 """The model card: a few hundred bytes of metadata that are needed to train a model file.
 
-A card travels beside the file. It says nothing about the values of the weights, so one card serves every version of
-a model. Its `layout` ties it to the weight table that updates and patches are made for. Its `graph` ties it to the rest
-of the file, which is a program that every device runs.
+A card is distributed with the file. It does not depend on the values of the weights, so one card serves every version
+of a model. Its `layout` ties it to the weight table that updates and patches are made for. Its `graph` ties it to the
+rest of the file, which is a program that every device runs.
 """
 
 from __future__ import annotations
@@ -120,9 +120,9 @@ def file_fields(data: bytes | bytearray, tensors: tuple[TensorSlot, ...]) -> Fil
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ModelCard:
-    """The facts that a program needs to train a model file.
+    """The metadata that is needed to train a model file.
 
-    The file is a .tflite, or a ``.safetensors`` without signatures, which only a trainer of one's own can train.
+    The file is a .tflite, or a ``.safetensors`` without signatures, which only a custom trainer can train.
 
     Attributes:
         format: version of this card's format.
@@ -133,13 +133,13 @@ class ModelCard:
         task: what the model learns.
         loss: Keras's name of the loss that training lowers, for people.
         output_shape: of one example's output, without the batch.
-        classes: number of classes; 0 where the task knows none.
+        classes: number of classes; 0 if the task has none.
         class_names: one per class, or none at all.
         probabilities: whether ``infer`` returns probabilities (else logits); False where there are no classes.
         batch: number of examples in one training step, fixed in the file.
         tensors: the weight table.
         kinds: how each tensor changes; empty where all are trained.
-        clips: whether its training signatures can shorten gradients (`optimizers`).
+        clips: whether its training signatures can clip gradients (`optimizers`).
         signatures: names of the .tflite's signatures, sorted: `SIGNATURES` and any more, or `INFERENCE` alone; empty
             for a ``.safetensors``.
         layout: `WeightTable.layout_hash` of the tensors.
@@ -172,7 +172,7 @@ class ModelCard:
 
     @property
     def metric(self) -> Metric:
-        """The metric that is measured beside the loss."""
+        """The metric that is measured in addition to the loss."""
         return Metric.for_classes(self.classes)
 
     @property

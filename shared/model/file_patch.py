@@ -1,9 +1,9 @@
 """The file patch: a byte-exact diff between two files of equal length, stored as differences of 32-bit words.
 
-For versions that no round made: a file that an operator publishes, and a rollback. Their weights lie on no grid that
-both sides know, so nothing may be rounded. Two float32 values that are close have bit patterns whose difference as
-integers is small: its upper bytes are mostly zero, and those compress. What did not change costs nothing, wherever it
-is in the file, so this needs no weight table.
+It is for versions that no round made: a file that an operator publishes, and a rollback. Their weights are not on a
+shared grid, so nothing may be rounded. Two float32 values that are close have bit patterns whose difference as integers
+is small: its upper bytes are mostly zero, and those compress. What did not change costs nothing, wherever it is in the
+file, so this needs no weight table.
 
 Layout, all little-endian::
 
@@ -53,7 +53,7 @@ def make_file_patch(base: bytes, target: bytes) -> bytes:
 
 
 def apply_file_patch(base: bytes | bytearray | memoryview, patch: bytes | bytearray | memoryview) -> bytearray:
-    """Return the file that results; ``base`` decides how much is allocated, and nothing that the patch says.
+    """Return the patched file. Only ``base`` determines how much memory is allocated, never the patch.
 
     Args:
         base: the file that the device holds; not changed.

@@ -1,6 +1,6 @@
 """Train, evaluate and infer with a FleetFed .tflite, on whichever TFLite runtime is installed.
 
-`ai_edge_litert` is taken where it is installed, else `tflite_runtime`; neither is imported before the first `Model`.
+`ai_edge_litert` is used if it is installed, else `tflite_runtime`; neither is imported before the first `Model`.
 TensorFlow is never needed.
 
 Example::
@@ -33,11 +33,11 @@ Array = NDArray[Any]
 
 
 class Evaluation(NamedTuple):
-    """Sums over the examples, so that they can be added to others'.
+    """Sums over the examples, which can be added to other evaluations.
 
     Attributes:
-        loss_sum: of each example's loss.
-        score_sum: of each example's metric (see `Metric`): the part that is right, or its mean absolute error.
+        loss_sum: the sum of the examples' losses.
+        score_sum: the sum of the examples' metrics (see `Metric`): the correct fraction, or the mean absolute error.
         examples: number of examples.
     """
 
@@ -52,18 +52,18 @@ class Model:
     The anchor (`Optimizer.proximal` pulls toward it) and the start are the weights in the file, or the last that
     `set_weights` set. Not for use by two threads at once.
 
-    Examples ``x`` are an array of shape (n, *shape) for a model with one input, float32 or int32 as the card says. For
-    several inputs they are a structured array of shape (n,) with a field per input. Targets ``y`` are class numbers
-    [n, *target_shape] for classification, else float32 [n, *target_shape]; those of a reconstruction have the shape
-    (n, 0), as the target is the input.
+    Examples ``x`` are an array of shape (n, *shape) for a model with one input, float32 or int32 as the card specifies.
+    For several inputs they are a structured array of shape (n,) with a field per input. Targets ``y`` are class indices
+    [n, *target_shape] for classification, else float32 [n, *target_shape]; those of a reconstruction have the shape (n,
+    0), as the target is the input.
 
     Attributes:
-        steps: training steps since the last `set_weights`, or what `set_slots` said and those since.
+        steps: training steps since the last `set_weights`, or the count given to `set_slots` plus those since.
 
     Args:
         source: path of the .tflite (mapped, not read), or its bytes.
         card: its card.
-        num_threads: of the runtime; more than one rarely helps models of this size.
+        num_threads: the runtime's thread count. More than one rarely helps models of this size.
         delegate: whether the runtime may use XNNPACK: faster, for some more memory.
 
     Raises:
@@ -101,7 +101,7 @@ class Model:
             y: their targets.
             optimizer: rule and settings; keep to one rule between two `set_weights`, the slots are shared.
             order: indices into ``x`` in the order of training, usually a permutation; may leave some out. The last
-                batch may be short: it is filled up with examples of weight 0, which change nothing.
+                batch may be short: it is padded with examples of weight 0, which change nothing.
 
         Returns:
             Mean loss over ``order``, each example's taken before the step that it was part of. Not finite where
@@ -140,7 +140,7 @@ class Model:
         return Evaluation(loss_sum=loss_sum, score_sum=score_sum, examples=len(x))
 
     def infer(self, x: Array, *, chunk: int = 0) -> Floats:
-        """Return the model's output for every example: probabilities where the card says so.
+        """Return the model's output for every example: probabilities if the card specifies them.
 
         Args:
             x: examples, see `Model`.
@@ -160,16 +160,16 @@ class Model:
         return scores
 
     def gradients(self, x: Array, y: Array, w: Floats, *, optimizer: Optimizer | None = None) -> tuple[float, Floats]:
-        """Loss and gradient of exactly one training batch. The weights stay; anchor and slots start anew from them.
+        """Loss and gradient of exactly one training batch. The weights stay; anchor and slots are reset from them.
 
-        After the first step of plain descent at the rate 1, the optimizer's slots are the gradients: no signature of
-        their own is needed for them.
+        After the first step of plain descent at the rate 1, the optimizer's slots are the gradients, so no separate
+        signature is needed.
 
         Args:
             x: examples [batch], see `Model`.
             y: their targets.
             w: float32 [batch], the examples' weights.
-            optimizer: whose `live_statistics` and `noise` count; its defaults where None.
+            optimizer: supplies `live_statistics` and `noise`, or None for the defaults.
 
         Returns:
             Weighted mean loss, and its gradient as a flat vector: 0 for what no gradient moves.
@@ -190,13 +190,13 @@ class Model:
         return loss, gradient
 
     def get_weights(self) -> Floats:
-        """Return the present weights as a flat float32 vector in table order."""
+        """Return the current weights as a flat float32 vector in table order."""
         flat = np.empty(self._table.parameters, dtype=np.float32)
         self._read("get_weights", {f"w{i:03}": flat[part] for i, part in enumerate(self._table.splits())})
         return flat
 
     def set_weights(self, flat: Floats) -> None:
-        """Start anew from other weights: they become the anchor too, and the optimizer forgets.
+        """Load new weights. They also become the anchor, and the optimizer's state is reset.
 
         Args:
             flat: float32 [parameters] in table order.
@@ -222,7 +222,7 @@ class Model:
         """Restore an optimizer's state. The weights and the anchor do not change.
 
         Args:
-            optimizer: the rule that the state is of.
+            optimizer: the optimizer that the state belongs to.
             flat: what `get_slots` returned.
             steps: how many steps it has seen.
 
@@ -239,10 +239,10 @@ class Model:
         self.steps = steps
 
     def close(self) -> None:
-        """Give the memory back; the model cannot be used afterward.
+        """Free the memory. The model cannot be used afterward.
 
-        Each of training and evaluation keeps working memory of its own once used. A device that is short of memory
-        closes the model between them and opens it again.
+        Training and evaluation each keep their own working memory once used. A device that is short of memory closes
+        the model between them and opens it again.
         """
         self._runners.clear()
         self._interpreter = None
@@ -262,7 +262,7 @@ class Model:
 
     @contextlib.contextmanager
     def _quiet_at_first(self, signature: str) -> Iterator[None]:
-        # The first call allocates, and the delegate introduces itself.
+        # The first call allocates, and the delegate prints its startup message.
         with contextlib.nullcontext() if signature in self._invoked else silent_stderr():
             yield
         self._invoked.add(signature)

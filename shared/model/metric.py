@@ -22,7 +22,7 @@ class Metric(StrEnum):
 
     @classmethod
     def for_classes(cls, classes: int) -> Metric:
-        """Return what is measured of a model with so many classes; 0 where it gives numbers."""
+        """Return the metric of a model with this many classes, or with 0 classes for regression."""
         return cls.ACCURACY if classes else cls.ERROR
 
     @property
@@ -37,7 +37,7 @@ class Score:
 
     Attributes:
         metric: what was measured.
-        value: of it.
+        value: the measured value.
         held_out: measured on the devices' held-out examples, not on the coordinator's validation set.
         confirmed: whether decisions may rest on it; see `UNCONFIRMED`.
     """

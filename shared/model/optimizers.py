@@ -44,12 +44,12 @@ class _Common:
     """Settings that every optimizer has.
 
     Attributes:
-        weight_decay: the part of each weight that a step takes off, in units of the learning rate.
-        clip_norm: the longest gradient of a tensor; longer ones are shortened to it. 0 for none.
+        weight_decay: the fraction of each weight that a step subtracts, in units of the learning rate.
+        clip_norm: the maximum norm of a tensor's gradient. Larger gradients are clipped. 0 for no limit.
         proximal: FedProx's mu: adds ``mu * (w - anchor)`` to the gradient.
         live_statistics: whether batch normalization uses, and learns, the statistics of each batch; else those that
             the weights hold stay as they are.
-        noise: where dropout's noise begins; another number gives other masks.
+        noise: the seed of dropout's noise. Another number gives other masks.
     """
 
     weight_decay: float = 0.0
@@ -104,7 +104,7 @@ def training_signature(optimizer: Optimizer) -> str:
 
 
 def step_constants(optimizer: Optimizer, step: int) -> dict[str, np.float32]:
-    """Return what the file's rule takes in one step.
+    """Return the constants that the file's update rule needs for one step.
 
     Args:
         optimizer: rule and settings.
@@ -126,7 +126,7 @@ def step_constants(optimizer: Optimizer, step: int) -> dict[str, np.float32]:
 
 
 def estimate_statistic(start: Floats, moved: Floats, steps: int) -> Floats:
-    """Return the mean of what a moving statistic saw in so many steps, the last ones counting most.
+    """Return the mean of a moving statistic's inputs over this many steps, weighted toward the last ones.
 
     Args:
         start, moved: its values before and after; of one shape.

@@ -2,7 +2,7 @@
 
 The next global model is *defined* as base plus dequantized patch, ``new = base + q * scale``, computed in float32 as
 two separately rounded operations (numpy has no fused multiply-add), so every platform gets the same bytes and a hash
-proves it. What quantization lost stays with the coordinator and goes into the next patch (server-side error feedback).
+proves it. The quantization error stays with the coordinator and goes into the next patch (server-side error feedback).
 
 Layout, all little-endian::
 
@@ -20,9 +20,9 @@ Layout, all little-endian::
         packed q           as in `aggregate.body`
 
 The table (where the weights sit in the file) is not in the patch: it belongs to the architecture and is signed with the
-model's card. What a patch cannot change is everything else in the file.
+model's card. A patch cannot change anything else in the file.
 
-This is what rounds make. A version that no round made travels as a `file_patch`; `apply_patch` takes both.
+Rounds produce these patches. Any other version is sent as a `file_patch`. `apply_patch` accepts both.
 """
 
 from __future__ import annotations
@@ -67,8 +67,8 @@ class PatchInfo:
         tensors: number of tensors.
         dimension: weights in all.
         size: bytes of the model file.
-        base_sha256: of the file to start from.
-        target_sha256: of the file that results.
+        base_sha256: hash of the base file.
+        target_sha256: hash of the resulting file.
         peak: largest quantized magnitude.
     """
 
@@ -88,8 +88,8 @@ class PatchResult:
     Attributes:
         patch: the bytes to publish.
         file: the new model file; what `apply_patch` gives on every device.
-        residual: float32, shape (dimension,): what quantization lost, to pass to the next call.
-        target_sha256: of ``file``.
+        residual: float32, shape (dimension,): the quantization error, to pass to the next call.
+        target_sha256: hash of ``file``.
     """
 
     patch: bytes
@@ -116,19 +116,19 @@ def make_patch(
     fixes the entropy and so the bytes per weight. The rms, unlike the maximum, is not set by one outlier; what lies
     beyond the clip goes with the residual into the next patch.
 
-    Moving statistics are few and soon frozen, so they get 16 bits, and the largest difference sets their scale.
-    A variance keeps a thousandth of itself, whatever noise and rounding made of its step: it never reaches zero.
+    Moving statistics are few and soon frozen, so they get 16 bits, and the largest difference sets their scale. A
+    variance keeps at least a thousandth of its value despite noise and rounding, so it never reaches zero.
 
     Args:
         base: the model file that devices hold.
-        step: wanted weights less the base's, shape (dimension,), finite; float32 or float64.
+        step: the target weights minus the base's, shape (dimension,), finite; float32 or float64.
         table: where the weights sit in it.
-        residual: of the patch before this one; None starts anew.
+        residual: the residual of the previous patch, or None to start without one.
         bits: 2..8 or 16.
         clip: largest expressible difference in units of the tensor's rms.
         level: as in `compression.compress`.
         kinds: how each tensor changes; empty where all are trained.
-        frozen: whether moving statistics stay as they are, whatever ``step`` and ``residual`` say.
+        frozen: whether moving statistics stay as they are, regardless of ``step`` and ``residual``.
 
     Raises:
         ValueError: wrong shape, bits or clip, or a step that is not finite.

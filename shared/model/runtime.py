@@ -15,7 +15,7 @@ def make_interpreter(*, num_threads: int = 1, delegate: bool = True, **source: A
     """Open a .tflite in LiteRT, or else in tflite-runtime.
 
     Args:
-        num_threads: of the runtime.
+        num_threads: the runtime's thread count.
         delegate: whether it may use XNNPACK.
         source: ``model_path`` or ``model_content``.
 

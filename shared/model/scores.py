@@ -12,14 +12,14 @@ from fleetfed.shared.model.card import ModelCard, Task
 
 
 def score_examples(card: ModelCard, outputs: NDArray[np.float32], x: Array, y: Array) -> NDArray[np.float64]:
-    """Return what the card's metric says of each example, shape (n,): the part that is right, or the absolute error.
+    """Return each example's metric, shape (n,): the correct fraction, or the absolute error.
 
     Args:
-        card: of the model.
-        outputs: of it, shape (n, ...).
+        card: the model's card.
+        outputs: the model's outputs, shape (n, ...).
         x, y: examples and targets, as `Dataset.batch` gives them.
     """
-    # The output that speaks neither for nor against a class.
+    # The output at the decision boundary.
     even = 0.5 if card.probabilities else 0.0
     each: NDArray[Any]
     match card.task:

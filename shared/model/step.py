@@ -1,10 +1,10 @@
 """The distance between two versions' weights, and the policy's limit on it (`largest_step`).
 
-The bound is a root mean square over all values. The moving statistics of normalization layers count as unmoved,
-because the data alone decide their size. The bound holds for every step of a chain of patches, and for the
-whole way from the version held: over n versions at most n times the bound, which is the triangle inequality. Versions
-count as steps up to `MOST_STEPS`: the signer of manifests chooses their numbers, and one number far ahead must
-not buy a model without relation to the one before.
+The bound is a root mean square over all values. The moving statistics of normalization layers count as unmoved, because
+the data alone decide their size. The bound holds for every step of a chain of patches, and for the total distance from
+the held version: over n versions at most n times the bound, which is the triangle inequality. Versions count as steps
+up to `MOST_STEPS`: the signer of manifests chooses their numbers, and one number far ahead must not permit an arbitrary
+model.
 
 A rollback skips as many version numbers as its distance needs. The bound does not apply to a file that the owners name
 (`Policy.models`), to another architecture that they allow, or on a device that has no model yet.
@@ -40,7 +40,7 @@ class StepBound:
 
     Attributes:
         largest: root mean square of one version's step; 0 for no bound.
-        models: SHA-256 of files that are taken from wherever one stands.
+        models: SHA-256 of files that are accepted from any version.
     """
 
     largest: float = 0.0
@@ -54,9 +54,9 @@ class StepBound:
         """Reject a step that is too large.
 
         Args:
-            moved: root mean square; not a number where weights are not finite.
-            versions: from the one to the other.
-            what: for the message.
+            moved: root mean square; NaN if weights are not finite.
+            versions: the difference between the two version numbers.
+            what: a description of the step, for the message.
 
         Raises:
             RemoteProtocolError: `LARGE_STEP`.
@@ -64,7 +64,7 @@ class StepBound:
         if not self.largest:
             return
         steps = min(max(versions, 1), MOST_STEPS)
-        # The negation also rejects what is not a number.
+        # The negation also rejects NaN.
         if not moved <= self.largest * steps * _SLACK:
             raise RemoteProtocolError(
                 RejectReason.LARGE_STEP,
@@ -91,7 +91,7 @@ def step_rms(before: Data, after: Data, table: WeightTable, statistics: Collecti
 
     Raises:
         RemoteProtocolError: `LARGE_STEP` where the files are not versions of one model: the bytes around the weights
-            differ, which could say anything; `MALFORMED`, `TOO_LARGE` where the table does not fit the files.
+            differ, which could change anything; `MALFORMED`, `TOO_LARGE` where the table does not fit the files.
     """
     table.validate(len(before))
     if len(before) != len(after) or table.graph_hash(before) != table.graph_hash(after):
@@ -117,7 +117,7 @@ class VersionPath:
         bound: the step bound of the current policy.
         held: latest version that the member has; None for none, which bounds nothing.
         files: SHA-256 of the files that it has.
-        start: SHA-256 of the file that the way begins at.
+        start: SHA-256 of the file at which the chain starts.
         statistics: as for `step_rms`.
     """
 
@@ -134,18 +134,18 @@ class VersionPath:
         self._bound = bound
         self._held = held if bound.largest else None
         self._good = files | bound.models
-        # From a file that the member took before, or that the owners named, bounded steps need no look at the whole.
+        # From a file that the member accepted before, or that the owners named, bounded steps need no overall check.
         self._anchored = start in self._good
         self._reached = held or 0
 
     def step(self, before: Data, after: Data, table: WeightTable, *, base: int, target: int, sha256: bytes) -> None:
-        """One patch was applied.
+        """Check one applied patch.
 
         Args:
             before, after: the files.
-            table: of both.
-            base, target: their versions, as the manifest says.
-            sha256: of ``after``.
+            table: the weight table of both files.
+            base, target: their versions, according to the manifest.
+            sha256: hash of ``after``.
 
         Raises:
             RemoteProtocolError: as `step_rms` and `StepBound.check`.
@@ -162,24 +162,24 @@ class VersionPath:
         self._reached = max(self._reached, target)
 
     def needs_whole(self, version: int, sha256: bytes) -> bool:
-        """Return whether the file that resulted is still to be compared with the one held.
+        """Return whether the resulting file must still be compared with the held one.
 
         Args:
-            version: that results.
-            sha256: of its file.
+            version: the resulting version.
+            sha256: hash of its file.
         """
         if self._held is None or (self._anchored and self._reached <= version) or sha256 in self._good:
             return False
-        # Only what a coordinator said that is believed no more can lie above: nothing to hold on to.
+        # Only a version from a coordinator that is no longer trusted can be higher, so there is no baseline.
         return version >= self._held
 
     def check_whole(self, before: Data, before_layout: bytes, after: Data, table: WeightTable, *, version: int) -> None:
-        """Compare what resulted with the version held.
+        """Compare the resulting file with the held version.
 
         Args:
             before, before_layout: the file held, and its table's `WeightTable.layout_hash`.
-            after, table: what resulted.
-            version: of that.
+            after, table: the resulting file and its weight table.
+            version: the resulting version.
 
         Raises:
             RemoteProtocolError: as `step_rms` and `StepBound.check`.

@@ -40,7 +40,7 @@ class TensorSlot:
         name: the layer's name and the tensor's role, as in ``conv2d/kernel``.
         shape: its dimensions; the layout in the file is row-major.
         dtype: always ``float32`` (little-endian).
-        offset: of its first byte in the file; a multiple of 4.
+        offset: the position of its first byte in the file; a multiple of 4.
     """
 
     name: Annotated[str, Length(1, 200)]

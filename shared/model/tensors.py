@@ -70,8 +70,8 @@ def flat_weights(tensors: Mapping[str, Any], card: ModelCard) -> Floats:
     """Put weights into one vector in the order of the card's table.
 
     Args:
-        tensors: an array, or anything that NumPy takes for one, for every tensor of the card.
-        card: of the model.
+        tensors: an array, or anything that NumPy converts to one, for every tensor of the card.
+        card: the model's card.
 
     Returns:
         float32 of shape (parameters,).

@@ -47,11 +47,11 @@ def add_by_reason(samples: Samples, name: str, counts: Mapping[str, int], *, alw
     """Add a counter with the labels ``reason`` and ``failure``; return it by failure mode.
 
     Args:
-        samples: to add to.
-        name: of the counter.
-        counts: by reason.
-        always: show the reasons that never happened too: an increase from no series to one is none to Prometheus, so
-            that an alert would miss the first time.
+        samples: the samples to add to.
+        name: the counter's name.
+        counts: the counts by reason.
+        always: whether to include reasons that never occurred. Prometheus sees no increase when a series first appears,
+            so an alert would miss the first occurrence.
     """
     modes: Counter[Failure] = Counter()
     if always:

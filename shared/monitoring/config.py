@@ -1,4 +1,4 @@
-"""The ``[monitoring]`` table."""
+"""Configuration of the metrics endpoint (the ``[monitoring]`` table)."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ class MonitoringConfig:
 
 
 def address(listen: str) -> tuple[str, int]:
-    """Host and port of ``host:port``; an IPv6 address stands in brackets.
+    """Host and port of ``host:port``; an IPv6 address is in brackets.
 
     Raises:
-        ConfigError: it is none.
+        ConfigError: it is not a valid address.
     """
     host, colon, port = listen.rpartition(":")
     if host.startswith("[") and host.endswith("]"):

@@ -1,7 +1,7 @@
 """Map every reason label to the failure mode that it indicates.
 
-The modes are those that people who operate federated learning look for. A reason says exactly what happened, a mode
-says which runbook to open. ``NONE`` is for what happens in a healthy fleet.
+The modes are those that people who operate federated learning look for. A reason identifies exactly what happened, and
+a mode identifies which runbook to open. ``NONE`` is for what happens in a healthy fleet.
 """
 
 from __future__ import annotations
@@ -142,7 +142,7 @@ def of_abort(reason: str, *, step: bool) -> tuple[str, Failure]:
     """Return a label and a mode for an aborted round.
 
     Args:
-        reason: of its record: a reject reason with details, or what an operator or an error said.
+        reason: the reason in its record: a reject reason with details, or an operator's or an error's text.
         step: whether the sum could not be applied.
     """
     if step:

@@ -36,7 +36,7 @@ class Samples(Collector):
     A metric that the catalog does not list for the role, or that has other labels there, is an `AssertionError`.
 
     Args:
-        role: the program that is scraped.
+        role: the role that is scraped.
     """
 
     def __init__(self, role: MetricSource) -> None:

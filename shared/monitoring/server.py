@@ -1,7 +1,7 @@
 """Serve ``/metrics``, ``/healthz`` and ``/readyz`` on a separate port for Prometheus, containers and load balancers.
 
-Requests are served on an event loop of their own, in a thread, but the role's state is read on the role's loop. A loop
-that does not answer in time is not healthy, and that is the answer.
+Requests are served on a separate event loop in a thread, but the role's state is read on the role's loop. A loop that
+does not answer in time is reported as unhealthy.
 
     ========  ============================================  =====================================================
     path      200                                           503

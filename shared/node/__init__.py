@@ -1,1 +1,1 @@
-"""What every node of the tree needs to serve a site: presence, attendance, rate limits and reassembly."""
+"""Components that every node needs to serve a site: presence, attendance, rate limits and reassembly."""

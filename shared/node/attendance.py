@@ -31,8 +31,8 @@ class _Absence:
     """A member that missed a round and has not answered `_STEADY` in a row since.
 
     Attributes:
-        missed: rounds that waited for it in vain.
-        rest: rounds to come that do not wait for it.
+        missed: number of rounds that waited for it in vain.
+        rest: number of upcoming rounds that do not wait for it.
         answers: how many rounds in a row it has answered since.
         unsteady: whether it missed a round after it had answered one.
         recalled: whether its return has ended a rest already.
@@ -49,7 +49,7 @@ class Attendance:
     """Remembers which members of one site missed the last rounds.
 
     Args:
-        limit: most absent members that are remembered; beyond it the oldest are awaited again.
+        limit: maximum number of absent members to remember. Beyond it, the oldest are awaited again.
     """
 
     def __init__(self, *, limit: int = limits.MAX_COHORT) -> None:
@@ -68,7 +68,7 @@ class Attendance:
     def member_returned(self, member: str) -> None:
         """Await a member again after it has reported that it is ready.
 
-        Presence is unsigned and costs nothing to say, so this helps once per absence; after that only answers do.
+        Presence is unsigned and free to send, so this works once per absence. After that, only answers do.
         """
         absence = self._absences.get(member)
         if absence is not None and absence.rest and not absence.recalled:
@@ -87,8 +87,8 @@ class Attendance:
             silent: all others that were invited.
             missed: those of them that the round waited for until its deadline.
         """
-        # More members go missing at once than answered: the site or its broker is to blame, and no member is marked.
-        # If it lasts, they are absent all the same.
+        # More members are missing than answered, so the site or its broker is at fault and no member is marked. If this
+        # persists, they become absent anyway.
         outage = len(missed - self._absences.keys()) > len(answered)
         for member, absence in list(self._absences.items()):
             absence.rest = max(0, absence.rest - 1)
@@ -123,8 +123,8 @@ def missing_below(
 
     Args:
         own: those of the node's own site.
-        below: the last device count of each gateway there that is ready. In place of a gateway that is waiting itself,
-            the members are named that it waits for.
+        below: the last device count of each gateway there that is ready. A gateway that is itself waiting is replaced
+            by the members that it waits for.
         round: the open round; 0 for none.
     """
     awaited = {name: [each for each in device_count.missing if each.until] for name, device_count in below.items()}

@@ -1,8 +1,8 @@
 """Presence of members behind a bridge: while the bridge is down they count as lost.
 
-A member that speaks with its own site's broker alone has its last will there; when the way from that broker to the node
-above breaks, nobody is left to say so but the broker above, for the bridge: `Verb.LINK`. Both are unsigned and decide
-only who is waited for (docs/concepts/protocol.md, rule 6). No I/O.
+A member that connects only to its site's broker has its last will there. If that broker's link to the node above
+breaks, only the broker above can report it, for the bridge (`Verb.LINK`). Both messages are unsigned and decide only
+who is waited for (docs/concepts/protocol.md, rule 6). No I/O.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ def parse_link(payload: bytes) -> bool | None:
     """Return whether a bridge is up; None for an empty payload, which means that there is no bridge.
 
     Raises:
-        RemoteProtocolError: `RejectReason.MALFORMED` if it is none of the three that Mosquitto says.
+        RemoteProtocolError: `RejectReason.MALFORMED` if it is not one of Mosquitto's three payloads.
     """
     if payload not in _LINK:
         raise RemoteProtocolError(RejectReason.MALFORMED, f"the bridge's link state {payload[:8]!r} is invalid")
@@ -32,7 +32,7 @@ class Uplinks:
     """Derive each member's state from its own presence and from its bridge's.
 
     Args:
-        limit: most members that are remembered; of further ones the presence counts as it is.
+        limit: maximum number of members to remember. The presence of further ones is used as it is.
     """
 
     def __init__(self, *, limit: int = limits.MAX_COHORT) -> None:
@@ -41,7 +41,7 @@ class Uplinks:
         self._down: set[str] = set()
 
     def presence(self, member: str, presence: Presence | None) -> Presence | None:
-        """Take what a member, or its will, says; None for a cleared one. Return what counts."""
+        """Record a member's presence or will, or None if it was cleared. Return the effective presence."""
         if presence is None:
             self._said.pop(member, None)
             return None
@@ -51,10 +51,10 @@ class Uplinks:
         return self._counts(member, presence)
 
     def link(self, member: str, up: bool | None) -> Presence | None:
-        """Take what the bridge of a member says, as `parse_link` reads it.
+        """Record the state of a member's bridge, as `parse_link` reads it.
 
         Returns:
-            what counts of the member now; None if it has said nothing yet.
+            The member's effective presence, or None if it has sent none yet.
         """
         if up is not False:
             self._down.discard(member)
@@ -64,7 +64,7 @@ class Uplinks:
         return None if said is None else self._counts(member, said)
 
     def _counts(self, member: str, said: Presence) -> Presence:
-        # Who has stopped in good order is not waited for in any case.
+        # A member that stopped gracefully is never waited for.
         if member in self._down and said.state is MemberState.READY:
             return replace(said, state=MemberState.LOST)
         return said

@@ -1,16 +1,16 @@
-"""The clock that a member uses for rounds: its own, or the fleet's if its own is wrong. No I/O.
+"""Clock synchronization: a member times rounds by its own clock, or by the fleet's if its own is wrong. No I/O.
 
 Rounds have deadlines, and a member whose clock is off by minutes would miss them all, or hold everybody up. So a node
 compares the time in each live presence of its members with its own. Where they differ it answers with a signed receipt
-of that very presence, and the member goes by the receipt's time from then on. The coordinator's clock is the fleet's:
-every tier follows the one above.
+of that presence, and the member uses the receipt's time from then on. The coordinator's clock is the fleet's: every
+tier follows the one above.
 
 1. A receipt counts only as the answer to the last presence, so that the fleet cannot be sent back in time by replaying
    an old one.
-2. The next answer replaces the one before, in either direction. So a coordinator whose clock was wrong for a moment
-   has no effect that lasts.
-3. Certificates and trust metadata are still judged by the member's own clock, if that was ever set: no node can make
-   what has expired valid again.
+2. The next answer replaces the one before, in either direction. So a coordinator whose clock was wrong for a moment has
+   no lasting effect.
+3. Certificates and trust metadata are still judged by the member's own clock, if that was ever set, so no node can undo
+   an expiry.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ class FleetClock:
     """The fleet's time; call it to get unix milliseconds.
 
     Args:
-        certificate: the member's own; a clock that is behind its beginning was never set.
+        certificate: the member's certificate. A clock that is earlier than its start was never set.
         own: the wall clock, in unix milliseconds.
         steady: milliseconds of a clock that is never set.
-        last: a time that has certainly passed, to begin with where the own clock was never set.
+        last: a time that has certainly passed, used as the start if this machine's clock was never set.
 
     Attributes:
-        certificate: to be replaced when it is renewed.
+        certificate: the current certificate. Replace it when it is renewed.
     """
 
     def __init__(

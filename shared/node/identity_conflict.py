@@ -19,7 +19,7 @@ class IdentityConflict:
         session: the last one, as its presence names it.
         replaced: the one before.
         returns: how often a process came back that another one had replaced.
-        at: when two programs were last seen to use the identity at once, in unix milliseconds; 0 for never.
+        at: when two processes were last seen to use the identity at once, in unix milliseconds; 0 for never.
     """
 
     session: int = 0

@@ -42,13 +42,13 @@ class MemberLimits:
         try:
             self.spend(topic, 1, now)
         except RemoteProtocolError:
-            # A presence is said once, and holds until the next one: without it the member would stay unknown.
+            # A presence is sent once and holds until the next one. Without it, the member would stay unknown.
             if topic.verb is Verb.STATE and len(payload) <= _LARGEST and len(self._rejected) < _MOST_REJECTED:
                 self._rejected[topic] = payload, now
             raise
 
     def due(self, now: int) -> list[tuple[MemberTopic, bytes]]:
-        """Hand out the last presence of each member that was rejected, once the member has become quiet."""
+        """Return the last rejected presence of each member that has since become quiet."""
         if not self._rejected:
             return []
         # A rejection lies in the future if the clock was set back.

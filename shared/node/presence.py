@@ -15,14 +15,14 @@ class OwnPresence:
     """Builder of the payloads for a member's state topic.
 
     Args:
-        certificate: the member's own.
-        clock: the member's.
-        software: name and version of its program.
-        labels: a device's.
+        certificate: the member's certificate.
+        clock: the member's clock.
+        software: name and version of its software.
+        labels: the device's labels.
         redact: removes from each presence what the member may not reveal.
 
     Attributes:
-        certificate: to be replaced when it is renewed.
+        certificate: the current certificate. Replace it when it is renewed.
         problem: why the member takes no part at present, although it is connected; no round waits for it then.
         resting: the condition for which a device rests; empty if it does not.
         held_back: why applications on a device do not get its latest model.

@@ -25,7 +25,7 @@ class RateLimiter:
         return len(self._levels)
 
     def spend(self, sender: str, *, now: float, cost: float = 1.0) -> float:
-        """Charge ``sender`` with ``cost``; return the seconds until it is within its limit again, 0 if it is."""
+        """Charge ``cost`` to ``sender``; return the seconds until it is within its limit again, 0 if it is."""
         level = self._level(sender, now) + cost
         # The sender moves to the end, so that the first one is the one that was quiet for longest.
         self._levels.pop(sender, None)

@@ -76,7 +76,7 @@ class _Sender:
     Attributes:
         assembler: holds the message's chunks.
         touched: time of the last chunk.
-        certificate: of the member, once the message is admitted.
+        certificate: the member's certificate, once the message is admitted.
         rejected: the header, while it may still be rejected and its sender is authenticated.
     """
 
@@ -90,10 +90,10 @@ class MessageReassembler:
     """Reassembles messages of one kind.
 
     Args:
-        kind: of the messages.
+        kind: the kind of the messages.
         verifier: checks signatures and certificates.
         admit: accepts or rejects a verified header.
-        budget: most bytes that all incomplete messages may reserve together.
+        budget: maximum bytes that all incomplete messages may reserve together.
         recall: returns whether an expired message of a member was accepted before; None if that is unknown.
     """
 
@@ -128,7 +128,7 @@ class MessageReassembler:
         self._busy.discard(member)
 
     def feed(self, member: str, frame: bytes, now: int) -> Reassembled | None:
-        """Take a chunk or an inquiry from the member whom the topic names; after `CompleteMessage` call `done`."""
+        """Handle a chunk or an inquiry from the member that the topic names; after `CompleteMessage` call `done`."""
         if member in self._busy:
             return None
         sender = self._senders.get(member)

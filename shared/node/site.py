@@ -1,4 +1,4 @@
-"""The site server: reads what members report to the node of their site, be it a gateway or the coordinator. No I/O."""
+"""Verify the reports that members send to their site's node, whether a gateway or the coordinator. No I/O."""
 
 from __future__ import annotations
 

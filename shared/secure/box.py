@@ -1,4 +1,4 @@
-"""Keys sealed to one reader and bound to one message, and bodies encrypted with such a key.
+"""Sealed boxes: keys encrypted to one recipient and bound to one message, and bodies encrypted with them.
 
 A box of suite 1 is ``crypto_box_seal(tag ‖ key ‖ binding)``; one of suite 3 is HPKE of the key, with
 ``length_prefixed(protocol, "box", tag, binding)`` as info (`hybrid`). Either way it opens only for its recipient, and
@@ -33,7 +33,7 @@ _NONCE: Final = bytes(12)
 
 
 class Recipient(Enum):
-    """Whom a box is for; also its place in the header of an update."""
+    """The recipient of a box, which also determines its position in an update's header."""
 
     GATEWAY = b"G"
     COORDINATOR = b"C"
@@ -50,7 +50,7 @@ class SealSecret:
     """A key pair of one round; its secret half never appears in a repr or a log.
 
     Attributes:
-        suite: that it is of.
+        suite: the cipher suite of the key pair.
         public: the public key, of `masking.KEY_SIZES` bytes.
     """
 
@@ -101,7 +101,7 @@ class SealSecret:
 
 
 def check_suite(suite: int) -> None:
-    """Reject a suite that this program, or this installation, cannot do.
+    """Reject a suite that this version or this installation does not support.
 
     Raises:
         RemoteProtocolError: `UNKNOWN_SUITE`, with what to install where that helps.
@@ -116,8 +116,8 @@ def seal(key: bytes, reader: Recipient, binding: Digest, public_key: bytes, suit
     """Seal ``key`` (32 bytes) to ``public_key`` (`masking.KEY_SIZES` bytes): `update.box_size` bytes.
 
     Raises:
-        RemoteProtocolError: `BAD_BOX`: a public key of another suite's length, or that all shared keys are the same
-            with (a point of small order); `UNKNOWN_SUITE`.
+        RemoteProtocolError: `BAD_BOX`: the public key has another suite's length, or is a point of small order;
+            `UNKNOWN_SUITE`.
     """
     assert len(key) == KEY_SIZE
     check_key(suite, public_key)
@@ -136,7 +136,7 @@ def _info(reader: Recipient, binding: Digest) -> bytes:
 
 
 def encrypt(plain: memoryview, key: bytes, binding: Digest) -> bytes:
-    """ChaCha20-Poly1305 (RFC 8439) under a key of its own, with the binding as associated data."""
+    """ChaCha20-Poly1305 (RFC 8439) under a dedicated key, with the binding as associated data."""
     fast = _library()
     if fast is not None:
         return bytes(fast(key).encrypt(_NONCE, plain, binding))
@@ -160,7 +160,7 @@ def decrypt(body: bytes | memoryview, key: bytes, binding: Digest) -> bytes:
 
 @cache
 def _library() -> Any:
-    # Not at import: see `prg`.
+    # Imported late. See `prg`.
     try:
         from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
     except ImportError:

@@ -5,7 +5,7 @@ number 0x647A: the key pair of a 32-byte secret is SHAKE256 of it, 64 bytes for 
 public key is ML-KEM's and then X25519's. Key schedule HKDF-SHA256, encryption ChaCha20-Poly1305 (RFC 9180, base mode),
 and what a box is bound to is HPKE's ``info``. So it is as large as that of every other update.
 
-The library is `cryptography` from 47 on. Who has an older one, or none, can do everything but this.
+This needs `cryptography` 47 or later. Everything else works with an older version, or without it.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _X25519: Final = 32
 
 
 def check_available() -> None:
-    """Reject what this installation cannot do.
+    """Check that this installation supports the suite.
 
     Raises:
         RemoteProtocolError: `UNKNOWN_SUITE`, with what to install.
@@ -55,7 +55,7 @@ def encrypt(plain: bytes, public_key: bytes, info: bytes) -> bytes:
 
     Raises:
         RemoteProtocolError: as `check_available`.
-        ValueError: it is no public key.
+        ValueError: it is not a public key.
     """
     check_available()
     library = _library()
@@ -71,7 +71,7 @@ def decrypt(box: bytes, private_key: Any, info: bytes) -> bytes:
 
     Args:
         box: as received.
-        private_key: of `key_pair`.
+        private_key: the private key from `key_pair`.
         info: as given to `encrypt`.
 
     Raises:
@@ -103,7 +103,7 @@ class _Library:
 
 @cache
 def _library() -> Any:
-    # Not at import: a device in other rounds carries nothing of this.
+    # Imported late, so that devices in other rounds do not load it.
     try:
         return _Library()
     except Exception:  # noqa: BLE001 - an old, broken or crippled library is like none

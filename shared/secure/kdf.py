@@ -12,7 +12,7 @@ _BLOCK: Final = 32
 
 
 class Label(StrEnum):
-    """The purpose of a derived key; no label ever gets a second one."""
+    """The purpose of a derived key. A label is never reused for another purpose."""
 
     SEED = "S/seed"
     """A mask's seed, from fresh randomness and the device's hedge secret: a cloned card whose generator is frozen still

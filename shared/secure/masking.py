@@ -32,12 +32,12 @@ _NO_HASH: Final = Digest(bytes(32))
 
 
 def body_size(n_words: int) -> int:
-    """Return the bytes of an encrypted body of so many words: the same for every update of a round."""
+    """Return the bytes of an encrypted body of this many words: the same for every update of a round."""
     return 8 * n_words + TAG_SIZE
 
 
 def binding(fields: HeaderFields, fixed: bytes) -> Digest:
-    """Return the binding of an update's keys and masks: its header less the body's hash, and its fixed extension."""
+    """Return the binding of an update's keys and masks: its header without the body's hash, and its fixed extension."""
     return digest(b"ff-binding" + replace(fields, body_hash=_NO_HASH).encode() + fixed)
 
 
@@ -63,19 +63,19 @@ def mask(
         bound: `binding` of the header that the update will have.
         gateway_key: the leaf gateway's key of the round, from its cosignature.
         seed_keys: the coordinator and its key of the round; with a second seed holder also the helper and its key.
-        randomness: returns so many unpredictable bytes.
+        randomness: returns the given number of unpredictable bytes.
         hedge: the device's own secret, 32 bytes, mixed into every key.
-        suite: of the plan.
+        suite: the plan's cipher suite.
 
     Returns:
         The body, and the boxes in the order of the extension.
 
     Raises:
-        RemoteProtocolError: `BAD_BOX`: one of the public keys is no key of the suite; `UNKNOWN_SUITE`.
+        RemoteProtocolError: `BAD_BOX`: one of the public keys does not belong to the suite; `UNKNOWN_SUITE`.
     """
     boxes = []
     for reader, public_key in seed_keys:
-        # With the reader: to a frozen generator the coordinator's seed would be the helper's as well.
+        # Mix in the reader. Otherwise a stuck generator would give the coordinator and the helper the same seed.
         seed = derive(randomness(KEY_SIZE) + hedge, Label.SEED, bound + reader.value)
         prg.add_mask(words, mask_key(seed, bound))
         boxes.append(seal(seed, reader, bound, public_key, suite))
@@ -88,10 +88,10 @@ def open_words(header: SignedHeader, body: bytes | memoryview, *, secret: SealSe
     """Return the masked words of one update, as its gateway sees them: uniform for any data. Read-only.
 
     Args:
-        header: verified and admitted.
+        header: the verified and admitted header.
         body: as received.
         secret: the gateway's key of the round.
-        n_words: of the plan's layout.
+        n_words: the number of words in the plan's layout.
 
     Raises:
         RemoteProtocolError: `BODY_MISMATCH`, `WRONG_SHAPE` or `BAD_BOX`.

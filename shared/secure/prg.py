@@ -53,12 +53,12 @@ def add_masks(words: Words, keys: Iterable[bytes], *, negate: bool = False) -> N
 
 
 def add_mask(words: Words, key: bytes, *, negate: bool = False) -> None:
-    """The same for one key."""
+    """Add or subtract the stream of one key, like `add_masks`."""
     add_masks(words, (key,), negate=negate)
 
 
 def _add_batch(words: Words, encryptors: list[Any], combine: np.ufunc) -> None:
-    # All streams of one piece of the vector before the next piece: it stays in the cache meanwhile.
+    # Apply all streams to one piece of the vector before the next, so that it stays in the cache.
     buffer = bytearray(8 * min(_CHUNK, words.size))
     stream = np.frombuffer(buffer, dtype="<u8")
     for start in range(0, words.size, _CHUNK):
@@ -78,7 +78,7 @@ def _encryptor(key: bytes) -> Any:
 
 @cache
 def _library() -> Any:
-    # Not at import: a process that never masks anything should not hold OpenSSL in memory.
+    # Imported late, so that a process that never masks does not hold OpenSSL in memory.
     try:
         from cryptography.hazmat.primitives import ciphers
     except ImportError:

@@ -8,8 +8,8 @@ complete. Objects never change, so writing twice is harmless and readers need no
     assert store.get(name) == data
     store.collect({name})
 
-A download writes its chunks directly into the object's file, without a sync: `BlobStore.find_chunks` tells, by their
-hashes, which of them are there, and chunks that a power cut has corrupt are downloaded again.
+A download writes its chunks directly into the object's file, without a sync. `BlobStore.find_chunks` finds the intact
+chunks by their hashes. Chunks that a power cut corrupted are downloaded again.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class BlobStore:
         """Read an object.
 
         Raises:
-            StorageError: it is missing, or its content is not what its name says.
+            StorageError: it is missing, or its content does not match its hash.
         """
         path = self.path(name)
         try:
@@ -126,7 +126,7 @@ class BlobStore:
         return len(gone)
 
     def discard_corrupt(self) -> list[bytes]:
-        """Delete the objects on this disk whose content is not what their name says; return their names."""
+        """Delete the objects on this disk whose content does not match their hash; return their names."""
         corrupt = []
         for path in self._root.glob("[0-9a-f]" * 64):
             if digest(path.read_bytes()).hex() != path.name:

@@ -50,8 +50,8 @@ class ServiceCommands(Generic[C]):
     """The command line of one service.
 
     Attributes:
-        role: of the program; it is called ``fleetfed-ROLE``, and its settings are in ``ROLE.toml``.
-        description: what the program is for.
+        role: the service's role. It is called ``fleetfed-ROLE``, and its configuration is ``ROLE.toml``.
+        description: the service's description for ``--help``.
         examples: command lines and other text at the end of ``--help``.
         load: reads the settings.
         make: creates the service; called on its event loop.

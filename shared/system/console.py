@@ -1,7 +1,7 @@
 """Sanitize untrusted text for terminals and logs, so that it cannot move the cursor, forge lines or reorder text.
 
-Ids are checked where they arrive, but labels, versions, reasons and details are free text of whoever sent them. Every
-program prints them through this module.
+Ids are checked where they arrive, but labels, versions, reasons and details are free text from their sender. Every
+command and service prints them through this module.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def to_json(value: Any, **options: Any) -> str:
 
 
 def exit_quietly(main: Callable[P, int]) -> Callable[P, int]:
-    """Decorate a program's main function: end quietly on Ctrl-C, or where its reader has gone (``| head``).
+    """Decorate a program's main function: end quietly on Ctrl-C, or if its output is closed (``| head``).
 
     The function must let `BrokenPipeError` pass. The exit code is then `INTERRUPTED` or `CLOSED_OUTPUT`.
     """

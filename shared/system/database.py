@@ -42,7 +42,7 @@ def open_database(
         prepare: Called last with the connection, for further checks. Its errors are handled like those of opening.
 
     Raises:
-        StorageError: The file cannot be used. This is a `CorruptStateError` if its content is at fault.
+        StorageError: The file cannot be used. This is a `CorruptStateError` if its content is invalid.
     """
     with ExitStack() as opened:
         try:

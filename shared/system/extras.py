@@ -11,7 +11,7 @@ from fleetfed.shared.errors import ConfigError
 
 
 def how_to_install(extra: str) -> str:
-    """Return the command that installs an extra, also where FleetFed itself was installed from a clone."""
+    """Return the command that installs an extra, even if FleetFed itself was installed from a clone."""
     return f"pip install 'fleetfed[{extra}]'"
 
 

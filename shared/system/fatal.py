@@ -41,7 +41,7 @@ def single_error(state: Path) -> Iterator[None]:
     """Raise one error in place of a group of them; a disk that fails becomes a `StorageError`.
 
     Args:
-        state: the directory that the program writes to.
+        state: the directory that the process writes to.
 
     Raises:
         StorageError: ``state`` cannot be written; the message says why and what to do.
@@ -55,7 +55,7 @@ def single_error(state: Path) -> Iterator[None]:
             raise StorageError(f"{state}: {remedy}") from error
         if leaves == [error]:
             raise
-        # What was raised on purpose explains more than what followed from it.
+        # A deliberate error explains more than the errors that followed from it.
         raise next((leaf for leaf in leaves if isinstance(leaf, FleetFedError)), leaves[0]) from error
 
 
@@ -74,10 +74,10 @@ def disk_remedy(error: BaseException, directory: Path) -> str:
 
 
 def database_error(error: BaseException, path: Path) -> StorageError:
-    """Return the error for an SQLite file that could not be used: a `CorruptStateError` if its content is at fault."""
+    """Return the error for an SQLite file that could not be used: a `CorruptStateError` if its content is invalid."""
     code = getattr(error, "sqlite_errorcode", None)
     if code == sqlite3.SQLITE_READONLY:
-        # SQLite also says this of a header whose "write version" it does not know ("Database File Format", 1.3.3).
+        # SQLite also reports this for a header whose "write version" it does not know ("Database File Format", 1.3.3).
         with path.open("rb") as file:
             if file.read(19)[18:] > b"\x02":
                 return CorruptStateError("its header is invalid", path)

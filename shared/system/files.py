@@ -19,7 +19,7 @@ _CHECKSUM: Final = 32
 class Disk:
     """The file operations behind durable state, one method each, so that a test can make any of them fail.
 
-    Each method says what is durable when it returns.
+    Each method documents what is durable when it returns.
     """
 
     def write(self, path: Path, *parts: bytes | bytearray | memoryview, mode: int = 0o600) -> None:
@@ -67,7 +67,7 @@ def write_atomic(path: Path, *parts: bytes | memoryview, mode: int = 0o644, disk
     """Replace ``path`` by ``parts``: after a power cut it holds either the old or the new bytes.
 
     Args:
-        path: its directory is created if it is missing. A crash may leave a file ``.NAME.*.new`` beside it.
+        path: the file to replace. Its directory is created if missing. A crash may leave a ``.NAME.*.new`` file there.
         parts: all of the file, in order.
         mode: permissions of the new file.
         disk: writes the file.

@@ -1,7 +1,7 @@
 """Health checks for containers, systemd and operators, based on each service's status file.
 
-A program that runs writes its file every `EVERY` seconds from its event loop, so that an old file means that the loop
-hangs or that nothing runs. ``not_ready_reason`` in it says why the program cannot work although it runs.
+A running service writes its file every `EVERY` seconds from its event loop. So a stale file means that the loop hangs
+or the service is down. Its ``not_ready_reason`` explains why a running service cannot work.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ OLD: Final = 60.0
 
 
 def find_problem(status: Mapping[str, Any], *, now: int, old: float = OLD) -> str:
-    """Return one line that says what is wrong; empty for a healthy program.
+    """Return one line that describes the problem, or an empty string for a healthy service.
 
     Args:
         status: as read from the file.
         now: unix milliseconds.
-        old: seconds.
+        old: the age in seconds above which a status is stale.
     """
     updated, not_ready_reason = status.get("updated"), status.get("not_ready_reason", "")
     if not isinstance(updated, int):
         return "the status file has no timestamp; it was written by an older version"
     age = (now - updated) / 1000
-    # A clock that was set back does not make a program unhealthy.
+    # A clock that was set back does not make a service unhealthy.
     if age > old:
         return f"the status is {age:.0f} s old, but the limit is {old:.0f} s: the service is not running or is stuck"
     return str(not_ready_reason)
@@ -80,12 +80,12 @@ def _text(name: str, value: Any) -> str:
 
 
 def report(read: Callable[[], Mapping[str, Any]], *, now: int, old: float = OLD) -> int:
-    """Say in one line what is wrong, for ``status --healthy``; returns the exit code, 0 for a program that is well.
+    """Print the problem in one line, for ``status --healthy``. Return the exit code, 0 for a healthy service.
 
     Args:
         read: reads the status file.
         now: unix milliseconds.
-        old: seconds.
+        old: the age in seconds above which a status is stale.
     """
     try:
         found = find_problem(read(), now=now, old=old)

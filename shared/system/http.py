@@ -1,7 +1,7 @@
 """A minimal HTTP/1.1 server (RFC 9112): one request per connection, with limits on every size and time.
 
-It serves metrics and the operators' page, and is not meant for a port that strangers reach. Unsupported features are
-rejected, so no proxy can disagree with it about where a request ends.
+It serves metrics and the dashboard, and is not meant for a public port. Unsupported features are rejected, so no proxy
+can disagree with it about where a request ends.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ class HttpServer:
 
     Args:
         handle: returns the response to a request.
-        connections: most connections that are open at the same time.
+        connections: maximum number of connections that are open at the same time.
         seconds: longest duration of a connection.
         max_body, max_headers: largest parts of a request in bytes.
 

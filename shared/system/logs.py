@@ -32,7 +32,7 @@ _KINDS: Final = 1000
 
 
 class LogLevel(StrEnum):
-    """The least severity that is logged."""
+    """The minimum severity that is logged."""
 
     DEBUG = "debug"
     INFO = "info"
@@ -62,10 +62,10 @@ class JsonFormatter(logging.Formatter):
     """Formatter that writes each log record as one JSON object.
 
     Args:
-        role: of the program.
+        role: the role of the process.
 
     Attributes:
-        id, site: of the member, once it is known.
+        id, site: the member's id and site, once they are known.
     """
 
     def __init__(self, role: str) -> None:
@@ -170,7 +170,7 @@ _EXTRAS: Final = ("round", "device", "gateway", "reason")
 
 
 def configure_logging(role: str, level: str = "info", *, log_format: str = LogFormat.TEXT) -> None:
-    """Log to stderr as ``time level role logger: message``, or as JSON; for programs, once, at their start."""
+    """Log to stderr as ``time level role logger: message``, or as JSON. Call this once at startup."""
     formatter = (
         JsonFormatter(role)
         if log_format == LogFormat.JSON

@@ -1,6 +1,6 @@
 """Measure this process's memory use, and keep it low on small boards.
 
-What reduces it works on Linux with glibc; elsewhere it does nothing.
+The functions that reduce it work on Linux with glibc, and do nothing elsewhere.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _WORTH_TRIMMING: Final = 250_000
 
 
 def peak_mb() -> float:
-    """Return the most memory that this program ever held resident, in MB (10**6 bytes).
+    """Return the peak resident memory of this process, in MB (10**6 bytes).
 
     ``ru_maxrss`` is the fallback only: it begins with the size of the parent process.
     """
@@ -39,7 +39,7 @@ def peak_mb() -> float:
 
 
 def resident_bytes() -> int:
-    """Return the memory that this program holds resident now; 0 where the kernel does not tell."""
+    """Return the current resident memory of this process, or 0 if the kernel does not report it."""
     return _status_bytes("VmRSS:") or 0
 
 
@@ -85,7 +85,7 @@ def trim(parameters: int = _WORTH_TRIMMING) -> None:
     loads those that are needed again from its cache.
 
     Args:
-        parameters: of the model that was in memory; for a small one this does nothing.
+        parameters: the size of the model that was in memory. For a small one, this does nothing.
     """
     if parameters < _WORTH_TRIMMING or not _saving.is_set():
         return

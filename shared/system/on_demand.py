@@ -1,7 +1,7 @@
 """Decide when a timer-started process should exit (``--once``). No I/O.
 
-The programs of a fleet start in any order and stop from the top down: the coordinator when no round is open or due, and
-each member when its node has stopped. A program with work never exits; one without work waits for a limited time.
+The processes of a fleet start in any order and stop from the top down: the coordinator when no round is open or due,
+and each member when its node has stopped. A process with work never exits. One without work waits for a limited time.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ WAIT_HELP: Final = "how long to wait for the broker and for services that start 
 
 
 class Workload(IntEnum):
-    """What a program has to do, from least to most."""
+    """The pending work of a process, from least to most."""
 
     NONE = 0
     EXPECTED = 1
@@ -33,10 +33,10 @@ class Workload(IntEnum):
 
 
 class IdleWatch:
-    """Measures how long a program has had no work.
+    """Measures how long a process has had no work.
 
     Args:
-        wait: most seconds to wait for a connection or for expected work.
+        wait: maximum seconds to wait for a connection or for expected work.
         now: milliseconds of a monotonic clock.
 
     Attributes:
@@ -56,7 +56,7 @@ class IdleWatch:
             return Workload.EXPECTED
         # A node that runs all the time has published its plan, if it has one.
         resident = node.state is MemberState.READY and not node.on_demand
-        # A goodbye from before this program's start belongs to the timer's last run.
+        # A goodbye from before this process's start belongs to the timer's last run.
         finished = node.state is MemberState.SLEEPING and fleet_time - node.since <= now - self._started
         return Workload.NONE if resident or finished else Workload.EXPECTED
 
@@ -65,7 +65,7 @@ class IdleWatch:
         self._active = now
 
     def is_over(self, workload: Workload, *, not_ready_reason: str, now: int) -> bool:
-        """Return whether the program exits now.
+        """Return whether the process should exit now.
 
         Args:
             workload: what it has to do.

@@ -1,9 +1,8 @@
 """The common lifecycle of every long-running service.
 
-`run_program` makes a process of a program: it is alone in its state directory, stops in good order on SIGTERM and
-SIGINT, and fails with one error that names the remedy. `Service` is the frame of a member of the fleet: it answers
-Prometheus and health checks, tells systemd that its event loop turns, and writes ``status.json``. With
-`Service.once` it also stops automatically.
+`run_program` runs a service as a process. It locks the state directory, stops gracefully on SIGTERM and SIGINT, and
+fails with one error that names the remedy. `Service` is the base class of a fleet member. It serves metrics and health
+checks, feeds systemd's watchdog, and writes ``status.json``. With `Service.once` it also stops automatically.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ STATUS_FILE: Final = "status.json"
 
 
 class Runnable(Protocol):
-    """A program that runs until `stop`."""
+    """A service that runs until `stop`."""
 
     async def run(self) -> None:
         """Run until `stop`, or until an error."""
@@ -52,12 +51,12 @@ class Runnable(Protocol):
 
 
 def run_program(state: Path | None, make: Callable[[], Runnable], *, replaceable: Collection[str] | None = ()) -> None:
-    """Run a program until SIGTERM or SIGINT.
+    """Run a service until SIGTERM or SIGINT.
 
     Args:
-        state: its directory, which no second process may use meanwhile; None for a program without one.
-        make: creates the program, on its event loop.
-        replaceable: as for `check_format`. Such a file is also deleted if it is corrupt, and the program starts again.
+        state: its directory, which no second process may use meanwhile; None for a service without one.
+        make: creates the service, on its event loop.
+        replaceable: as for `check_format`. Such a file is also deleted if it is corrupt, and the service starts again.
 
     Raises:
         ConfigError: a setting is wrong, or another process uses the directory.
@@ -86,16 +85,16 @@ def run_program(state: Path | None, make: Callable[[], Runnable], *, replaceable
 
 
 class Service(ABC):
-    """The frame of a long-running member. Create it on its event loop, and `run` it once.
+    """The base class of a long-running member. Create it on its event loop, and `run` it once.
 
     Args:
-        role: of the program, such as "gateway".
-        certificate: of the member.
+        role: the service's role, such as "gateway".
+        certificate: the member's certificate.
         state: directory that receives ``status.json``.
         monitoring: where metrics and health checks are served.
 
     Attributes:
-        systemd: told by the service when it is ready.
+        systemd: the notifier through which the service reports that it is ready.
         idle_watch: decides when a service that runs on demand stops; None for one that runs until `stop`.
         asleep: whether it stops because it is idle. It begins no more work then, since it could not finish it.
     """
@@ -126,22 +125,22 @@ class Service(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Release files, threads and connections after the last task has ended, also if `start` failed."""
+        """Release files, threads and connections after the last task has ended, even if `start` failed."""
 
     @abstractmethod
     def not_ready_reason(self) -> str:
-        """Return why this program cannot work now, in one line; empty if it can."""
+        """Return why this service cannot work now, in one line; empty if it can."""
 
     @abstractmethod
     def status(self) -> dict[str, object]:
-        """Return what ``status.json`` says beside the facts that all programs write."""
+        """Return this service's entries for ``status.json``, in addition to the common ones."""
 
     @abstractmethod
     def collect(self) -> Samples:
         """Return the metrics; see `fleetfed.shared.monitoring.server.MonitoredRole`."""
 
     def workload(self, watch: IdleWatch) -> Workload:
-        """Return what this program has to do now; roles that can run on demand override this."""
+        """Return this service's pending work. Roles that can run on demand override this."""
         return Workload.BUSY
 
     # --- What all do --------------------------------------------------------------------------------------------------
@@ -189,7 +188,7 @@ class Service(ABC):
             write_atomic(self._state / STATUS_FILE, self._status())
 
     def set_connected(self, connected: bool) -> None:
-        """Note that the program works from now on, or has lost its connection: for systemd and the status."""
+        """Record whether the service is connected, for systemd and the status."""
         if connected:
             self.systemd.ready("connected")
         else:
@@ -202,7 +201,7 @@ class Service(ABC):
             self.idle_watch.record_activity(steady_ms())
 
     def update_status(self) -> None:
-        """Have ``status.json`` written soon."""
+        """Schedule a write of ``status.json``."""
         self._status_due.set()
 
     async def _stop_when_idle(self, watch: IdleWatch) -> None:
@@ -222,7 +221,8 @@ class Service(ABC):
             try:
                 await asyncio.to_thread(write_atomic, self._state / STATUS_FILE, self._status())
             except OSError as error:
-                # A full disk also stops the database, whose error ends the program; this file alone is no reason to.
+                # A full disk also stops the database, whose error ends the process. This file alone is not a reason to
+                # exit.
                 _log.warning("cannot write %s: %s", self._state / STATUS_FILE, error)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(health.EVERY):

@@ -21,15 +21,15 @@ MARKER: Final = "format"
 
 
 def check_format(directory: Path, *, replaceable: Collection[str] | None) -> None:
-    """Check the format of a locked state directory, and mark the directory as this program's.
+    """Check the format of a locked state directory, and mark the directory as this version's.
 
     Args:
         directory: the state directory.
-        replaceable: patterns of the files to delete if the format is another, because the fleet sends their content
-            again. None for a program that cannot start without its files.
+        replaceable: patterns of the files to delete if the format differs, because the fleet sends their content again.
+            None for a service that cannot start without its files.
 
     Raises:
-        StorageError: the format is another, and ``replaceable`` is None.
+        StorageError: the format differs, and ``replaceable`` is None.
     """
     marked = _read_marker(directory / MARKER)
     found, version = marked or _guess(directory)

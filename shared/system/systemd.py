@@ -3,8 +3,8 @@
 Outside of systemd, or in a unit that is not ``Type=notify``, everything here does nothing.
 
 A unit with ``Type=notify`` and ``WatchdogSec=`` is *activating* until `Notifier.ready`, and killed when
-`Notifier.alive` stops. Until it is ready, `alive` asks for more time to start instead: a site whose broker is away for
-a day waits for it, and a program that hangs while it starts does not.
+`Notifier.alive` stops. Until it is ready, `alive` asks for more time to start instead. So a service can wait a day for
+its broker, but one that hangs during startup still times out.
 
 ::
 
@@ -48,28 +48,28 @@ class Notifier:
         self._ready = False
 
     def ready(self, text: str = "") -> None:
-        """Say that the program works; from the second time on only the text for ``systemctl status``."""
+        """Report that the service is ready. Later calls only update the text for ``systemctl status``."""
         self._send(*(() if self._ready else ("READY=1",)), *_status(text))
         self._ready = True
 
     def status(self, text: str) -> None:
-        """Say something for ``systemctl status``, of at most 200 characters in one line."""
+        """Set the text for ``systemctl status``: one line of at most 200 characters."""
         self._send(*_status(text))
 
     def alive(self) -> None:
-        """Say that the loop turns; to be called every `interval`, from the loop itself."""
+        """Report that the event loop is running. Call this every `interval`, from the loop itself."""
         if self.interval is not None:
             self._send("WATCHDOG=1" if self._ready else f"EXTEND_TIMEOUT_USEC={self._usec}")
 
     def stopping(self) -> None:
-        """Say that a clean stop has begun."""
+        """Report that a clean stop has begun."""
         self._send("STOPPING=1")
 
     def _send(self, *lines: str) -> None:
         if not self._address or not lines:
             return
         try:
-            # A socket of its own each time: it is rare, and systemd may have been replaced in between.
+            # Use a new socket each time. Notifications are rare, and systemd may have been replaced in between.
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as channel:
                 channel.setblocking(False)
                 channel.sendto("\n".join(lines).encode(), self._address)
@@ -80,7 +80,7 @@ class Notifier:
 
 async def run_watchdog(notifier: Notifier) -> None:
     """Call `alive` from the running event loop until cancelled; return at once if systemd does not expect it."""
-    # Late: a device, which has no event loop, is not to load one for this.
+    # Imported late, so that a device, which has no event loop, does not load one for this.
     import asyncio
 
     while notifier.interval is not None:
@@ -96,9 +96,9 @@ def _address(text: str) -> str:
 
 
 def _watchdog(environ: Mapping[str, str]) -> int:
-    """Microseconds within which systemd wants to hear of us; 0 for never."""
+    """Return systemd's watchdog timeout in microseconds, or 0 if there is none."""
     text, pid = environ.get("WATCHDOG_USEC", ""), environ.get("WATCHDOG_PID", "")
-    # Another process' watchdog is inherited by those that it starts.
+    # Child processes inherit the watchdog variables of their parent.
     if not text.isdecimal() or (pid and pid != str(os.getpid())):
         return 0
     return int(text)

@@ -1,6 +1,6 @@
 """Seal and open enrollment requests and responses.
 
-A sealed message names the key that signed it, and the signature covers all of it with a context of its own::
+A sealed message names the key that signed it, and the signature covers all of it with its own context::
 
     magic (4) ‖ public key (32) ‖ signature (64) ‖ body (msgpack)
 
@@ -104,7 +104,7 @@ def enrollment_authority(public_key: bytes) -> Authority:
 
 
 def hardware_hash(owner: str, hardware: str) -> bytes:
-    """Return the register's pseudonym for a piece of hardware: it shows repetitions, not which device it is."""
+    """Return the registry's pseudonym for a piece of hardware. It detects duplicates without identifying the device."""
     return hashlib.blake2b(f"{owner}\0{hardware}".encode(), digest_size=16, person=b"ff-hardware").digest()
 
 

@@ -1,7 +1,7 @@
 """Files that trust metadata references by hash. They are TOML so that signers can read them.
 
-``policy.toml`` is a `Policy`, ``authorities.toml`` the list of keys that may certify. A key that this program does not
-know is rejected and not passed over: the owners meant something by it.
+``policy.toml`` is a `Policy`, ``authorities.toml`` the list of keys that may certify. An unknown key is rejected
+instead of ignored, because the owners intended it to have an effect.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def parse_policy(text: str, *, where: str = POLICY) -> Policy:
     """Read a policy; hashes of cards and models are in hex.
 
     Raises:
-        ConfigError: with the file, the key and what to do.
+        ConfigError: the file is invalid. The message names the file, the key and the fix.
     """
     return build_policy(_table(text, where), where=where)
 
@@ -74,7 +74,7 @@ def parse_authorities(text: str, *, where: str = AUTHORITIES) -> tuple[Authority
     """Read who may certify whom.
 
     Raises:
-        ConfigError: with the file, the key and what to do.
+        ConfigError: the file is invalid. The message names the file, the key and the fix.
     """
     listed = config.build(_Authorities, _table(text, where), where=where).authority
     try:

@@ -45,7 +45,7 @@ class Identity:
 
     Attributes:
         key: the signing key.
-        certificate, encoded_certificate: of that key.
+        certificate, encoded_certificate: the key's certificate, parsed and encoded.
         authority_key: the offline authority's public key.
         issuer_key: who issued the certificate, where it was an enrollment service; else empty.
         enrollers: public keys of the enrollment services whose devices count here; trust metadata replaces them.
@@ -111,7 +111,7 @@ class Identity:
         )
 
     def save(self, directory: Path) -> None:
-        """Write the identity directory, less its TLS files."""
+        """Write the identity directory, except its TLS files."""
         certificate = self.certificate
         self.key.save(directory / KEY_FILE)
         write_atomic(directory / CERTIFICATE_FILE, self.encoded_certificate)
@@ -125,7 +125,7 @@ class Identity:
         if self.issuer_key:
             lines.append(f'issuer = "{self.issuer_key.hex()}"')
         if self.enrollers:
-            # A list of texts is the same in TOML as in JSON.
+            # A list of strings is the same in TOML as in JSON.
             lines.append(f"enrollers = {json.dumps([each.hex() for each in self.enrollers])}")
         if self.spent:
             lines.append(f"spent = {self.spent}")

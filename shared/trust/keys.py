@@ -43,7 +43,7 @@ class SigningKey:
 
     @classmethod
     def from_seed(cls, seed: bytes) -> SigningKey:
-        """Return the key that a 32-byte seed stands for."""
+        """Return the key derived from a 32-byte seed."""
         return cls(_SodiumSigningKey(seed))
 
     @classmethod
@@ -65,7 +65,7 @@ class SigningKey:
         return cls.from_seed(seed)
 
     def save(self, path: Path) -> None:
-        """Write the seed, readable by its owner alone; an existing file is replaced whole or not at all."""
+        """Write the seed, readable by its owner alone; an existing file is replaced atomically."""
         write_atomic(path, bytes(self._key), mode=0o600)
 
     @property

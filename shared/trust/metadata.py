@@ -1,18 +1,18 @@
 """The TUF client workflow (The Update Framework, specification 1.0, section 5). No I/O.
 
-In this order, with one ``now`` for all of it:
+The steps run in this order, all with the same ``now``:
 
-1. *Root.* From the trusted version on each next one, exactly one higher, signed by a threshold of the old *and* of the
-   new keys. Only when the chain has ended, the last one's expiry counts.
-2. If a key of timestamp or snapshot went with it, what those two said before is forgotten: whoever had the key may have
-   pushed their versions as high as they go ("fast-forward").
-3. *Timestamp*: signed, not older than the current one, not expired. The same version again is neither news nor wrong.
+1. *Root.* Starting from the trusted version, each next root must be exactly one higher, and signed by a threshold of
+   both the old *and* the new keys. Only the expiry of the last root in the chain counts.
+2. If that rotated a timestamp or snapshot key, the earlier timestamp and snapshot are discarded. The key's holder may
+   have pushed their versions to the maximum (a fast-forward attack).
+3. *Timestamp*: signed, not older than the current one, not expired. The same version again is accepted as unchanged.
 4. *Snapshot*: the bytes that the timestamp names; signed, not expired; no file that was listed is gone or older.
 5. *Targets*, and the enrollment service's *devices*: what the snapshot names, byte for byte; signed, not expired.
 6. *Files*: length, then hash; then they are parsed.
 
-A failure leaves everything as it was, but for a newer root, which counts at once: it may have taken away a stolen key.
-The broker is only a mirror. It can withhold, and then the timestamp expires, which `Verifier.check_plan` notices.
+A failure changes nothing, except that a newer root counts at once, because it may have removed a stolen key. The broker
+is only a mirror. If it withholds metadata, the timestamp expires, which `Verifier.check_plan` detects.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _Part = Metadata[Root] | Metadata[Targets] | Metadata[Snapshot] | Metadata[Times
 
 @dataclass(frozen=True, slots=True)
 class _Current:
-    """The current timestamp and snapshot: what the next ones may not go below."""
+    """The current timestamp and snapshot, whose versions are the minimum for the next ones."""
 
     timestamp: Metadata[Timestamp]
     snapshot: Metadata[Snapshot]
@@ -51,8 +51,8 @@ class TrustSet:
 
     Attributes:
         root: the latest trusted root.
-        bundle: the last bundle that was taken; empty for none.
-        trust: what it says; None before the first. With ``expires`` 0 nothing says that it is current.
+        bundle: the last bundle that was accepted; empty for none.
+        trust: its verified content, or None before the first. If ``expires`` is 0, it is not known to be current.
 
     Raises:
         RemoteProtocolError: `BAD_METADATA`: the root is corrupt, or not signed by its own keys.
@@ -66,7 +66,7 @@ class TrustSet:
         self._current: _Current | None = None
 
     def load(self, data: bytes) -> None:
-        """Take up a bundle that was kept, or that came with the identity, whether or not it has expired.
+        """Load a bundle that was stored, or that came with the identity, whether or not it has expired.
 
         Raises:
             RemoteProtocolError: it is not for the trusted root.
@@ -76,7 +76,7 @@ class TrustSet:
         self._take_up(data, bundle)
 
     def update(self, data: bytes, *, now: int) -> bool:
-        """Take a bundle that came in; return whether anything is news.
+        """Apply a received bundle, and return whether anything is new.
 
         Args:
             data: as received.
@@ -123,7 +123,7 @@ class TrustSet:
             self._root, self.root = new, data
 
     def _reconsider(self) -> None:
-        """The root is newer than the current metadata: keep of it what the new root still stands for."""
+        """Keep only the current metadata that is still valid under a newer root."""
         if self.bundle:
             try:
                 self._take_up(self.bundle, _decode(self.bundle))
@@ -138,7 +138,7 @@ class TrustSet:
         try:
             self._current, self.trust = self._verify(self._timestamp(bundle), bundle, None)
         except RemoteProtocolError:
-            # The coordinator has not signed yet, or its keys were rotated since; the owners' word still holds.
+            # The coordinator has not signed yet, or its keys were rotated since. The owners' metadata is still valid.
             targets = tuf.parse(Targets, bundle.targets)
             tuf.verify(targets, self._root.signed, Targets.type)
             self._current, self.trust = None, self._trust(bundle, targets, None, None)

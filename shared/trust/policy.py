@@ -1,7 +1,7 @@
 """The minimum requirements that the fleet's owners set offline for every plan (docs/concepts/privacy.md).
 
-The coordinator's online key signs plans; the policy is signed by keys that are not online. So whoever takes over the
-coordinator can stop the fleet, but cannot tell its devices "this round: plain", "a cohort of one" or "no noise".
+The coordinator's online key signs plans; the policy is signed by offline keys. So whoever takes over the coordinator
+can stop the fleet, but cannot force a plain round, a cohort of one or a round without noise.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ class OtherCards(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PrivacyFloor:
-    """The least differential privacy that a plan must promise.
+    """The minimum differential privacy that a plan must guarantee.
 
     Attributes:
-        mechanisms: which ones count.
-        noise_multiplier: at least so much noise.
-        max_participations: at most so many rounds per device.
-        min_separation: at least so many rounds apart.
+        mechanisms: the allowed mechanisms.
+        noise_multiplier: the minimum noise multiplier.
+        max_participations: the maximum number of rounds per device.
+        min_separation: the minimum number of rounds between a device's participations.
         max_epsilon, max_delta: the guarantee that the plan states may not be weaker.
     """
 
@@ -58,19 +58,19 @@ class Policy:
 
     Attributes:
         version: grows with every policy; a plan names the one it was made under.
-        modes: allowed ones.
+        modes: the allowed modes.
         suites: allowed encryption suites; ``[3]`` rejects whatever a quantum computer could open later.
-        seed_holders: fewest parties between whom mask seeds are split: 1 (coordinator) or 2 (and a helper).
-        minimum_cohort: fewest contributors to any sum that leaves a leaf gateway in secure mode.
-        minimum_owners: fewest distinct owners among them.
+        seed_holders: minimum number of parties between whom mask seeds are split: 1 (coordinator) or 2 (and a helper).
+        minimum_cohort: minimum number of contributors to any sum that leaves a leaf gateway in secure mode.
+        minimum_owners: minimum number of distinct owners among them.
         minimum_lane_bits, maximum_bits: bounds of the ring: narrow lanes overflow, wide symbols dominate a sum.
         weight_cap: largest weight_cap; a device of weight w counts for w others.
         same_work: whether a plan must ask the same of every device, so that none stands out of a masked sum. That
             forbids ``training_for``, ``keep_state``, ``error_feedback`` and comparisons of releases. Devices then do
             not report whether a release is worse on their examples.
         minimum_examples: with ``same_work`` or ``privacy``, the largest ``minimum_examples`` of a plan. Whether a
-            device takes part reveals that it has so many.
-        privacy: what a plan must promise; None for nothing.
+            device takes part reveals that it has that many.
+        privacy: the minimum DP guarantee of a plan, or None.
         cards: BLAKE2b-256 of the model cards (architectures) that devices may run.
         other_cards: which other architectures they may run.
         largest_step: largest root mean square by which one version's weights may differ from the one before, which

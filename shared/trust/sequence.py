@@ -17,12 +17,12 @@ _DIGITS: Final = 18
 
 
 class SequenceFile:
-    """Hands out growing numbers; the file always holds a number larger than any handed out.
+    """Generates increasing numbers. The file always holds a number larger than any handed out.
 
-    It is written once per block of 1024 numbers, so a crash skips some and repeats none, and flash is spared.
+    It is written once per block of 1024 numbers, so a crash skips some and repeats none, and flash wear stays low.
 
     A corrupt file is replaced by a number from the clock, which is far above any that counting reaches. A repeated
-    number would be harmless all the same: it only orders messages that were signed in the same millisecond.
+    number would be harmless anyway: it only orders messages that were signed in the same millisecond.
     """
 
     def __init__(self, path: Path) -> None:

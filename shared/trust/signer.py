@@ -37,7 +37,7 @@ class SignedMessage:
 
     @property
     def id(self) -> MessageId:
-        """Names the message."""
+        """The message id."""
         return self.header.fields.message_id
 
     def encode(self) -> bytes:
@@ -53,7 +53,7 @@ class Signer:
         certificate: the parsed certificate of that key.
         encoded_certificate: its bytes, which travel in every header.
         sequence: returns a number larger than any it returned before, over restarts too.
-        randomness: returns so many unpredictable bytes.
+        randomness: returns the given number of unpredictable bytes.
     """
 
     def __init__(
@@ -86,11 +86,11 @@ class Signer:
         """Sign a dataclass of `messages` as ``kind``, compressed where that helps.
 
         Args:
-            kind: what it is.
-            body: a dataclass, or bytes that are the body as they stand.
+            kind: the kind of the message.
+            body: a dataclass, or bytes that are the body unchanged.
             now: unix milliseconds.
             round: the round that it belongs to, 0 for none.
-            lifetime: milliseconds until it is void; 0 forever.
+            lifetime: milliseconds until it expires, or 0 for never.
             extension: kind-specific signed bytes.
         """
         raw = bytes(body) if isinstance(body, bytes | memoryview) else codec.encode(body)
@@ -126,7 +126,7 @@ class Signer:
             kind, now, round, lifetime, extension: as for `sign`.
             body: as it is sent.
             raw_size: bytes once decompressed.
-            compressed: whether it is.
+            compressed: whether the body is compressed.
             body_hash: its hash, if the caller has computed it already.
         """
         fields = self._header(
@@ -157,8 +157,8 @@ class Signer:
 
         Args:
             kind, now, round, lifetime: as for `sign`.
-            fill: given the header, whose hash of the body is all zeros yet, returns body and extension.
-            body_size, extension_size: their bytes, which must be known before.
+            fill: given the header, whose hash of the body is still all zeros, returns body and extension.
+            body_size, extension_size: their sizes in bytes, which must be known in advance.
         """
         fields = self._header(
             kind, now, round, lifetime, body=body_size, raw=body_size, compressed=False, extension=extension_size

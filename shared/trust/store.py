@@ -69,12 +69,12 @@ class TrustStore:
 
     @property
     def bundle(self) -> bytes:
-        """The last good bundle that says what is current, as it was received; empty for none."""
+        """The last good bundle that is known to be current, as it was received; empty for none."""
         return self._set.bundle if self._set is not None and self.trust is not None and self.trust.expires else b""
 
     @property
     def kept(self) -> bytes:
-        """The last good bundle, whether or not it says what is current; empty for none."""
+        """The last good bundle, whether or not it is known to be current; empty for none."""
         return self._set.bundle if self._set is not None else b""
 
     @property
@@ -88,10 +88,10 @@ class TrustStore:
         return self.trust.coordinators if self.trust is not None else frozenset()
 
     def take(self, data: bytes, *, now: int) -> bool:
-        """Take a bundle; return whether it is news, which then is durable and active.
+        """Apply a bundle, and return whether it is new. A new one is then durable and active.
 
         Raises:
-            RemoteProtocolError: it is rejected, and why.
+            RemoteProtocolError: the bundle is rejected.
         """
         trust = self._set
         if trust is None:
@@ -202,12 +202,12 @@ def _open(path: Path, identity: Identity, pinned: bytes) -> TrustSet:
 def import_tuf() -> None:
     """Import TUF's reader without `cryptography`, unless the process has that already.
 
-    securesystemslib would import it where it is installed, and libsodium checks our signatures: 7 MB for nothing.
+    securesystemslib would import it where it is installed, and libsodium checks our signatures, so it would waste 7 MB.
     """
     unwanted = "cryptography"
     if unwanted in sys.modules:
         return
-    # An entry of None is how Python says that a module cannot be imported.
+    # An entry of None is how Python records that a module cannot be imported.
     sys.modules[unwanted] = None  # type: ignore[assignment]
     try:
         importlib.import_module("securesystemslib.signer")

@@ -56,7 +56,7 @@ class Ed25519Key(Key):
 
     @classmethod
     def from_dict(cls, keyid: str, key_dict: dict[str, Any]) -> Ed25519Key:
-        """TUF's way to make one.
+        """Create a key from TUF's representation.
 
         Raises:
             ValueError: the id is not that of the bytes.
@@ -69,7 +69,7 @@ class Ed25519Key(Key):
         return key
 
     def to_dict(self) -> dict[str, Any]:
-        """TUF's way to write it."""
+        """Return TUF's representation of the key."""
         return {"keytype": self.keytype, "scheme": self.scheme, "keyval": self.keyval, **self.unrecognized_fields}
 
     @property
@@ -88,7 +88,7 @@ class Ed25519Key(Key):
         return str(self.unrecognized_fields.get(NAME, self.keyid[:8]))
 
     def verify_signature(self, signature: Signature, data: bytes) -> None:
-        """TUF's way to check a signature."""
+        """Verify a signature, as TUF's interface requires."""
         try:
             raw = bytes.fromhex(signature.signature)
         except (ValueError, TypeError):
@@ -166,7 +166,7 @@ def millis(moment: datetime) -> int:
 
 
 def moment(at: int) -> datetime:
-    """Return the time of so many unix milliseconds, cut to seconds as in TUF."""
+    """Convert unix milliseconds to a time, truncated to seconds as in TUF."""
     return datetime.fromtimestamp(at // 1000, UTC)
 
 

@@ -2,7 +2,7 @@
 
 1. the header parses and is of this fleet;
 2. the certificate is the authority's, for this key, valid now, not revoked;
-3. its role may say this kind of thing, and the topic's identity is its own;
+3. its role may send this kind of message, and the topic's identity is its own;
 4. the signature covers these exact bytes;
 5. the message has not expired;
 6. the body has the signed hash; only then is it decompressed and decoded.
@@ -82,12 +82,12 @@ class Trust:
     """The content of verified trust metadata (`fleetfed.shared.trust.metadata`).
 
     Attributes:
-        policy: the floor under every plan.
+        policy: the minimum requirements for every plan.
         authorities: whose certificates count; empty for the pinned authority's alone.
-        coordinators: the keys that may speak as coordinator.
-        directory: what the enrollment service says; None without one.
-        versions, expiries: of each role, in unix milliseconds the latter.
-        expires: when the first of them expires; 0 where nothing says that this is current.
+        coordinators: the keys that may act as coordinator.
+        directory: the enrollment service's metadata, or None without one.
+        versions, expiries: each role's version, and its expiry in unix milliseconds.
+        expires: when the first of them expires; 0 if this is not known to be current.
         issued: when the timestamp was signed.
     """
 
@@ -101,7 +101,7 @@ class Trust:
     issued: int = 0
 
     def outdated(self) -> Trust:
-        """Return the same, but known to be no longer current."""
+        """Return a copy that is marked as no longer current."""
         return replace(self, expires=0)
 
 
@@ -146,7 +146,7 @@ class Verifier:
 
     @property
     def has_list(self) -> bool:
-        """Return whether any revocation list was ever taken."""
+        """Return whether any revocation list was ever accepted."""
         return self._have_list
 
     @property
@@ -155,7 +155,7 @@ class Verifier:
         return self._revocations
 
     def revoke(self, revocations: Revocations, *, by: Certificate | None = None) -> bool:
-        """Take a verified list; return whether it is news.
+        """Apply a verified list, and return whether it is new.
 
         Args:
             revocations: the list.
@@ -213,12 +213,12 @@ class Verifier:
     def restore(self, data: bytes, *, now: int, short: bool = False) -> None:
         """Reactivate a list that was verified when it was kept.
 
-        It is checked as of its issue: whether the clock is right yet, or the authority's certificate has expired since,
-        says nothing about those whom it revoked.
+        It is checked as of its issue time. A clock that is not set yet, or an authority certificate that has expired
+        since, does not undo a revocation.
 
         Args:
             data: the message, as signed.
-            now: unix milliseconds; for a list that does not say when it was issued.
+            now: unix milliseconds; for a list that does not state when it was issued.
             short: as for `open_revocations`.
 
         Raises:
@@ -259,10 +259,10 @@ class Verifier:
         return certificate
 
     def check_plan(self, plan: Plan, *, now: int) -> None:
-        """Reject a plan that is weaker than the pinned policy, or that comes when what pins it has expired.
+        """Reject a plan that is weaker than the pinned policy, or that arrives after the trust metadata has expired.
 
         Args:
-            plan: verified.
+            plan: the verified plan.
             now: unix milliseconds.
 
         Raises:
@@ -302,7 +302,7 @@ class Verifier:
         self.trust(trust.authorities)
 
     def is_coordinator(self, key: KeyId) -> bool:
-        """Return whether trust metadata lets this key speak as coordinator; without any, certificates alone decide."""
+        """Return whether trust metadata lets this key act as coordinator; without any, certificates alone decide."""
         return self._trust is None or key in self._trust.coordinators
 
     def trust(self, authorities: Iterable[Authority]) -> None:
@@ -310,7 +310,7 @@ class Verifier:
         named = {key_id(each.public_key): each for each in authorities}
         now_trusted = named if named else {key_id(self._pinned.public_key): self._pinned}
         if now_trusted != self._authorities:
-            # What an authority that is gone has signed does not count any more.
+            # Signatures of a removed authority no longer count.
             self._known.clear()
         self._authorities = now_trusted
 

@@ -1,8 +1,7 @@
 """Hold broadcasts until the trust metadata or revocation list that they depend on arrives.
 
-Brokers deliver different topics in any order, and a member that lost its state, or slept for long, knows less than the
-first message that it gets. So what is rejected for want of a premise waits, one message per topic, and is judged again
-when a premise has come. Without I/O.
+Brokers deliver different topics in any order. A member that lost its state or slept long may lack what its first
+message depends on. Such a message waits, one per topic, and is verified again when a prerequisite arrives. No I/O.
 """
 
 from __future__ import annotations
@@ -45,15 +44,15 @@ class PendingBroadcasts:
             raise
 
     def keep(self, topic: str, payload: bytes) -> None:
-        """Let a message wait, in the place of the one before it."""
+        """Hold a message, replacing the previous one on its topic."""
         self._messages[topic] = payload
 
     def prerequisite_arrived(self) -> None:
-        """Metadata or a revocation list was taken: `ready` returns what waits."""
+        """Record that metadata or a revocation list was accepted, so that `ready` returns the waiting messages."""
         self._changed = True
 
     def ready(self) -> list[tuple[str, bytes]]:
-        """Take out what is to be judged again: topics and payloads."""
+        """Remove and return the topics and payloads to verify again."""
         if not self._changed:
             return []
         self._changed = False

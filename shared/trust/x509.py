@@ -44,7 +44,7 @@ def read(path: Path) -> list[ValidityPeriod]:
 
     Raises:
         OSError: it cannot be read.
-        ValueError: it holds something that is not what its header says.
+        ValueError: it holds something that does not match its header.
     """
     found = []
     for kind, text in _BLOCK.findall(path.read_bytes()):

@@ -1,4 +1,4 @@
-"""Cut objects of any size into content-addressed chunks for retained topics.
+"""Split objects of any size into content-addressed chunks for retained topics.
 
 The publisher sends the chunks first and the manifest that names them last; `fleetfed.shared.mqtt.download` fetches
 them.

@@ -1,11 +1,11 @@
-"""Large signed messages (updates, proposals, partials) cut into chunks that every broker accepts.
+"""Split large signed messages (updates, proposals, partial sums) into chunks that every broker accepts.
 
-A chunk is ``frame (28 bytes) ‖ data``; the frame names the message, the chunk's place and the message's size.
-Chunks carry no integrity of their own: the hash in the signed head covers the body. `Assembler` therefore verifies
-the header, which chunk 0 always holds whole, before it reserves memory for the rest.
+A chunk is ``frame (28 bytes) ‖ data``; the frame names the message, the chunk's place and the message's size. Chunks
+carry no checksum, because the hash in the signed header covers the body. `Assembler` therefore verifies the header,
+which chunk 0 always holds whole, before it reserves memory for the rest.
 
 A sender without a receipt does not repeat a long message. It sends an `inquiry`, which arrives behind all its chunks,
-and then only the chunks that the receiver says it lacks.
+and then only the chunks that the receiver reports as missing.
 
 >>> frames = split(b"m" * 16, bytes(300_000))
 >>> [len(frame) for frame in frames]
@@ -61,7 +61,7 @@ def split(message_id: bytes, message: bytes, *, chunk: int = limits.CHUNK_DATA) 
 
 
 def inquiry(message: bytes) -> bytes:
-    """Return the frame that asks what became of a message. It holds the message's header alone."""
+    """Return the frame that asks for the status of a message. It holds the message's header alone."""
     return _INQUIRY + message[: parse_header(message).size]
 
 
@@ -111,7 +111,7 @@ def continues_message(payload: bytes) -> bool:
 
 
 class Assembler:
-    """Puts one sender's chunks together, one message at a time.
+    """Reassembles one sender's chunks, one message at a time.
 
     A sender that starts another message abandons the one before. Chunks may repeat; a chunk of a message whose
     chunk 0 was not admitted is ignored, because the sender asks what is missing until it has its receipt.
@@ -146,7 +146,7 @@ class Assembler:
         return min(self._missing) * self._stride if self._header is not None and self._header.hash == header.hash else 0
 
     def feed(self, frame: bytes) -> tuple[SignedHeader, memoryview] | None:
-        """Take one chunk; return ``(header, body)`` when it completes its message.
+        """Add one chunk; return ``(header, body)`` when it completes its message.
 
         The body is not yet checked against the header's hash (`envelope.open_body` does). After a return the
         assembler holds nothing.
@@ -157,7 +157,7 @@ class Assembler:
         try:
             chunk = parse_chunk(frame)
             if chunk.count == 1 and chunk.message_id != self._message_id:
-                # Whole as it is: no memory need be reserved.
+                # The message is complete, so no memory needs to be reserved.
                 header = self._admitted(chunk)
                 return header, chunk.data[header.size :]
             if chunk.index == 0 and chunk.message_id != self._message_id:

@@ -1,8 +1,8 @@
 """Encode frozen dataclasses as msgpack, and decode them with every size known before a byte is allocated.
 
-A message body is a msgpack map with one entry per dataclass field. `decode` either returns a value whose every
-field has the annotated type and lies inside its bounds (`fleetfed.shared.schema`), or raises `RemoteProtocolError`;
-nothing else. Entries that the dataclass does not know are ignored, so a newer peer may say more; a field with a default
+A message body is a msgpack map with one entry per dataclass field. `decode` either returns a value whose every field
+has the annotated type and lies inside its bounds (`fleetfed.shared.schema`), or raises `RemoteProtocolError`; nothing
+else. Entries that the dataclass does not know are ignored, so a newer peer may send more fields. A field with a default
 may be missing.
 """
 

@@ -1,7 +1,7 @@
 """zstd with a known output size, so that no frame can make a peer allocate more than the plan implies.
 
 One frame, no dictionary, its content size in its header, nothing after it. The frame's blocks are walked before the
-decoder runs: a cut frame is told from a corrupt one, and trailing bytes are rejected.
+decoder runs. So a truncated frame is distinguished from a corrupt one, and trailing bytes are rejected.
 """
 
 from __future__ import annotations
@@ -47,13 +47,13 @@ def compress(data: bytes | bytearray | memoryview, *, level: int | None = None) 
 
 
 def max_compressed(size: int) -> int:
-    """Return more bytes than any frame of ``size`` bytes needs: check a message against it before reading on."""
+    """Return an upper bound on a frame of ``size`` bytes. Check a message against it before reading further."""
     return size + (size >> 8) + 64
 
 
 def store(raw: bytes) -> bytes:
     """Return a zstd frame of raw blocks (RFC 8878, section 3.1.1): equal data always give equal bytes."""
-    # The descriptor says: one segment, and a content size of four bytes.
+    # The descriptor specifies one segment, and a content size of four bytes.
     frame, most = [zstandard.FRAME_HEADER, b"\xa0", len(raw).to_bytes(4, "little")], zstandard.BLOCKSIZE_MAX
     for at in range(0, len(raw), most):
         block = raw[at : at + most]

@@ -10,7 +10,7 @@ from fleetfed.shared.schema import Range
 
 
 class Rule(StrEnum):
-    """Rule by which a leaf gateway adds up the updates that its scores leave."""
+    """The rule by which a leaf gateway aggregates the updates that are not outliers."""
 
     SUM = "sum"
     """All of it."""

@@ -114,7 +114,7 @@ def key_id(public_key: bytes) -> KeyId:
 
 
 def fleet_id(fleet: str) -> bytes:
-    """Return the 16 bytes that stand for a fleet's name in every header."""
+    """Return the 16 bytes that represent a fleet's name in every header."""
     return digest(b"ff-fleet" + fleet.encode())[:16]
 
 

@@ -91,5 +91,5 @@ def transfer_seconds(size: int) -> float:
 
 
 def max_proposal(cohort_cap: int) -> int:
-    """Return the most bytes of a decompressed proposal of so many headers."""
+    """Return the maximum size in bytes of a decompressed proposal with this many headers."""
     return cohort_cap * (MAX_HEADER + 3) + MAX_SMALL_MESSAGE

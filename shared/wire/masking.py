@@ -36,7 +36,7 @@ PublicKey = Annotated[bytes, Length(32, 1216)]
 
 
 def may_leave_out(left_out: int, proposed: int) -> bool:
-    """Return whether a commit may leave out so many of a site's updates: at most two, or one in twenty."""
+    """Return whether a commit may leave out this many of a site's updates: at most two, or one in twenty."""
     return left_out <= max(2, proposed // 20)
 
 
@@ -44,7 +44,7 @@ def suite_of(public_key: bytes) -> int:
     """Return the suite of a seal key, by its length.
 
     Raises:
-        RemoteProtocolError: `BAD_BOX`: of none.
+        RemoteProtocolError: `BAD_BOX`: no suite has keys of this length.
     """
     for suite, size in KEY_SIZES.items():
         if len(public_key) == size:
@@ -53,7 +53,7 @@ def suite_of(public_key: bytes) -> int:
 
 
 def check_key(suite: int, public_key: bytes) -> None:
-    """Reject a seal key that is not of the suite, before anything looks into it.
+    """Reject a seal key that is not of the suite, before anything parses it.
 
     Raises:
         RemoteProtocolError: `UNKNOWN_SUITE`, or `BAD_BOX` for another length.

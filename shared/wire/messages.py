@@ -374,7 +374,7 @@ class Plan:
     evaluation: bool = False
 
     def weight_of(self, examples: int) -> int:
-        """Return the weight of an update that was trained on so many distinct examples."""
+        """Return the weight of an update that was trained on this many distinct examples."""
         cap = self.quantization.weight_cap
         return cap if self.weighting is Weighting.UNIFORM else min(max(examples, 1), cap)
 
@@ -552,7 +552,7 @@ class Reveal:
 
 
 class MemberState(StrEnum):
-    """A member's state, as its retained presence tells."""
+    """A member's state, according to its retained presence."""
 
     READY = "ready"
     SLEEPING = "sleeping"
@@ -636,7 +636,7 @@ class Presence(MemberStatus):
         return self.session != last.session or self.connection < last.connection
 
     def is_outdated(self, now: int) -> bool:
-        """Return whether it is the last word of a member that no broker lets in any more.
+        """Return whether this is the last presence of a member that no broker admits anymore.
 
         A will is not: it may be older than the certificate that its member has renewed since, and no round waits for
         its member.
