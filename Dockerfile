@@ -2,13 +2,13 @@
 #
 #   docker build --target gateway -t fleetfed/gateway .
 #
-# Nothing here needs BuildKit. Pin the base by digest where images are released:
+# Nothing here needs BuildKit. For releases, pin the base image by digest:
 #   --build-arg BASE_IMAGE=debian:bookworm-slim@sha256:…
 ARG BASE_IMAGE=debian:bookworm-slim
 
 # --- broker: Debian's Mosquitto; its configuration is rendered by `fleetfed broker render` --------------------------------
 FROM ${BASE_IMAGE} AS broker
-# The account first, so that its number is the same in every build: mounted files belong to it.
+# Create the account first, so that its UID is stable across builds. It owns the mounted files.
 RUN groupadd --system --gid 1883 mosquitto \
  && useradd --system --uid 1883 --gid 1883 --home-dir /var/lib/mosquitto --no-create-home --shell /usr/sbin/nologin mosquitto \
  && apt-get update \
@@ -19,13 +19,13 @@ RUN groupadd --system --gid 1883 mosquitto \
 USER 1883:1883
 EXPOSE 8883
 VOLUME ["/var/lib/fleetfed"]
-# 22B3 is 8883: a probe that connected would leave a line about a broken handshake in the log.
+# 22B3 is 8883 in hex. A probe that connected would log a failed handshake.
 HEALTHCHECK --interval=10s --timeout=3s --start-period=5s --retries=3 \
   CMD ["grep", "-qs", ":22B3 0\\{8,32\\}:0000 0A", "/proc/net/tcp", "/proc/net/tcp6"]
 ENTRYPOINT ["mosquitto"]
 CMD ["-c", "/etc/fleetfed/mosquitto.conf"]
 
-# --- what runs Python ----------------------------------------------------------------------------------------------------
+# --- Python runtime ------------------------------------------------------------------------------------------------------
 FROM ${BASE_IMAGE} AS runtime
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends python3 \
@@ -34,10 +34,10 @@ RUN apt-get update \
  && useradd --system --uid 10001 --gid 10001 --home-dir /var/lib/fleetfed --no-create-home --shell /usr/sbin/nologin fleetfed \
  && install -d -o fleetfed -g fleetfed -m 0700 /var/lib/fleetfed \
  && install -d -m 0755 /etc/fleetfed
-# The root may be read-only, and compiled files come with the image.
+# The root file system may be read-only. The image already contains the bytecode.
 ENV PATH=/opt/fleetfed/bin:$PATH PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 
-# --- what builds ---------------------------------------------------------------------------------------------------------
+# --- build stage ---------------------------------------------------------------------------------------------------------
 FROM runtime AS builder
 RUN apt-get update \
  && apt-get install --yes --no-install-recommends ca-certificates python3-venv \
@@ -59,7 +59,7 @@ COPY sdk sdk
 COPY shared shared
 RUN /build/bin/pip wheel --quiet --no-deps --no-build-isolation --wheel-dir /wheels .
 
-# One environment per role: what its list of packages names, and of FleetFed what its role imports.
+# One environment per role: its listed packages, and the parts of FleetFed that it imports.
 FROM builder AS gateway-environment
 COPY deploy/requirements/gateway.txt deploy/requirements/assemble /requirements/
 RUN sh /requirements/assemble packages gateway
@@ -90,7 +90,7 @@ COPY --from=gateway-environment /opt/fleetfed /opt/fleetfed
 USER 10001:10001
 VOLUME ["/var/lib/fleetfed"]
 EXPOSE 9465
-# It starts Python, which takes seconds where the processor is slow or busy; the same below.
+# Each health check starts Python, which takes seconds on a slow or busy CPU.
 HEALTHCHECK --interval=30s --timeout=30s --start-period=30s --retries=3 \
   CMD ["fleetfed-gateway", "status", "--config", "/etc/fleetfed/gateway.toml", "--healthy"]
 ENTRYPOINT ["fleetfed-gateway"]
@@ -99,7 +99,7 @@ CMD ["run", "--config", "/etc/fleetfed/gateway.toml"]
 # --- device --------------------------------------------------------------------------------------------------------------
 FROM runtime AS device
 COPY --from=device-environment /opt/fleetfed /opt/fleetfed
-# A volume that is mounted here, to share the model with an application's container, belongs to the device from the start.
+# Mount a volume here to share the model with an application's container. The device's account will own it.
 RUN install -d -o fleetfed -g fleetfed -m 0750 /var/lib/fleetfed/release
 USER 10001:10001
 VOLUME ["/var/lib/fleetfed"]

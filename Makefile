@@ -1,5 +1,5 @@
 .DEFAULT_GOAL := help
-# Python 3.11 where it is there. Another is named, as in `make test PYTHON=python3.12`, and has an environment of its own.
+# Defaults to Python 3.11 if installed. Another version, as in `make test PYTHON=python3.12`, gets its own environment.
 ifdef PYTHON
 VENV := .venv-$(shell $(PYTHON) -c 'import sys; print("%d.%d" % sys.version_info[:2])')
 else
@@ -9,7 +9,7 @@ endif
 PYTHON311 ?= python3.11
 BIN := $(VENV)/bin
 LOCKED := --constraint deploy/requirements/constraints.txt
-# One test at a time to whoever is free.
+# Send one test at a time to each idle worker.
 PARALLEL := -n auto --maxschedchunk 1
 export PIP_DISABLE_PIP_VERSION_CHECK := 1
 unexport PYTHONDONTWRITEBYTECODE
@@ -20,8 +20,8 @@ help: ## Show this help
 
 $(VENV)/.demo: uv.lock pyproject.toml hatch_build.py
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "FleetFed needs Python 3.11 or newer; set PYTHON=python3.11")'
-	@$(PYTHON) -c 'import sys, importlib.util as u; sys.exit(not u.find_spec("ensurepip") and "This Python cannot create environments: run `sudo apt install python%d.%d-venv`, then make again." % sys.version_info[:2])'
-	@echo "Installing what the demo needs into $(VENV): about 600 MB, some minutes"
+	@$(PYTHON) -c 'import sys, importlib.util as u; sys.exit(not u.find_spec("ensurepip") and "This Python cannot create environments: run `sudo apt install python%d.%d-venv`, then rerun make." % sys.version_info[:2])'
+	@echo "Installing the demo's dependencies into $(VENV): about 600 MB, a few minutes"
 	$(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet $(LOCKED) --editable '.[demo]'
 	@touch $@
@@ -35,16 +35,16 @@ demo: $(VENV)/.demo ## Run a whole fleet on this machine; ARGS="--devices 20 --t
 	$(BIN)/fleetfed demo $(ARGS)
 
 $(VENV)/.model: $(VENV)/.demo
-	@echo "Installing TensorFlow, which models are built with, into $(VENV): about 2 GB"
+	@echo "Installing TensorFlow for building models into $(VENV): about 2 GB"
 	$(BIN)/python -m pip install --quiet $(LOCKED) --editable '.[demo,model]'
 	@touch $@
 
 .PHONY: quickstart
-quickstart: $(VENV)/.model ## Train a model of yours on data of yours: MODEL=cnn.keras DATA=recordings
+quickstart: $(VENV)/.model ## Train your own model on your own data: MODEL=cnn.keras DATA=recordings
 	$(BIN)/fleetfed quickstart $(foreach what,MODEL DATA,$(if $($(what)),'$(subst ~/,$(HOME)/,$($(what)))')) $(ARGS)
 
 .PHONY: dev
-dev: $(VENV)/.dev ## Set up .venv for work on the code
+dev: $(VENV)/.dev ## Set up .venv for development
 
 .PHONY: test
 test: $(VENV)/.dev ## Run the default tests
@@ -60,14 +60,14 @@ docs: $(VENV)/.dev ## Build the documentation site in site/; ARGS=serve shows it
 	$(BIN)/mkdocs $(or $(ARGS),build)
 
 .PHONY: lock check-lock
-lock: $(VENV)/.dev ## Update uv.lock after a change of dependencies, and export it; ARGS=--upgrade takes the latest versions
+lock: $(VENV)/.dev ## Update uv.lock after changing dependencies, and export it; ARGS=--upgrade selects the latest versions
 	$(BIN)/uv lock --python $(BIN)/python $(ARGS)
 	UV=$(BIN)/uv deploy/requirements/export
 check-lock: lock
 	git diff --exit-code --stat -- uv.lock deploy/requirements ansible/roles/common/files
 
 .PHONY: generated
-generated: $(VENV)/.dev ## Rewrite the example messages, the list of formats and the tables in docs/ after a change of messages, settings or metrics
+generated: $(VENV)/.dev ## Regenerate the test vectors, the format list and the tables in docs/ after changing messages, settings or metrics
 	$(BIN)/python tests/vectors/make_wire.py
 	$(BIN)/python tests/vectors/make_formats.py
 	$(BIN)/python docs/generate.py
@@ -100,7 +100,7 @@ $(VENV)/.mutants: $(VENV)/.dev
 mutants: $(VENV)/.mutants ## Run mutation tests of the security checks; ARGS=trust/metadata selects files
 	$(BIN)/python tests/mutants/run.py $(ARGS)
 
-# Each in one process: the tests share one fleet.
+# These suites run serially, because their tests share one fleet.
 .PHONY: test-docker test-containers test-ansible
 test-docker: test-containers test-ansible
 test-containers: $(VENV)/.dev ## Test the images and docker-compose.yml; needs a container engine
@@ -120,19 +120,19 @@ test-arm: arm ## Run a device and a gateway on emulated arm64 and armv7; needs D
 	$(BIN)/python -m pytest -m emulated -rs tests/arm
 
 .PHONY: test-smoke smoke-fleets smoke-platforms
-test-smoke: smoke-platforms smoke-fleets ## Run a short test of the builder, of containers, of ARM and of real fleets
+test-smoke: smoke-platforms smoke-fleets ## Run smoke tests of the builder, containers, ARM and real fleets
 smoke-fleets: $(VENV)/.dev
 	$(BIN)/python -m pytest $(PARALLEL) -m "smoke and slow and not tensorflow and not docker and not emulated"
 smoke-platforms: .venv-tf/.ready .arm/arm64/usr/bin/emulated-python
 	.venv-tf/bin/python -m pytest -m smoke -k "not armhf" -rs tests/models tests/containers tests/arm
 
-# Python compiles the modules that tests import, which are a small part of TensorFlow.
+# Skip precompiling, because the tests import only a small part of TensorFlow.
 .venv-tf/.ready: uv.lock pyproject.toml hatch_build.py
 	$(PYTHON) -m venv .venv-tf
 	.venv-tf/bin/python -m pip install --quiet --no-compile $(LOCKED) --editable '.[dev,model]'
 	@touch $@
 
-# tflite-runtime has no wheel for a newer Python than 3.11 and needs NumPy 1.
+# tflite-runtime has no wheel for Python versions after 3.11 and needs NumPy 1.
 .venv-tflite/.ready: pyproject.toml hatch_build.py
 	$(PYTHON311) -m venv .venv-tflite
 	.venv-tflite/bin/python -m pip install --quiet --editable . 'numpy<2' 'tflite-runtime==2.14.*' \
@@ -145,14 +145,14 @@ test-builder test-tflite-runtime: export FLEETFED_MODEL_CASES := $(CURDIR)/runs/
 test-builder: .venv-tf/.ready
 	rm -rf runs/model-cases
 	.venv-tf/bin/python -m pytest -m tensorflow
-# It runs the files that test-builder has left.
+# Uses the files that test-builder wrote.
 test-tflite-runtime: .venv-tflite/.ready
 	PYTHONPATH=tests/support .venv-tflite/bin/python -m pytest --noconftest tests/models/test_zoo.py \
 		tests/models/builder/rules/test_runtimes.py \
 		tests/shared/model/test_card.py tests/shared/model/test_cases.py tests/shared/model/test_interpreter.py \
 		tests/shared/model/test_table.py
 
-# In an environment of its own: these engines pin versions of other libraries.
+# These tests get their own environment, because the engines pin versions of other libraries.
 .venv-executors/.ready: uv.lock pyproject.toml hatch_build.py
 	$(PYTHON) -m venv .venv-executors
 	.venv-executors/bin/python -m pip install --quiet --constraint deploy/requirements/executors.txt --editable '.[demo,executors]' \
@@ -164,7 +164,7 @@ test-executors: .venv-executors/.ready ## Simulate on Dask, on Ray and through G
 	PYTHONPATH=tests/support:. .venv-executors/bin/python -m pytest --noconftest -m slow -rs tests/sdk/simulation/test_worker.py
 
 .PHONY: lint
-lint: $(VENV)/.dev ## Check style, and which package imports which
+lint: $(VENV)/.dev ## Check style and import layers
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports --no-cache --no-logo

@@ -1,10 +1,10 @@
-# A whole fleet on one machine: the cloud, two edge sites, and with `--profile demo` devices that simulate a plant's.
+# A whole fleet on one machine: the cloud, two edge sites, and simulated devices with `--profile demo`.
 #
 #   docker compose --profile demo up --detach --build
 #   docker compose exec operator fleetfed round watch
 #
-# See docs/how-to/containers.md. Every secret is a file in a volume that is mounted, read-only, into its owner's container alone;
-# the one-shot service `keys` makes them. Images of FleetFed are built from ./Dockerfile.
+# See docs/how-to/containers.md. Every secret is a file in a volume that only its owner's container mounts, read-only.
+# The one-shot service `keys` creates them. The FleetFed images are built from ./Dockerfile.
 
 # The owners' policy, which `keys` signs. A site has only three devices here, so the cohort is below the default of five.
 x-policy: &policy
@@ -55,11 +55,11 @@ x-device: &device
   pids_limit: 64
 
 services:
-  # --- Once: keys, trust metadata, access lists, settings, the demo's data; what is there already is kept ----------------
+  # --- Setup: keys, trust metadata, access lists, settings and demo data. Existing keys and data are kept ----------------
   keys:
     image: fleetfed/coordinator:${FLEETFED_TAG:-0.3.0}
     build: {<<: *build, target: coordinator}
-    # It hands every container's files to that container's account, and nothing else needs these permissions.
+    # Only this service needs these permissions, to set the owner of each container's files.
     user: "0:0"
     cap_drop: [ALL]
     cap_add: [CHOWN, DAC_OVERRIDE, FOWNER]
@@ -114,7 +114,7 @@ services:
       cloud-broker: {condition: service_healthy}
       postgres: {condition: service_healthy}
 
-  # For `docker compose exec operator fleetfed …`; it holds the operator's key and does nothing by itself.
+  # For `docker compose exec operator fleetfed …`; it holds the operator's key and is otherwise idle.
   operator:
     <<: *service
     image: fleetfed/coordinator:${FLEETFED_TAG:-0.3.0}
@@ -124,7 +124,7 @@ services:
     command: []
     environment: {FLEETFED_CONFIG: /etc/fleetfed/operator.toml}
     healthcheck: {disable: true}
-    # Writable: the number of the last command that was signed stands beside the key.
+    # Writable, because the last command's sequence number is stored next to the key.
     volumes: ["operator:/etc/fleetfed", "operator-state:/var/lib/fleetfed"]
     mem_limit: 256m
     pids_limit: 32
@@ -151,7 +151,7 @@ services:
   prometheus:
     image: prom/prometheus:v2.53.0
     restart: unless-stopped
-    # It reaches into the sites for their gateways' numbers, as over a tunnel of the operator's.
+    # It joins the sites' networks to scrape their gateways, as it would through a tunnel.
     networks: [cloud, north, south, front]
     ports: ["127.0.0.1:${PROMETHEUS_PORT:-9090}:9090"]
     command: [--config.file=/etc/prometheus/prometheus.yml, --storage.tsdb.path=/prometheus, --storage.tsdb.retention.time=15d]
@@ -235,7 +235,7 @@ services:
     <<: *south-device
     volumes: ["south-device-3:/etc/fleetfed:ro", "south-device-3-state:/var/lib/fleetfed"]
 
-# A site sees nothing of the other, and of the cloud its broker alone; none but `front` leads outside.
+# Sites cannot reach each other, and in the cloud they reach only the broker. Only `front` has external access.
 networks:
   cloud: {internal: true}
   north: {internal: true}
@@ -262,7 +262,7 @@ volumes:
   south-device-1: {}
   south-device-2: {}
   south-device-3: {}
-  # What each must not lose.
+  # Persistent state.
   cloud-broker-state: {}
   coordinator-state: {}
   operator-state: {}

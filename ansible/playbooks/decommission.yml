@@ -1,15 +1,15 @@
 ---
-# -e decommission=HOST: its identities are revoked, then everything of FleetFed's is removed from it, if it can be reached.
+# -e decommission=HOST: revokes the host's identities, then removes FleetFed from it if it is reachable.
 # Take it out of the inventory afterward.
-- name: Check what is asked for
+- name: Check the arguments
   hosts: localhost
   connection: local
   gather_facts: false
   tasks:
-    - name: Check that a host is named
+    - name: Check that a host is specified
       ansible.builtin.assert:
         that: decommission | default('') in groups['all']
-        fail_msg: Give -e decommission=HOST, a host of the inventory
+        fail_msg: Pass -e decommission=HOST with a host from the inventory
         quiet: true
 
 - name: Revoke its identities

@@ -1,24 +1,24 @@
 ---
-# Devices that Ansible reaches enroll; for those that it does not reach, tokens are made:
+# Enrolls the devices that Ansible can reach. To create tokens for the others:
 #   ansible-playbook fleetfed.fleet.enroll -e enroll_tokens=20 -e enroll_owner=ward-3 -e enroll_site=north -e enroll_file=tokens.txt
-- name: Make tokens for devices that nobody reaches
+- name: Create tokens for devices that Ansible cannot reach
   hosts: enrollers[0]
   become: true
   gather_facts: false
   tasks:
-    - name: Make tokens
+    - name: Create tokens
       when: enroll_tokens | default(0) | int > 0
       block:
-        - name: Check what is asked for
+        - name: Check the arguments
           ansible.builtin.assert:
             that:
               - enroll_owner is match('^[a-z0-9_-]{1,48}$')
               - enroll_site is match('^[a-z0-9_-]{1,48}$')
               - enroll_file is defined
-            fail_msg: Give enroll_owner, enroll_site and enroll_file
+            fail_msg: Set enroll_owner, enroll_site and enroll_file
             quiet: true
 
-        - name: Ask the enrollment service
+        - name: Request tokens from the enrollment service
           ansible.builtin.command:
             argv:
               - runuser
@@ -43,7 +43,7 @@
           changed_when: true
           no_log: true
 
-        - name: Write them, one per line
+        - name: Write one token per line
           ansible.builtin.copy:
             content: "{{ (enroll_made.stdout | from_json).tokens | map(attribute='token') | join('\n') }}\n"
             dest: "{{ enroll_file }}"

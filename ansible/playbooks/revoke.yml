@@ -1,6 +1,6 @@
 ---
-# -e revoke=d-7, or several with commas: out of every round and off every broker.
-- name: Revoke devices that were enrolled
+# -e revoke=d-7, or a comma-separated list: bans members from all rounds and brokers.
+- name: Revoke enrolled devices
   hosts: enrollers[0]
   become: true
   gather_facts: false
@@ -12,7 +12,7 @@
       vars:
         enroller_revoked: "{{ revoke | split(',') }}"
 
-- name: Revoke what the authority issued
+- name: Revoke identities issued by the authority
   hosts: "{{ (groups['authority'] | default([])) or ['localhost'] }}"
   gather_facts: false
   tasks:
@@ -23,22 +23,22 @@
       vars:
         pki_revoked: "{{ revoke | split(',') }}"
 
-- name: Tell the enrollment service
+- name: Update the enrollment service
   hosts: enrollers
   become: true
   gather_facts: false
   tasks:
-    - name: Bring what the authority says
+    - name: Copy the authority's public files
       ansible.builtin.include_role:
         name: fleetfed.fleet.enroller
         tasks_from: follow
 
-- name: Tell the brokers
+- name: Update the brokers
   hosts: brokers
   become: true
   gather_facts: false
   tasks:
-    - name: Bring lists
+    - name: Copy the lists
       ansible.builtin.include_role:
         name: fleetfed.fleet.broker
         tasks_from: follow

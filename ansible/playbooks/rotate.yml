@@ -1,7 +1,7 @@
 ---
-# Run it from a timer, weekly: revocation lists always, trust metadata where its end is near.
-# -e rotate=g-north replaces the keys of members that the authority issued: gateways, brokers, operators, by their first
-# id, several with commas. Devices renew by themselves and keep their keys; for new ones revoke and enroll again.
+# Run this weekly from a timer. It renews the revocation lists, and any trust metadata that expires soon.
+# -e rotate=g-north replaces the keys of gateways, brokers or operators. Use their original ids, separated by commas.
+# Devices renew automatically and keep their keys. To replace a device's keys, revoke and re-enroll it.
 - name: Write new lists and identities
   hosts: "{{ (groups['authority'] | default([])) or ['localhost'] }}"
   gather_facts: false
@@ -13,23 +13,23 @@
       vars:
         pki_rotated: "{{ (rotate | default('')) | split(',') | select | list }}"
 
-- name: Tell the enrollment service
+- name: Update the enrollment service
   hosts: enrollers
   become: true
   gather_facts: false
   tasks:
-    - name: Bring what the authority says
+    - name: Copy the authority's public files
       ansible.builtin.include_role:
         name: fleetfed.fleet.enroller
         tasks_from: follow
 
-- name: Tell the brokers
+- name: Update the brokers
   hosts: brokers
   become: true
   gather_facts: false
   force_handlers: true
   pre_tasks: &prepared
-    - name: Know where releases are
+    - name: Locate the releases
       ansible.builtin.include_role:
         name: fleetfed.fleet.common
         tasks_from: place
@@ -37,7 +37,7 @@
   roles:
     - role: fleetfed.fleet.broker
 
-- name: Bring the coordinator's keys
+- name: Copy the coordinator's keys
   hosts: coordinators
   become: true
   gather_facts: false
@@ -46,7 +46,7 @@
   roles:
     - role: fleetfed.fleet.coordinator
 
-- name: Bring new identities to the gateways
+- name: Copy new identities to the gateways
   hosts: gateways
   become: true
   gather_facts: false
@@ -59,7 +59,7 @@
   hosts: "{{ (groups['authority'] | default([])) or ['localhost'] }}"
   gather_facts: false
   tasks:
-    - name: Hand it to the coordinator
+    - name: Send it to the coordinator
       ansible.builtin.include_role:
         name: fleetfed.fleet.pki
         tasks_from: publish

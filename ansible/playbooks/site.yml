@@ -1,13 +1,13 @@
 ---
-# From bare Debian to a running fleet; a second run changes nothing. Of a fleet that runs, `upgrade` changes the release:
-# here all hosts get it at once.
-- name: Make the authority and issue identities
+# Sets up a fleet on bare Debian. A second run changes nothing.
+# Use `upgrade` to change a running fleet's release, because this playbook updates all hosts at once.
+- name: Create the authority and issue identities
   hosts: "{{ (groups['authority'] | default([])) or ['localhost'] }}"
   gather_facts: false
   roles:
     - role: fleetfed.fleet.pki
 
-- name: Prepare all hosts, side by side
+- name: Prepare all hosts in parallel
   hosts: enrollers:brokers:coordinators:gateways:devices:monitoring
   become: true
   roles:
@@ -19,7 +19,7 @@
   gather_facts: false
   force_handlers: true
   pre_tasks: &prepared
-    - name: Know where releases are
+    - name: Locate the releases
       ansible.builtin.include_role:
         name: fleetfed.fleet.common
         tasks_from: place
@@ -58,7 +58,7 @@
   hosts: "{{ (groups['authority'] | default([])) or ['localhost'] }}"
   gather_facts: false
   tasks:
-    - name: Hand it to the coordinator
+    - name: Send it to the coordinator
       ansible.builtin.include_role:
         name: fleetfed.fleet.pki
         tasks_from: publish
@@ -72,7 +72,7 @@
   roles:
     - role: fleetfed.fleet.device
 
-- name: Watch
+- name: Set up monitoring
   hosts: monitoring
   become: true
   gather_facts: false

@@ -1,6 +1,6 @@
 ---
-# Coordinator, then gateways, then devices, in batches; a host that does not come up goes back, and nothing more is
-# touched. Back to a release that is still installed: -e common_release=0.1.0
+# Upgrades the coordinator, gateways and devices in order, in batches. A host that fails to start is rolled back,
+# and the upgrade stops. To return to an installed release: -e common_release=0.1.0
 - name: Upgrade the authority's own copy
   hosts: "{{ (groups['authority'] | default([])) or ['localhost'] }}"
   gather_facts: false
@@ -21,12 +21,12 @@
         name: fleetfed.fleet.common
         tasks_from: upgrade
 
-- name: Tell the brokers what members of the new release may say
+- name: Update the brokers' access lists for the new release
   hosts: brokers
   become: true
   gather_facts: false
   tasks:
-    - name: Bring settings and lists
+    - name: Copy settings and lists
       ansible.builtin.include_role:
         name: fleetfed.fleet.broker
         tasks_from: follow

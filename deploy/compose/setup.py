@@ -1,7 +1,7 @@
 """Write each container's directory for docker-compose.yml: config, identity, access list, model and data.
 
-Runs as the one-shot service ``keys``, at every ``up``: identities, passwords and data that are there are kept; settings
-and access lists are written again, so that an edited file in ``deploy/compose`` is taken over. The volumes are mounted
+Runs as the one-shot service ``keys``, on every ``up``. Existing identities, passwords and data are kept. Settings
+and access lists are rewritten, so that edits in ``deploy/compose`` take effect. The volumes are mounted
 below ``/fleet``, one per container, and each container sees its own as ``/etc/fleetfed``.
 
 ``FLEETFED_POLICY`` has arguments for ``fleetfed keys policy set``. ``FLEETFED_MODEL`` names another model to allow,
@@ -37,14 +37,14 @@ DEVICES = 3
 COMPOSE, ROOT = Path("/compose"), Path("/fleet")
 FIRST_MODEL = Path(zoo.__file__).with_name("digits.tflite")
 SEEN_AT = Path("/etc/fleetfed")
-"""Where a container finds what is its own directory here."""
+"""The path at which each container sees its own directory."""
 FLEETFED, MOSQUITTO = 10001, 1883
 OTHERS = {"db": 999, "grafana": 472, "keys": 0}
 """The images' accounts."""
 
 
 def main() -> None:
-    """Do what is left to do."""
+    """Create whatever is missing."""
     keyring = issue(int(time.time() * 1000))
     if settings := os.environ["FLEETFED_POLICY"].split():
         change_policy("set", *settings)
@@ -68,7 +68,7 @@ def main() -> None:
 
 
 def issue(now: int) -> Keyring:
-    """The fleet's keys; members that are missing are made."""
+    """Return the fleet's keys, after issuing any missing identities."""
     directory = ROOT / "keys"
     new = not (directory / "fleet.toml").exists()
     keyring = Keyring.create(directory, FLEET, now=now) if new else Keyring.load(directory)
@@ -93,7 +93,7 @@ def issue(now: int) -> Keyring:
     else:
         update_trust(keyring, members, now=now)
     keyring.write_crl(now=now)
-    print(f"{len(known)} identities were there, {len(members)} are new")
+    print(f"{len(known)} identities already existed, {len(members)} are new")
     return keyring
 
 
@@ -122,7 +122,7 @@ def give_model(model: Path) -> None:
 
 
 def give(keyring: Keyring, member: str, container: str, settings: str) -> None:
-    """A container's identity, once, and its settings."""
+    """Write a container's settings, and its identity if missing."""
     directory = ROOT / container
     if not (directory / "identity").exists():
         copy(keyring.identity_directory(member), directory / "identity")
@@ -144,7 +144,7 @@ def broker(keyring: Keyring, container: str, site: str) -> None:
     shutil.copy(keyring.crl_file(listener), directory / "identity" / "tls" / "crl.pem")
     tls = SEEN_AT / "identity" / "tls"
     config = BrokerConfig(
-        host="0.0.0.0",  # noqa: S104  # of the container: nothing is published outside of its networks
+        host="0.0.0.0",  # noqa: S104  # reachable only on the container's networks
         port=8883,
         tls=TlsFiles(ca=tls / "ca.pem", cert=tls / "cert.pem", key=tls / "key.pem", crl=tls / "crl.pem"),
         persistence_dir=Path("/var/lib/fleetfed"),
@@ -168,13 +168,13 @@ def model_and_data() -> None:
 
 
 def save(path: Path, x: np.ndarray, y: np.ndarray) -> None:
-    """Write examples unless there are some."""
+    """Write examples unless the file exists."""
     if not path.exists():
         np.savez(path, x=x, y=y)
 
 
 def passwords() -> None:
-    """Grafana's password, and PostgreSQL's in the two forms that it and its client read."""
+    """Write Grafana's password, and PostgreSQL's in both server and client formats."""
     for directory in ("db", "grafana"):
         path = ROOT / directory / "password"
         if not path.exists():
@@ -184,7 +184,7 @@ def passwords() -> None:
 
 
 def copy(source: Path, target: Path) -> None:
-    """Copy a directory, whole or not at all."""
+    """Copy a directory atomically."""
     temporary = target.with_name(f".{target.name}")
     shutil.rmtree(temporary, ignore_errors=True)
     shutil.copytree(source, temporary)
@@ -192,7 +192,7 @@ def copy(source: Path, target: Path) -> None:
 
 
 def hand_over(directory: Path, owner: int) -> None:
-    """Give a directory to its container's account alone."""
+    """Make a directory private to its container's account."""
     for path in (directory, *directory.rglob("*")):
         os.chown(path, owner, owner)
         path.chmod(0o700 if path.is_dir() else 0o600)

@@ -1,4 +1,4 @@
-# The broker that gateways, coordinator and helper meet at.
+# The broker for the gateways, the coordinator and the helper.
 apiVersion: v1
 kind: Service
 metadata:
@@ -6,7 +6,7 @@ metadata:
   namespace: fleetfed
   labels: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: broker}
 spec:
-  # Sites reach it from outside of the cluster; it asks everybody for a certificate.
+  # Sites connect from outside the cluster. Every client needs a certificate.
   type: LoadBalancer
   selector: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: broker}
   ports:
@@ -35,11 +35,11 @@ spec:
         runAsUser: 1883
         runAsGroup: 1883
         fsGroup: 1883
-        # Once, for a new volume: later it would open keys in the state, made for the owner alone, to the group.
+        # Only for a new volume. Later, it would make the private keys in the state group-readable.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        # A Secret's files are open to the pod's group, and keys that others can read are rejected.
+        # A Secret's files are group-readable, and FleetFed rejects keys that others can read.
         - name: unpack
           image: fleetfed/broker:0.3.0
           command: [sh, -euc]
@@ -62,7 +62,7 @@ spec:
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           ports:
             - {name: mqtts, containerPort: 8883}
-          # As in the image: a probe that connected would leave a line about a broken handshake in the log.
+          # Same check as in the image. A probe that connected would log a failed handshake.
           startupProbe:
             exec: {command: [grep, -qs, ":22B3 0\\{8,32\\}:0000 0A", /proc/net/tcp, /proc/net/tcp6]}
             periodSeconds: 2

@@ -1,4 +1,4 @@
-# The coordinator. PostgreSQL is not here: give it the Service `postgres`, or a name of yours in the settings.
+# The coordinator. PostgreSQL is not included. Provide a Service named `postgres`, or change the host in the settings.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -15,14 +15,14 @@ data:
     host = "broker"
 
     [storage]
-    # The password stands in a file; libpq takes no other than one that its owner alone can read.
+    # The password is in a file. libpq requires that only its owner can read it.
     database = "postgresql+psycopg://fleetfed@postgres/fleetfed?passfile=/run/fleetfed/identity/pgpass"
 
     [model]
     file = "/run/fleetfed/model/model.tflite"
 
     [rounds]
-    # What the policy of `fleetfed keys init` enforces. Anything weaker needs `fleetfed keys policy set` first.
+    # The policy from `fleetfed keys init` requires this. Anything weaker needs `fleetfed keys policy set` first.
     mode = "secure"
     minimum_cohort = 5
 
@@ -36,7 +36,7 @@ metadata:
   namespace: fleetfed
   labels: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: coordinator}
 spec:
-  # Nobody connects to it but who reads its numbers, which are wanted most when it is not ready.
+  # Used only for metrics, which matter most when the pod is not ready.
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: coordinator}
@@ -50,8 +50,8 @@ metadata:
   namespace: fleetfed
   labels: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: coordinator}
 spec:
-  # One, always: two with one identity would promise in each other's name. A StatefulSet never starts a second before the
-  # first is gone.
+  # Always one replica. Two with the same identity could sign conflicting messages.
+  # A StatefulSet never starts a new pod before the old one is gone.
   replicas: 1
   serviceName: coordinator
   selector:
@@ -68,11 +68,11 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
-        # Once, for a new volume: later it would open keys in the state, made for the owner alone, to the group.
+        # Only for a new volume. Later, it would make the private keys in the state group-readable.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        # A Secret's files are open to the pod's group, and keys that others can read are rejected.
+        # A Secret's files are group-readable, and FleetFed rejects keys that others can read.
         - name: unpack
           image: fleetfed/coordinator:0.3.0
           command: [sh, -euc]

@@ -4,7 +4,7 @@ metadata:
   name: one-at-a-time
   namespace: fleetfed
 spec:
-  # Each of these may be restarted at any moment, and a drain that one pod forbids would never end; but not two at once.
+  # Any pod may be evicted, so that a drain never blocks, but only one at a time.
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
@@ -16,7 +16,7 @@ metadata:
   name: one-at-a-time
   namespace: fleetfed-north
 spec:
-  # Each of these may be restarted at any moment, and a drain that one pod forbids would never end; but not two at once.
+  # Any pod may be evicted, so that a drain never blocks, but only one at a time.
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
@@ -28,7 +28,7 @@ metadata:
   name: one-at-a-time
   namespace: fleetfed-helper
 spec:
-  # Each of these may be restarted at any moment, and a drain that one pod forbids would never end; but not two at once.
+  # Any pod may be evicted, so that a drain never blocks, but only one at a time.
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:

@@ -1,4 +1,4 @@
-# The helper of rounds with `seed_holders = 2`: for another organization's cluster, with the cloud broker's public name.
+# The helper for `seed_holders = 2`. Run it in another organization's cluster, using the cloud broker's public name.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -23,7 +23,7 @@ metadata:
   namespace: fleetfed-helper
   labels: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: helper}
 spec:
-  # Nobody connects to it but who reads its numbers, which are wanted most when it is not ready.
+  # Used only for metrics, which matter most when the pod is not ready.
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: helper}
@@ -37,8 +37,8 @@ metadata:
   namespace: fleetfed-helper
   labels: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: helper}
 spec:
-  # One, always: two with one identity would promise in each other's name. A StatefulSet never starts a second before the
-  # first is gone.
+  # Always one replica. Two with the same identity could sign conflicting messages.
+  # A StatefulSet never starts a new pod before the old one is gone.
   replicas: 1
   serviceName: helper
   selector:
@@ -55,11 +55,11 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
-        # Once, for a new volume: later it would open keys in the state, made for the owner alone, to the group.
+        # Only for a new volume. Later, it would make the private keys in the state group-readable.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        # A Secret's files are open to the pod's group, and keys that others can read are rejected.
+        # A Secret's files are group-readable, and FleetFed rejects keys that others can read.
         - name: unpack
           image: fleetfed/helper:0.3.0
           command: [sh, -euc]

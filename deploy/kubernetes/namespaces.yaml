@@ -1,5 +1,5 @@
-# A namespace each, because each may be a cluster of its own: the cloud, a site, and the helper, which another
-# organization should run. See docs/how-to/containers.md.
+# The cloud, each site and the helper get separate namespaces, because they may run in separate clusters.
+# Another organization should run the helper. See docs/how-to/containers.md.
 apiVersion: v1
 kind: Namespace
 metadata:

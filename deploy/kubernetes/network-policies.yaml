@@ -1,11 +1,11 @@
-# Who may speak with whom; a cluster's network must enforce it. Prometheus is expected in the namespace `monitoring`.
+# The cluster's network plugin must enforce these policies. Prometheus is expected in the namespace `monitoring`.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
   name: nothing-but
   namespace: fleetfed
 spec:
-  # What no other policy allows is rejected, in and out; names may be looked up.
+  # Deny all ingress and egress by default, except DNS.
   podSelector: {}
   policyTypes: [Ingress, Egress]
   egress:
@@ -18,7 +18,7 @@ metadata:
   name: nothing-but
   namespace: fleetfed-north
 spec:
-  # What no other policy allows is rejected, in and out; names may be looked up.
+  # Deny all ingress and egress by default, except DNS.
   podSelector: {}
   policyTypes: [Ingress, Egress]
   egress:
@@ -31,7 +31,7 @@ metadata:
   name: nothing-but
   namespace: fleetfed-helper
 spec:
-  # What no other policy allows is rejected, in and out; names may be looked up.
+  # Deny all ingress and egress by default, except DNS.
   podSelector: {}
   policyTypes: [Ingress, Egress]
   egress:
@@ -83,7 +83,7 @@ spec:
   podSelector: {matchLabels: {app.kubernetes.io/component: broker}}
   policyTypes: [Ingress]
   ingress:
-    # From anywhere: who has no certificate is turned away by TLS.
+    # From anywhere. TLS rejects clients without a certificate.
     - ports: [{port: 8883}]
 ---
 apiVersion: networking.k8s.io/v1
@@ -95,7 +95,7 @@ spec:
   podSelector: {matchLabels: {app.kubernetes.io/component: broker}}
   policyTypes: [Ingress]
   ingress:
-    # From anywhere: who has no certificate is turned away by TLS.
+    # From anywhere. TLS rejects clients without a certificate.
     - ports: [{port: 8883}]
 ---
 apiVersion: networking.k8s.io/v1
@@ -121,7 +121,7 @@ spec:
   egress:
     - to: [{podSelector: {matchLabels: {app.kubernetes.io/component: broker}}}]
       ports: [{port: 8883}]
-    # PostgreSQL, in this namespace or outside of the cluster.
+    # PostgreSQL, in this namespace or outside the cluster.
     - ports: [{port: 5432}]
 ---
 apiVersion: networking.k8s.io/v1

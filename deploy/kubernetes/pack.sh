@@ -1,9 +1,9 @@
 #!/bin/sh
-# Packs what each pod of these manifests holds and nobody else may read, from a key directory: OUT/NAMESPACE/SECRET/*.tar.
+# Packs each pod's secrets from a key directory into OUT/NAMESPACE/SECRET/*.tar.
 #
 #   deploy/kubernetes/pack.sh KEYS PGPASS OUT
 #
-# KEYS has the members that docs/how-to/containers.md names, PGPASS is libpq's file with the database's password.
+# KEYS must contain the members listed in docs/how-to/containers.md. PGPASS is the libpq password file.
 set -eu
 here=$(cd "$(dirname "$0")" && pwd)
 keys=$1 pgpass=$2 out=$3

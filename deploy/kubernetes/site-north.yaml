@@ -1,4 +1,4 @@
-# One site: its broker, bridged to the cloud's, and its gateway. For another site copy the file, and name it.
+# One site: its broker, bridged to the cloud's, and its gateway. To add a site, copy this file and change the names.
 apiVersion: v1
 kind: Service
 metadata:
@@ -6,7 +6,7 @@ metadata:
   namespace: fleetfed-north
   labels: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: broker, fleetfed/site: north}
 spec:
-  # Devices reach it from outside of the cluster; it asks everybody for a certificate.
+  # Devices connect from outside the cluster. Every client needs a certificate.
   type: LoadBalancer
   selector: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: broker, fleetfed/site: north}
   ports:
@@ -35,11 +35,11 @@ spec:
         runAsUser: 1883
         runAsGroup: 1883
         fsGroup: 1883
-        # Once, for a new volume: later it would open keys in the state, made for the owner alone, to the group.
+        # Only for a new volume. Later, it would make the private keys in the state group-readable.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        # A Secret's files are open to the pod's group, and keys that others can read are rejected.
+        # A Secret's files are group-readable, and FleetFed rejects keys that others can read.
         - name: unpack
           image: fleetfed/broker:0.3.0
           command: [sh, -euc]
@@ -62,7 +62,7 @@ spec:
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           ports:
             - {name: mqtts, containerPort: 8883}
-          # As in the image: a probe that connected would leave a line about a broken handshake in the log.
+          # Same check as in the image. A probe that connected would log a failed handshake.
           startupProbe:
             exec: {command: [grep, -qs, ":22B3 0\\{8,32\\}:0000 0A", /proc/net/tcp, /proc/net/tcp6]}
             periodSeconds: 2
@@ -108,7 +108,7 @@ data:
     state = "/var/lib/fleetfed"
 
     [broker]
-    # The site's own, which is bridged to the cloud's.
+    # The site's broker, which is bridged to the cloud's.
     host = "broker"
 
     [monitoring]
@@ -121,7 +121,7 @@ metadata:
   namespace: fleetfed-north
   labels: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: gateway, fleetfed/site: north}
 spec:
-  # Nobody connects to it but who reads its numbers, which are wanted most when it is not ready.
+  # Used only for metrics, which matter most when the pod is not ready.
   clusterIP: None
   publishNotReadyAddresses: true
   selector: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: gateway, fleetfed/site: north}
@@ -135,8 +135,8 @@ metadata:
   namespace: fleetfed-north
   labels: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: gateway, fleetfed/site: north}
 spec:
-  # One, always: two with one identity would promise in each other's name. A StatefulSet never starts a second before the
-  # first is gone.
+  # Always one replica. Two with the same identity could sign conflicting messages.
+  # A StatefulSet never starts a new pod before the old one is gone.
   replicas: 1
   serviceName: gateway
   selector:
@@ -153,11 +153,11 @@ spec:
         runAsUser: 10001
         runAsGroup: 10001
         fsGroup: 10001
-        # Once, for a new volume: later it would open keys in the state, made for the owner alone, to the group.
+        # Only for a new volume. Later, it would make the private keys in the state group-readable.
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
       initContainers:
-        # A Secret's files are open to the pod's group, and keys that others can read are rejected.
+        # A Secret's files are group-readable, and FleetFed rejects keys that others can read.
         - name: unpack
           image: fleetfed/gateway:0.3.0
           command: [sh, -euc]

@@ -1,6 +1,6 @@
-# What an operator should hear of. Prometheus 2.4x and later: `rule_files: [alerts.yml]`; check with `promtool check rules`.
+# Alerting rules for Prometheus 2.4x and later: `rule_files: [alerts.yml]`; check with `promtool check rules`.
 #
-# severity: page (somebody is needed now), ticket (this week), info (worth knowing). failure is the failure mode.
+# severity: page (act now), ticket (act this week), info (no action needed). failure is the failure mode.
 # Each alert's runbook is docs/runbooks/NAME.md, where NAME is the alert's name in lower case with dashes.
 groups:
   - name: fleetfed-rounds
@@ -11,14 +11,14 @@ groups:
         labels: {severity: page, failure: divergence}
         annotations:
           summary: Rounds are waiting for an operator
-          description: The coordinator {{ $labels.instance }} opens no further round until somebody decides.
+          description: Coordinator {{ $labels.instance }} will not open another round until an operator intervenes.
           runbook_url: docs/runbooks/rounds-wait.md
       - alert: FleetfedRoundsAbort
         expr: fleetfed_consecutive_aborts >= 3
         labels: {severity: page, failure: dropout}
         annotations:
           summary: Three consecutive rounds were aborted
-          description: "{{ $value }} rounds were aborted since the last that made a version."
+          description: "{{ $value }} rounds have been aborted since the last committed round."
           runbook_url: docs/runbooks/rounds-abort.md
 
   - name: fleetfed-participation
@@ -28,8 +28,8 @@ groups:
         for: 15m
         labels: {severity: ticket, failure: dropout}
         annotations:
-          summary: Too few devices contribute
-          description: Only {{ $value | humanizePercentage }} of the expected devices are in the last version.
+          summary: Participation is low
+          description: Only {{ $value | humanizePercentage }} of the expected devices contributed to the latest version.
           runbook_url: docs/runbooks/participation-low.md
       - alert: FleetfedSiteDown
         expr: fleetfed_site_connected == 0
@@ -37,7 +37,7 @@ groups:
         labels: {severity: page, failure: communication}
         annotations:
           summary: Site {{ $labels.site }} is disconnected
-          description: The gateway of {{ $labels.site }} has not been ready for five minutes.
+          description: The gateway at {{ $labels.site }} has not been ready for five minutes.
           runbook_url: docs/runbooks/site-down.md
       - alert: FleetfedDevicesLost
         expr: |
@@ -45,8 +45,8 @@ groups:
         for: 15m
         labels: {severity: ticket, failure: dropout}
         annotations:
-          summary: Many devices of {{ $labels.site }} are lost
-          description: "{{ $value | humanizePercentage }} of the site's devices went without a goodbye."
+          summary: Many devices at {{ $labels.site }} are lost
+          description: "{{ $value | humanizePercentage }} of the site's devices disconnected unexpectedly."
           runbook_url: docs/runbooks/devices-lost.md
       - alert: FleetfedStale
         expr: fleetfed_site_model_lag_versions > 3
@@ -64,21 +64,21 @@ groups:
         labels: {severity: page, failure: divergence}
         annotations:
           summary: The model diverged, and rounds are paused
-          description: The last good version is active; `fleetfed round status` names what is suspected and how to go on.
+          description: The last good version is active. `fleetfed round status` shows the likely cause and how to resume.
           runbook_url: docs/runbooks/model-diverged.md
       - alert: FleetfedReleaseRolledBack
         expr: fleetfed_release_rolled_back == 1
         labels: {severity: ticket, failure: divergence}
         annotations:
           summary: A release was rolled back
-          description: Applications use the version before it again; `fleetfed release list` says why.
+          description: Applications are back on the previous release. `fleetfed release list` shows why.
           runbook_url: docs/runbooks/release-rolled-back.md
       - alert: FleetfedDrift
         expr: fleetfed_data_drifted == 1
         labels: {severity: ticket, failure: divergence}
         annotations:
           summary: The devices' data has drifted
-          description: They differ from those that the release was trained on; `fleetfed round status` says how.
+          description: It differs from the release's training data. See `fleetfed round status` for details.
           runbook_url: docs/runbooks/drift.md
       - alert: FleetfedValidationLossRising
         expr: |
@@ -88,7 +88,7 @@ groups:
         labels: {severity: page, failure: divergence}
         annotations:
           summary: The validation loss is rising
-          description: It is {{ $value }}, half as much again as it was within the last six hours.
+          description: The loss is {{ $value }}, more than 50% above its six-hour minimum.
           runbook_url: docs/runbooks/validation-loss-rising.md
 
   - name: fleetfed-updates
@@ -101,15 +101,15 @@ groups:
         for: 10m
         labels: {severity: ticket, failure: corruption}
         annotations:
-          summary: Many updates are rejected
+          summary: Many updates are being rejected
           description: "{{ $value | humanizePercentage }} of the last hour's updates were rejected."
           runbook_url: docs/runbooks/failed-updates.md
       - alert: FleetfedPoisoning
         expr: sum(increase(fleetfed_failures_total{failure="poisoning"}[1h])) > 3
         labels: {severity: page, failure: poisoning}
         annotations:
-          summary: Messages are unauthorized, or updates are outliers
-          description: "{{ $value }} messages with a wrong signature, sender or certificate, or with outlying values, within an hour."
+          summary: Unauthorized messages or outlier updates detected
+          description: "{{ $value }} messages in the last hour were outliers or had an invalid signature, sender or certificate."
           runbook_url: docs/runbooks/poisoning.md
       - alert: FleetfedQuarantine
         expr: fleetfed_quarantined_devices > 0
@@ -117,14 +117,14 @@ groups:
         labels: {severity: info, failure: poisoning}
         annotations:
           summary: Devices are quarantined
-          description: "{{ $value }} devices take no part until an operator releases them."
+          description: "{{ $value }} devices are excluded until an operator unquarantines them."
           runbook_url: docs/runbooks/quarantine.md
       - alert: FleetfedOverload
         expr: sum by (instance) (increase(fleetfed_failures_total{failure="overload"}[30m])) > 10
         labels: {severity: ticket, failure: overload}
         annotations:
           summary: "{{ $labels.instance }} is overloaded"
-          description: A bound was reached {{ $value }} times within half an hour.
+          description: Resource limits were reached {{ $value }} times in 30 minutes.
           runbook_url: docs/runbooks/overload.md
 
   - name: fleetfed-privacy
@@ -136,14 +136,14 @@ groups:
         labels: {severity: page, failure: privacy}
         annotations:
           summary: Secure aggregation is failing
-          description: "{{ $value | humanizePercentage }} of the masked sums of the last hour could not be revealed."
+          description: "{{ $value | humanizePercentage }} of the last hour's masked sums could not be revealed."
           runbook_url: docs/runbooks/masked-sums-fail.md
       - alert: FleetfedCommitsRejected
         expr: sum by (instance) (increase(fleetfed_commits_rejected_total[1h])) > 0
         labels: {severity: page, failure: privacy}
         annotations:
           summary: A gateway rejected a commit
-          description: "{{ $labels.instance }} rejected what the coordinator committed to: it would have told more than the plan promises."
+          description: "{{ $labels.instance }} rejected a commit that would have revealed more than the plan allows."
           runbook_url: docs/runbooks/commits-rejected.md
       - alert: FleetfedHelperMissing
         expr: fleetfed_helper_available == 0 and max_over_time(fleetfed_helper_available[1d]) == 1
@@ -159,7 +159,7 @@ groups:
         labels: {severity: ticket, failure: privacy}
         annotations:
           summary: The privacy budget is nearly spent
-          description: "{{ $value | humanizePercentage }} of the budget is spent; rounds end with it."
+          description: "{{ $value | humanizePercentage }} of the budget is spent. Rounds stop when it runs out."
           runbook_url: docs/runbooks/privacy-budget.md
 
   - name: fleetfed-communication
@@ -170,7 +170,7 @@ groups:
         labels: {severity: page, failure: communication}
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped"
-          description: The process is gone, or its [monitoring] listen address cannot be reached.
+          description: The process is down, or its [monitoring] listen address is unreachable.
           runbook_url: docs/runbooks/target-down.md
       - alert: FleetfedNotReady
         expr: fleetfed_ready == 0
@@ -178,14 +178,14 @@ groups:
         labels: {severity: page, failure: communication}
         annotations:
           summary: "{{ $labels.instance }} is running but not ready"
-          description: /readyz of {{ $labels.instance }} says why.
+          description: Check /readyz on {{ $labels.instance }} for the reason.
           runbook_url: docs/runbooks/not-ready.md
       - alert: FleetfedReconnects
         expr: sum by (instance, side) (increase(fleetfed_connects_total[30m])) > 6
         labels: {severity: ticket, failure: communication}
         annotations:
           summary: "{{ $labels.instance }} keeps reconnecting"
-          description: "{{ $value }} connections to {{ $labels.side }} within half an hour."
+          description: "Its {{ $labels.side }} link connected {{ $value }} times in 30 minutes."
           runbook_url: docs/runbooks/reconnects.md
 
   - name: fleetfed-capacity
@@ -195,8 +195,8 @@ groups:
         for: 5m
         labels: {severity: page, failure: overload}
         annotations:
-          summary: The disk of {{ $labels.instance }} is nearly full
-          description: "{{ $value | humanizePercentage }} are free. A role whose disk is full stops."
+          summary: The disk on {{ $labels.instance }} is nearly full
+          description: "Only {{ $value | humanizePercentage }} is free. A full disk stops the service."
           runbook_url: docs/runbooks/disk-full.md
 
   - name: fleetfed-expiry
@@ -206,7 +206,7 @@ groups:
         for: 1m
         labels: {severity: ticket, failure: version_skew}
         annotations:
-          summary: A certificate of {{ $labels.instance }} expires soon
+          summary: A certificate on {{ $labels.instance }} expires soon
           description: Its {{ $labels.certificate }} certificate has {{ $value | humanizeDuration }} left.
           runbook_url: docs/runbooks/certificate-expires.md
       - alert: FleetfedTrustExpires
@@ -217,15 +217,15 @@ groups:
         labels: {severity: ticket, failure: version_skew}
         annotations:
           summary: The {{ $labels.metadata }} metadata expires soon
-          description: "{{ $value | humanizeDuration }} are left; then no round counts."
+          description: "It expires in {{ $value | humanizeDuration }}. No round can complete after that."
           runbook_url: docs/runbooks/trust-expires.md
       - alert: FleetfedTrustStale
         expr: fleetfed_trust_stale == 1
         for: 5m
         labels: {severity: page, failure: version_skew}
         annotations:
-          summary: The trust metadata of {{ $labels.instance }} is stale
-          description: Nothing says that it is current, so no round counts there.
+          summary: The trust metadata on {{ $labels.instance }} is stale
+          description: The metadata may be outdated, so this service cannot complete rounds.
           runbook_url: docs/runbooks/trust-stale.md
       - alert: FleetfedRevocationsExpire
         expr: (fleetfed_revocations_expiry_timestamp_seconds > 0) - time() < 14 * 86400
@@ -233,5 +233,5 @@ groups:
         labels: {severity: page, failure: communication}
         annotations:
           summary: The brokers' revocation list expires soon
-          description: "{{ $value | humanizeDuration }} are left; a broker whose list has expired rejects everybody."
+          description: "It expires in {{ $value | humanizeDuration }}. Brokers will then reject all clients."
           runbook_url: docs/runbooks/revocations-expire.md

@@ -1,7 +1,6 @@
 """Write the Grafana dashboards: `python deploy/monitoring/build_dashboards.py`.
 
-What a panel shows stands here in a line or two; the JSON files, which Grafana reads, follow from it and are never
-edited by hand. Grafana 10 and later.
+The panels are defined here. Do not edit the generated JSON files by hand. They require Grafana 10 or later.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ class Panel:
     """One panel.
 
     Attributes:
-        title: of at most a few words.
-        queries: PromQL by legend.
-        unit: Grafana's name of it.
-        text: what it means, shown at the panel's corner.
+        title: A short title.
+        queries: The PromQL queries, keyed by legend.
+        unit: A Grafana unit name.
+        text: The description in the panel's tooltip.
         kind: ``timeseries``, ``stat``, ``bargauge`` or ``table``.
-        width: of 24.
-        bad: value from which it is red; with ``good`` below it, from which it is green.
-        good: see there; without either there are no colors.
+        width: The width, out of 24 columns.
+        bad: The threshold for red.
+        good: The threshold for green. Colors require both thresholds.
     """
 
     title: str
@@ -57,95 +56,95 @@ _MADE = "sum(increase(fleetfed_contributions_total[$window]))"
 EXECUTIVE: Final = {
     "Is it working?": [
         _stat("Participation", "fleetfed_participation_ratio", "percentunit",
-              "Part of the expected devices that the last version holds.", bad=0.7, good=0.9),
+              "Fraction of the expected devices that contributed to the latest version.", bad=0.7, good=0.9),
         _stat("Accuracy", 'fleetfed_model_accuracy_ratio{data="validation"}', "percentunit",
-              "Of the latest version, on the coordinator's data."),
-        _stat("Validation loss", 'fleetfed_model_loss{data="validation"}', text="Mean loss on the coordinator's data."),
-        _stat("Devices ready", 'sum(fleetfed_fleet_devices{state="ready"})', text="In all sites, as gateways count."),
-        _stat("Model version", "fleetfed_model_version", text="The version that is published."),
+              "The latest version's accuracy on the validation set."),
+        _stat("Validation loss", 'fleetfed_model_loss{data="validation"}', text="Mean loss on the validation set."),
+        _stat("Devices ready", 'sum(fleetfed_fleet_devices{state="ready"})', text="Total reported by all gateways."),
+        _stat("Model version", "fleetfed_model_version", text="The latest published version."),
         _stat("Rounds to target", "fleetfed_rounds_to_target or fleetfed_rounds_made", "none",
-              "Rounds that the run took to its target; rounds made so far until it is reached."),
+              "Rounds needed to reach the target. Until then, rounds completed so far."),
     ],
     "Learning": [
         Panel("Accuracy or error, and loss", {
             "accuracy, {{data}}": "fleetfed_model_accuracy_ratio",
             "error, {{data}}": "fleetfed_model_error",
             "loss, {{data}}": "fleetfed_model_loss",
-        }, text="Validation is the coordinator's data, holdout and training are the devices' own.", width=12),
-        Panel("Rounds of this run", {
-            "made": "fleetfed_rounds_made",
-        }, "none", "Versions that the present run has made.", width=12),
+        }, text="Validation data is on the coordinator. Holdout and training data is on the devices.", width=12),
+        Panel("Rounds in this run", {
+            "completed": "fleetfed_rounds_made",
+        }, "none", "Versions produced by the current run.", width=12),
     ],
     "Rounds": [
         Panel("Aggregation latency", {
             "median": _quantile(0.5, "fleetfed_aggregation_duration_seconds"),
-            "95 %": _quantile(0.95, "fleetfed_aggregation_duration_seconds"),
+            "p95": _quantile(0.95, "fleetfed_aggregation_duration_seconds"),
         }, "s", "From the last partial sum to the stored version."),
-        Panel("Duration of rounds", {
+        Panel("Round duration", {
             "median": _quantile(0.5, "fleetfed_round_duration_seconds"),
-            "95 %": _quantile(0.95, "fleetfed_round_duration_seconds"),
+            "p95": _quantile(0.95, "fleetfed_round_duration_seconds"),
         }, "s", "From the plan to the version."),
         Panel("Participation", {
-            "in the version": "fleetfed_participation_ratio",
-        }, "percentunit", "Part of the expected devices in each version."),
+            "contributed": "fleetfed_participation_ratio",
+        }, "percentunit", "Fraction of the expected devices that contributed to each version."),
         Panel("Failed updates", {
             "rejected": f"({_FAILED}) / (({_FAILED}) + {_MADE})",
-        }, "percentunit", "Part of the updates that gateways rejected.", bad=0.1, good=0.02),
-        Panel("Bytes of an update", {
+        }, "percentunit", "Fraction of updates that gateways rejected.", bad=0.1, good=0.02),
+        Panel("Update size", {
             "mean": f"sum(increase(fleetfed_update_bytes_total[$window])) / {_MADE}",
-        }, "bytes", "As sent, signature included. Private plain rounds tell no sizes."),
+        }, "bytes", "As sent, including the signature. Plain DP rounds do not report sizes."),
         Panel("Staleness", {
             "{{site}}": "fleetfed_site_model_lag_versions",
-        }, "none", "Versions that a site is behind.", bad=3, good=1),
+        }, "none", "How many versions each site is behind.", bad=3, good=1),
     ],
     "Safety and cost": [
         Panel("Privacy budget", {
             "epsilon spent": "fleetfed_privacy_epsilon",
-            "budget (0: none promised)": "fleetfed_privacy_epsilon_limit",
-        }, text="What any device's data have cost at most; `fleetfed privacy explain` says for whom.", width=8),
+            "budget (0: no DP)": "fleetfed_privacy_epsilon_limit",
+        }, text="Upper bound on the epsilon spent by any device. See `fleetfed privacy explain`.", width=8),
         Panel("Anomalies", {
             "quarantined": "fleetfed_quarantined_devices",
             "outliers": "sum(increase(fleetfed_outliers_total[$window]))",
-            "wrong keys, names or values": 'sum(increase(fleetfed_failures_total{failure="poisoning"}[$window]))',
-        }, "none", "Devices in quarantine, and messages that say what they may not say."),
-        Panel("Processor", {
+            "invalid keys, senders or values": 'sum(increase(fleetfed_failures_total{failure="poisoning"}[$window]))',
+        }, "none", "Quarantined devices, outliers and unauthorized messages."),
+        Panel("CPU", {
             "{{role}}": "sum by (role) (rate(process_cpu_seconds_total[$window])"
             " * on (instance) group_left (role) fleetfed_build_info)",
-        }, "percentunit", "Processor time of each role; 100 % is one core."),
+        }, "percentunit", "CPU usage by role. 100% is one core."),
     ],
 }  # fmt: skip
 
 ONCALL: Final = {
     "Now": [
-        _stat("Waits for an operator", "fleetfed_problem", "none",
-              "`fleetfed round status` says for what.", bad=1, good=0),
-        _stat("Aborts in a row", "fleetfed_consecutive_aborts", "none", bad=3, good=1),
-        _stat("Sites away", "count(fleetfed_site_connected == 0) or vector(0)", "none", bad=1, good=0),
-        _stat("Roles not ready", "count(fleetfed_ready == 0) or vector(0)", "none", "See /readyz.", bad=1, good=0),
+        _stat("Waiting for an operator", "fleetfed_problem", "none",
+              "`fleetfed round status` shows why.", bad=1, good=0),
+        _stat("Consecutive aborts", "fleetfed_consecutive_aborts", "none", bad=3, good=1),
+        _stat("Sites offline", "count(fleetfed_site_connected == 0) or vector(0)", "none", bad=1, good=0),
+        _stat("Services not ready", "count(fleetfed_ready == 0) or vector(0)", "none", "See /readyz.", bad=1, good=0),
         _stat("Devices lost", 'sum(fleetfed_fleet_devices{state="lost"}) or vector(0)', "none", bad=10, good=1),
-        _stat("Trust is stale", "sum(fleetfed_trust_stale)", "none", "No round counts there.", bad=1, good=0),
+        _stat("Stale trust", "sum(fleetfed_trust_stale)", "none", "Blocks all rounds there.", bad=1, good=0),
     ],
     "Failure modes": [
         Panel("Failures by mode", {
             "{{failure}}": "sum by (failure) (increase(fleetfed_failures_total[$window]))",
-        }, "none", "Each mode has its runbooks.", width=12),
+        }, "none", "See the runbooks for each mode.", width=12),
         Panel("Rejected messages by reason", {
             "{{reason}}": "sum by (reason) (increase(fleetfed_rejected_total[$window])) or vector(0)",
-        }, "none", "By stable reason, all roles.", width=12),
-        Panel("Declined by reason", {
+        }, "none", "Summed over all roles.", width=12),
+        Panel("Declines by reason", {
             "{{reason}}": "sum by (reason) (increase(fleetfed_declined_total[$window])) or vector(0)",
-        }, "none", "Devices that took no part, and what they said."),
+        }, "none", "Devices that declined a round."),
         Panel("Aborted rounds by cause", {
             "{{cause}}": "sum by (cause) (increase(fleetfed_round_aborts_total[$window])) or vector(0)",
         }, "none"),
         Panel("Dropouts", {
             "devices": "increase(fleetfed_dropouts_total[$window])",
-        }, "none", "Expected in a round, and silent."),
+        }, "none", "Expected devices that did not answer."),
     ],
     "Fleet": [
         Panel("Devices", {"{{state}}": 'sum by (state) (fleetfed_fleet_devices{site=~"$site"})'}, "none"),
         Panel("Sites", {"{{site}}": 'fleetfed_site_connected{site=~"$site"}'}, "none", "1 while the gateway is ready."),
-        Panel("The open round", {
+        Panel("Current round", {
             "expected": "fleetfed_round_expected_devices",
             "answered": "fleetfed_round_answered_devices",
         }, "none"),
@@ -154,22 +153,22 @@ ONCALL: Final = {
         Panel("Masked sums", {
             "revealed": 'sum(increase(fleetfed_masked_sums_total{result="revealed"}[$window]))',
             "failed": 'sum(increase(fleetfed_masked_sums_total{result="failed"}[$window]))',
-        }, "none", "Success rate is revealed of both."),
+        }, "none", "Success rate = revealed / (revealed + failed)."),
         Panel("Commits rejected", {
             "{{reason}}": "sum by (reason) (increase(fleetfed_commits_rejected_total[$window])) or vector(0)",
-        }, "none", "What gateways would not reveal."),
+        }, "none", "Commits whose sums gateways did not reveal."),
         Panel("Privacy budget spent", {
             "spent": "fleetfed_privacy_epsilon / (fleetfed_privacy_epsilon_limit > 0) or vector(0)",
         }, "percentunit", bad=0.9, good=0.5),
     ],
     "Connections and disks": [
-        Panel("Connects", {
+        Panel("New connections", {
             "{{instance}} {{side}}": "sum by (instance, side) (increase(fleetfed_connects_total[$window]))",
         }, "none"),
-        Panel("Free disk", {
+        Panel("Free disk space", {
             "{{instance}}": "fleetfed_disk_free_bytes / fleetfed_disk_size_bytes",
-        }, "percentunit", "A role that cannot write stops.", bad=0.1, good=0.2),
-        Panel("Days until something ends", {
+        }, "percentunit", "A full disk stops the service.", bad=0.1, good=0.2),
+        Panel("Days until expiry", {
             "{{instance}} {{certificate}}": "(fleetfed_certificate_expiry_timestamp_seconds - time()) / 86400",
             "{{instance}} {{metadata}}": "((fleetfed_trust_expiry_timestamp_seconds > 0) - time()) / 86400",
         }, "none", "Certificates and trust metadata.", bad=7, good=14),
@@ -178,10 +177,10 @@ ONCALL: Final = {
 
 DEBUG: Final = {
     "Processes": [
-        Panel("Processor", {"{{instance}}": "rate(process_cpu_seconds_total[$window])"}, "percentunit"),
+        Panel("CPU", {"{{instance}}": "rate(process_cpu_seconds_total[$window])"}, "percentunit"),
         Panel("Memory", {"{{instance}}": "process_resident_memory_bytes"}, "bytes"),
         Panel("Open files", {"{{instance}}": "process_open_fds"}, "none"),
-        Panel("Versions of the software", {
+        Panel("Software versions", {
             "{{role}} {{id}} {{version}}": "fleetfed_build_info",
         }, "none", kind="table", width=24),
     ],
@@ -190,28 +189,28 @@ DEBUG: Final = {
             "{{instance}} {{side}} {{direction}}": "rate(fleetfed_network_bytes_total[$window])",
         }, "Bps", "On MQTT connections, TLS included.", width=12),
         Panel("Queues", {"{{instance}} {{side}}": "fleetfed_queue_bytes"}, "bytes", "Received and not yet handled."),
-        Panel("Patch of the model", {"bytes": "fleetfed_model_patch_bytes"}, "bytes"),
-        Panel("Bytes of a site", {
+        Panel("Model patch size", {"bytes": "fleetfed_model_patch_bytes"}, "bytes"),
+        Panel("Traffic per site", {
             "{{site}} {{direction}}": "sum by (site, direction) (fleetfed_network_bytes_total"
             ' * on (instance) group_left (site) fleetfed_build_info{role="gateway"})',
-        }, "bytes", "The gateway's ledger, since it was started."),
+        }, "bytes", "Total since the gateway started."),
     ],
     "Devices": [
-        Panel("Bytes of a device", {
+        Panel("Traffic per device", {
             "{{device}} {{direction}}": "topk(20, sum by (device, direction) (fleetfed_device_network_bytes_total))",
-        }, "bytes", "The ledger of each device, since its state directory was made; the twenty largest.", width=12),
-        Panel("Rounds of a device", {
+        }, "bytes", "Top 20 totals since each device's state directory was created.", width=12),
+        Panel("Rounds per device", {
             "{{device}} {{outcome}}": "topk(20, sum by (device, outcome) (fleetfed_device_rounds_total))",
         }, "none", width=12),
-        Panel("Processor of a device", {
+        Panel("CPU per device", {
             "{{device}}": "topk(20, sum by (device) (rate(fleetfed_device_cpu_seconds_total[$window])))",
         }, "percentunit"),
-        Panel("Memory of a device", {
+        Panel("Memory per device", {
             "{{device}}": "topk(20, max by (device) (fleetfed_device_resident_memory_bytes))",
         }, "bytes"),
-        Panel("Training", {
+        Panel("Training time", {
             "{{device}}": "topk(20, sum by (device) (fleetfed_device_training_seconds_total))",
-        }, "s", "Time that it trained, since its program started."),
+        }, "s", "Total since the device process started."),
         Panel("Versions behind", {
             "{{device}}": "topk(20, max by (device) (fleetfed_device_model_lag_versions))",
         }, "none"),
@@ -219,14 +218,14 @@ DEBUG: Final = {
 }  # fmt: skip
 
 DASHBOARDS: Final = {
-    "executive": ("FleetFed: the fleet at a glance", "The ten figures that say whether learning goes well.", EXECUTIVE),
+    "executive": ("FleetFed: the fleet at a glance", "Ten key indicators of training health.", EXECUTIVE),
     "oncall": ("FleetFed: on call", "What is wrong, where, and which runbook to open.", ONCALL),
     "debug": ("FleetFed: debug", "Every process, device and byte.", DEBUG),
 }
 
 
 def build(name: str) -> dict[str, Any]:
-    """A dashboard as Grafana has it."""
+    """Return a dashboard in Grafana's JSON model."""
     title, text, rows = DASHBOARDS[name]
     panels: list[dict[str, Any]] = []
     y = 0
@@ -305,7 +304,7 @@ def _alerts(id: int, y: int) -> dict[str, Any]:
         "id": id,
         "type": "alertlist",
         "title": "Alerts",
-        "description": "What fires; each alert links its runbook.",
+        "description": "Active alerts. Each links to its runbook.",
         "datasource": _SOURCE,
         "gridPos": {"x": 0, "y": y, "w": _ROW_WIDTH, "h": 8},
         "options": {
@@ -367,7 +366,7 @@ _OPTIONS: Final[dict[str, dict[str, Any]]] = {
 
 
 def _steps(good: float, bad: float) -> list[dict[str, Any]]:
-    """Colors from the lowest value up; which end is red is in the order of the two."""
+    """Return the color steps in ascending order. The end nearer to ``bad`` is red."""
     if bad > good:
         return [
             {"color": "green", "value": None},
@@ -378,7 +377,7 @@ def _steps(good: float, bad: float) -> list[dict[str, Any]]:
 
 
 def main() -> int:
-    """Write all of them."""
+    """Write all dashboards."""
     DIRECTORY.mkdir(exist_ok=True)
     for name in DASHBOARDS:
         (DIRECTORY / f"{name}.json").write_text(json.dumps(build(name), indent=2) + "\n")

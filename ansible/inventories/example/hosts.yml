@@ -1,10 +1,10 @@
 ---
-# One machine per line; a machine may be in several groups. Names are ids: 1 to 48 of a-z 0-9 _ -
+# One machine per line; a machine may be in several groups. Names are ids: 1 to 48 characters from a-z 0-9 _ -
 all:
   children:
     authority:
       hosts:
-        # The control node itself; or a machine of its own, with a disk that is backed up.
+        # The control node itself; or a dedicated machine with backups.
         localhost:
           ansible_connection: local
           ansible_python_interpreter: "{{ ansible_playbook_python }}"
@@ -14,7 +14,7 @@ all:
     brokers:
       hosts:
         hub:
-    # Not on the host of the authority, the enrollment service or a gateway: that host could read single updates.
+    # Not on the host of the authority, the enrollment service or a gateway: that host could read individual updates.
     coordinators:
       hosts:
         cloud:

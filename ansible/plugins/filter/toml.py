@@ -11,10 +11,10 @@ _BARE = re.compile(r"[A-Za-z0-9_-]+")
 
 
 def to_toml(value: Any) -> str:
-    """The TOML of a mapping of texts, numbers, truths, lists and mappings; entries that are None are left out.
+    """Convert a mapping of strings, numbers, booleans, lists and mappings to TOML. None values are omitted.
 
     Raises:
-        ValueError: something that TOML cannot say.
+        ValueError: A value cannot be represented in TOML.
     """
     if not isinstance(value, Mapping):
         raise ValueError(f"to_toml needs a mapping, not {type(value).__name__}")
@@ -51,12 +51,12 @@ def _key(name: Any) -> str:
 
 
 def _text(value: str) -> str:
-    # A text in JSON is one in TOML, but for DEL, which TOML wants escaped.
+    # A JSON string is valid TOML, except that TOML requires DEL to be escaped.
     return json.dumps(str(value), ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
 def _scalar(value: Any) -> str:
-    # First: a truth is a number, too.
+    # Check bool first, because it is a subclass of int.
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, int | float):
@@ -71,7 +71,7 @@ def _scalar(value: Any) -> str:
 
 
 class FilterModule:
-    """What Ansible looks for."""
+    """Ansible's entry point for filters."""
 
     def filters(self) -> dict[str, Callable[..., Any]]:
         """The filters by name."""

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# An authority and one certificate for the routes between the nodes of a NATS cluster: a node is server and client there,
-# which a broker's identity is not, and nobody of the fleet shall be taken for a node.
+# Creates a CA and one certificate for the routes between NATS nodes. A node is both server and client there,
+# which a broker's identity does not allow. The separate CA keeps fleet members from posing as nodes.
 #   route-certificates.sh DIRECTORY HOST…     writes DIRECTORY/{ca,cert,key}.pem, valid for ten years, for these nodes
 set -euo pipefail
 directory=$1

@@ -10,5 +10,5 @@ coordinator_settings:
 # coordinator_settings:
 #   storage:
 #     database: postgresql+psycopg://fleetfed@db/fleetfed?passfile=/etc/fleetfed/pgpass
-# With the group monitoring: answered without TLS or password, so let a firewall admit the Prometheus host alone.
+# For the monitoring group. Metrics have no TLS or password, so allow only the Prometheus host through the firewall.
 coordinator_metrics: 0.0.0.0:9464

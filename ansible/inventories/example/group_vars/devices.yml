@@ -1,5 +1,5 @@
 ---
 device_settings:
   data:
-    # A file that is on the device already; device_data copies one there.
+    # A file that is already on the device. Use device_data to copy one.
     path: /var/lib/sensor/windows.npz

@@ -6,7 +6,7 @@ argument_specs:
       broker_id:
         type: str
         default: b-{{ inventory_hostname }}
-        description: Its identity.
+        description: The identity's name.
       broker_hosts:
         type: list
         elements: str
@@ -16,7 +16,7 @@ argument_specs:
       broker_address:
         type: str
         default: 0.0.0.0
-        description: Where it listens.
+        description: The listen address.
       broker_port:
         type: int
         default: "{{ fleetfed_broker_port | default(8883) }}"
@@ -27,7 +27,7 @@ argument_specs:
           - site
           - cloud
         default: site
-        description: Which clients it is for; no device may connect to C(cloud).
+        description: The clients that it serves. Devices cannot connect to C(cloud).
       broker_sites:
         type: list
         elements: str
@@ -36,11 +36,11 @@ argument_specs:
       broker_limits:
         type: dict
         default: {}
-        description: The table C(limits) of C(broker.toml).
+        description: The C(limits) table in C(broker.toml).
       broker_memory:
         type: str
         default: 1G
-        description: Most memory.
+        description: The memory limit.
       broker_files:
         type: path
         default: >-
@@ -48,5 +48,5 @@ argument_specs:
           if inventory_hostname in groups['enrollers'] | default([]) and broker_listener == 'site'
           else '/etc/fleetfed/broker/files' }}
         description: >-
-          Where its authorities, revocation list and access list are: on the enrollment service's host the directory that the
-          service itself keeps up to date, elsewhere a copy.
+          The directory with the CAs, revocation list and access list. On the enrollment service's host, the service keeps it
+          up to date. On other hosts, it is a copy.

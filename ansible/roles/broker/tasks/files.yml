@@ -1,11 +1,11 @@
 ---
-# The directory that the enrollment service keeps up to date and the broker, if it is on this host, reads.
-- name: Make the broker's group
+# The enrollment service keeps this directory up to date. A broker on the same host reads it.
+- name: Create the broker's group
   ansible.builtin.group:
     name: mosquitto
     system: true
 
-- name: Make the directory of authorities, revocation lists and access list
+- name: Create the directory for CAs, revocation lists and the access list
   ansible.builtin.file:
     path: /var/lib/fleetfed-broker-files
     state: directory

@@ -1,9 +1,9 @@
 ---
 # Nothing to do on the enrollment service's own host: the service writes them there itself.
-- name: Bring the lists to a broker of its own
+- name: Copy the lists to a standalone broker
   when: broker_files == '/etc/fleetfed/broker/files'
   block:
-    - name: Make their directory
+    - name: Create their directory
       ansible.builtin.file:
         path: "{{ broker_files }}"
         state: directory
@@ -11,7 +11,7 @@
         group: mosquitto
         mode: "0750"
 
-    - name: Read what the enrollment service says
+    - name: Read the enrollment service's lists
       ansible.builtin.slurp:
         path: /var/lib/fleetfed-broker-files/current/{{ item }}
       loop: "{{ broker_list_names }}"
@@ -19,7 +19,7 @@
       delegate_to: "{{ groups['enrollers'][0] }}"
       when: broker_listener == 'site' and groups['enrollers'] | default([]) | length > 0
 
-    - name: Read what the authority says
+    - name: Read the authority's lists
       ansible.builtin.slurp:
         path: "{{ pki_directory }}/keys/tls/{{ item }}"
       loop:
@@ -30,13 +30,13 @@
       become: false
       when: broker_enrolled is skipped
 
-    - name: Choose
+    - name: Select the lists
       ansible.builtin.set_fact:
         broker_lists: >-
           {{ (broker_authority.results | map(attribute='content') | list + [broker_rendered.results[1].content])
              if broker_enrolled is skipped else broker_enrolled.results | map(attribute='content') | list }}
 
-    - name: Write the authorities
+    - name: Write the CA certificates
       ansible.builtin.copy:
         content: "{{ broker_lists[0] | b64decode }}"
         dest: "{{ broker_files }}/ca.pem"
@@ -45,7 +45,7 @@
         mode: "0640"
       notify: Restart the broker
 
-    - name: Write revocation list and access list
+    - name: Write the revocation and access lists
       ansible.builtin.copy:
         content: "{{ broker_lists[item] | b64decode }}"
         dest: "{{ broker_files }}/{{ broker_list_names[item] }}"

@@ -1,5 +1,5 @@
 ---
-- name: Keep Debian's own instance from starting
+- name: Keep Debian's default instance from starting
   ansible.builtin.systemd_service:
     name: mosquitto
     masked: true
@@ -14,13 +14,13 @@
     cache_valid_time: 86400
     install_recommends: false
 
-- name: Know where the authority is
+- name: Locate the authority
   ansible.builtin.include_role:
     name: fleetfed.fleet.pki
     tasks_from: place
     public: true
 
-- name: Make the directories
+- name: Create the directories
   ansible.builtin.file:
     path: "{{ item.path }}"
     state: directory
@@ -37,7 +37,7 @@
   loop_control:
     label: "{{ item.path }}"
 
-- name: Bring its identity
+- name: Copy the identity
   ansible.builtin.include_role:
     name: fleetfed.fleet.pki
     tasks_from: identity
@@ -47,13 +47,13 @@
     pki_owner: mosquitto
     pki_notify: Restart the broker
 
-- name: Bring its settings
+- name: Deploy the configuration
   ansible.builtin.include_tasks: settings.yml
 
-- name: Bring its lists
+- name: Copy the lists
   ansible.builtin.include_tasks: lists.yml
 
-- name: Write what makes it read new lists
+- name: Write the reload units
   ansible.builtin.template:
     src: "{{ item }}.j2"
     dest: /etc/systemd/system/fleetfed-broker-{{ item }}
@@ -80,13 +80,13 @@
       memory: "{{ broker_memory }}"
       service:
         - RuntimeDirectory=fleetfed-broker
-        # What it started with: another authority needs a restart, everything else a signal.
+        # The CAs that it started with. A CA change needs a restart, and other changes need only a signal.
         - ExecStartPre=/bin/cp {{ broker_files }}/ca.pem /run/fleetfed-broker/ca.pem
         - ExecReload=/bin/kill -HUP $MAINPID
         - LimitNOFILE=65536
       notify: Restart the broker
 
-- name: Take changes over
+- name: Apply pending changes
   ansible.builtin.meta: flush_handlers
 
 - name: Watch for new lists
@@ -96,7 +96,7 @@
     enabled: true
     daemon_reload: true
 
-- name: See it work
+- name: Verify that it is running
   ansible.builtin.include_role:
     name: fleetfed.fleet.common
     tasks_from: healthy

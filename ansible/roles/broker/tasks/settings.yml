@@ -1,6 +1,6 @@
 ---
-# One source of Mosquitto's options: `fleetfed broker render`, on the authority's machine, for the paths of this host.
-- name: Make the directory of what is rendered
+# All Mosquitto options come from `fleetfed broker render`, run on the authority's machine with this host's paths.
+- name: Create the render directory
   ansible.builtin.file:
     path: "{{ pki_directory }}/brokers/{{ inventory_hostname }}"
     state: directory
@@ -8,7 +8,7 @@
   delegate_to: "{{ pki_host }}"
   become: false
 
-- name: Say what is to be rendered
+- name: Write the render input
   ansible.builtin.copy:
     content: "{{ broker_base | fleetfed.fleet.to_toml }}"
     dest: "{{ pki_directory }}/brokers/{{ inventory_hostname }}/broker.toml"

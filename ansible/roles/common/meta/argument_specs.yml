@@ -1,41 +1,41 @@
 ---
 argument_specs:
   main:
-    short_description: Checks a host, installs a release of FleetFed into a directory of its own, and makes it the current one
+    short_description: Checks a host, installs a release of FleetFed into its own directory, and activates it
     options:
       common_source:
         type: str
         default: ""
-        description: Source tree on the control node that the wheel is built from; empty where O(common_wheel) is given.
+        description: The source tree to build the wheel from, on the control node. Leave empty if O(common_wheel) is set.
       common_wheel:
         type: str
         default: ""
-        description: A wheel on the control node, instead of building one.
+        description: A prebuilt wheel on the control node.
       common_release:
         type: str
         default: ""
         description:
           - Name of the directory below O(common_prefix); by default the wheel's version.
-          - The name of a release that is installed already makes that the current one, without any wheel.
+          - Naming an installed release activates it. No wheel is needed.
       common_prefix:
         type: path
         default: /opt/fleetfed
-        description: Where releases are.
+        description: The directory for releases.
       common_owner:
         type: str
         default: root
-        description: Who owns them.
+        description: The owner of the releases.
       common_extras:
         type: list
         elements: str
         default: >-
           {{ (['coordinator'] if group_names | intersect(['coordinators', 'enrollers']) else [])
           + (['gateway'] if 'gateways' in group_names else []) + (['device'] if 'devices' in group_names else []) }}
-        description: Extras of the package in addition to C(proxy); by default what the host's groups need. Nothing is installed where it is empty.
+        description: Package extras in addition to C(proxy). Defaults to those that the host's groups need. If empty, nothing is installed.
       common_python:
         type: str
         default: python3
-        description: The interpreter that makes the virtual environment.
+        description: The interpreter that creates the virtual environment.
       common_constraints:
         type: str
         default: constraints.txt
@@ -44,19 +44,19 @@ argument_specs:
         type: list
         elements: str
         default: []
-        description: More arguments for pip, such as C(--index-url).
+        description: Additional pip arguments, such as C(--index-url).
       common_pip_cache:
         type: bool
         default: true
-        description: Keep what pip fetched, so that an upgrade fetches only what is new; about 100 MB of disk.
+        description: Whether to keep pip's cache (about 100 MB), so that upgrades download only new packages.
       common_build_directory:
         type: path
         default: "{{ lookup('ansible.builtin.env', 'HOME') }}/.cache/fleetfed"
-        description: Where the control node keeps what it builds.
+        description: The build directory on the control node.
       common_keep:
         type: int
         default: 2
-        description: Releases that stay on a host, the current one among them; the others are what a rollback has.
+        description: The number of releases to keep for rollback, including the current one.
       common_packages:
         type: list
         elements: str
@@ -68,15 +68,15 @@ argument_specs:
       common_minimum_debian:
         type: int
         default: 12
-        description: Oldest Debian.
+        description: Minimum Debian version.
       common_minimum_systemd:
         type: int
         default: 250
-        description: Oldest systemd.
+        description: Minimum systemd version.
       common_minimum_python:
         type: str
         default: "3.11"
-        description: Oldest Python.
+        description: Minimum Python version.
       common_minimum_free_mb:
         type: int
         default: 1024
@@ -88,11 +88,11 @@ argument_specs:
       common_require_ntp:
         type: bool
         default: true
-        description: Whether systemd must say that the clock is synchronized.
+        description: Whether systemd must report that the clock is synchronized.
       common_start_seconds:
         type: int
         default: 180
-        description: How long a service may take to be connected.
+        description: How long a service may take to connect.
       common_soak_seconds:
         type: int
         default: 10

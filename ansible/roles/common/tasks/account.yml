@@ -1,12 +1,12 @@
 ---
-# An account of its own, and the directory of what must outlive the process. Called with common_account, and common_account_mode
-# where others may pass through the directory.
-- name: Make the group
+# Creates a service account and its state directory. Called with common_account, and with common_account_mode
+# if other users need to traverse the directory.
+- name: Create the group
   ansible.builtin.group:
     name: "{{ common_account }}"
     system: true
 
-- name: Make the account
+- name: Create the account
   ansible.builtin.user:
     name: "{{ common_account }}"
     group: "{{ common_account }}"
@@ -15,7 +15,7 @@
     shell: /usr/sbin/nologin
     system: true
 
-- name: Make the state directory
+- name: Create the state directory
   ansible.builtin.file:
     path: /var/lib/{{ common_account }}
     state: directory
@@ -23,7 +23,7 @@
     group: "{{ common_account }}"
     mode: "{{ common_account_mode | default('0700') }}"
 
-- name: Make the settings directory
+- name: Create the settings directory
   ansible.builtin.file:
     path: /etc/fleetfed
     state: directory

@@ -1,12 +1,12 @@
 ---
-# Restarts those of common_fresh that run a release from before. Not by what this run changed: a run that was cut off
-# between link and restart is finished by the next.
-- name: Look since when the release is the current one
+# Restarts the services in common_fresh that run an older release. It does not rely on this run's changes,
+# so it also completes a run that was interrupted between linking and restarting.
+- name: Check when the current release was activated
   ansible.builtin.stat:
     path: "{{ common_prefix }}/current"
   register: common_link
 
-- name: Ask since when each service runs
+- name: Check when each service started
   ansible.builtin.command: # noqa: command-instead-of-module
     argv:
       - systemctl
@@ -20,7 +20,7 @@
   changed_when: false
   check_mode: false
 
-- name: Restart what began before
+- name: Restart outdated services
   ansible.builtin.systemd_service:
     name: "{{ item.item }}"
     state: restarted

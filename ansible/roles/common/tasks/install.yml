@@ -1,5 +1,5 @@
 ---
-- name: Make the directories
+- name: Create the directories
   ansible.builtin.file:
     path: "{{ item }}"
     state: directory
@@ -9,7 +9,7 @@
     - "{{ common_prefix }}"
     - "{{ common_prefix }}/wheels"
 
-- name: Look what is installed
+- name: Check what is installed
   ansible.builtin.slurp:
     path: "{{ common_prefix }}/{{ common_release_name }}/.installed"
   register: common_installed
@@ -20,7 +20,7 @@
   ansible.builtin.set_fact:
     common_all_extras: "{{ (common_extras + ['proxy']) | unique | sort | join(',') }}"
 
-- name: Compare
+- name: Compare with the requested release
   ansible.builtin.set_fact:
     common_wanted: "{{ common_wheel_seen.stat.checksum }} {{ common_all_extras }}"
     common_found: "{{ (common_installed.content | default('')) | b64decode | trim }}"
@@ -29,8 +29,8 @@
   ansible.builtin.assert:
     that: common_found == '' or common_found.split(' ')[0] == common_wheel_seen.stat.checksum
     fail_msg: >-
-      {{ common_prefix }}/{{ common_release_name }} was installed from another wheel of the same version: raise the
-      version, or name this one with common_release
+      {{ common_prefix }}/{{ common_release_name }} was installed from a different wheel with the same version. Increase
+      the version, or set common_release to a new name.
     quiet: true
 
 - name: Install it
@@ -51,7 +51,7 @@
         mode: "0644"
       when: common_constraints | length > 0
 
-    - name: Make a virtual environment
+    - name: Create a virtual environment
       ansible.builtin.command:
         argv:
           - "{{ common_python }}"
@@ -60,7 +60,7 @@
           - "{{ common_prefix }}/{{ common_release_name }}"
         creates: "{{ common_prefix }}/{{ common_release_name }}/bin/pip"
 
-    - name: Install the wheel and what it needs
+    - name: Install the wheel and its dependencies
       ansible.builtin.command:
         argv: >-
           {{ [common_prefix ~ '/' ~ common_release_name ~ '/bin/pip', 'install', '--quiet', '--disable-pip-version-check']
@@ -74,7 +74,7 @@
       delay: 5
       until: common_pip is succeeded or ansible_check_mode
 
-    - name: Remember what is installed
+    - name: Record what is installed
       ansible.builtin.copy:
         content: "{{ common_wanted }}\n"
         dest: "{{ common_prefix }}/{{ common_release_name }}/.installed"

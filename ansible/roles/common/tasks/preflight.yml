@@ -5,7 +5,7 @@
       - fleetfed_fleet is defined
       - fleetfed_fleet is match('^[a-z0-9_-]{1,48}$')
       - inventory_hostname is match('^[a-z0-9_.-]{1,253}$')
-    fail_msg: "fleetfed_fleet must be 1 to 48 of a-z 0-9 _ -"
+    fail_msg: "fleetfed_fleet must be 1 to 48 characters from a-z 0-9 _ -"
     quiet: true
 
 - name: Check the system
@@ -24,10 +24,10 @@
 - name: Check Python
   ansible.builtin.assert:
     that: ansible_facts['python_version'] is version(common_minimum_python, '>=')
-    fail_msg: "{{ inventory_hostname }} has Python {{ ansible_facts['python_version'] }}, {{ common_minimum_python }} is needed"
+    fail_msg: "{{ inventory_hostname }} has Python {{ ansible_facts['python_version'] }}, but needs {{ common_minimum_python }}"
     quiet: true
 
-- name: Ask for the free space and the time
+- name: Read the free space and the time
   ansible.builtin.command:
     argv:
       - sh
@@ -40,7 +40,7 @@
 - name: Check the free space
   ansible.builtin.assert:
     that: common_seen.stdout_lines[0] | int >= common_minimum_free_mb
-    fail_msg: "{{ inventory_hostname }} has {{ common_seen.stdout_lines[0] }} MB left on /, {{ common_minimum_free_mb }} are needed"
+    fail_msg: "{{ inventory_hostname }} has {{ common_seen.stdout_lines[0] }} MB left on /, but needs {{ common_minimum_free_mb }}"
     quiet: true
 
 - name: Check the clock
@@ -49,6 +49,6 @@
       - ((common_seen.stdout_lines[1] | int) - (now(fmt='%s') | int)) | abs <= common_clock_tolerance
       - not common_require_ntp or common_seen.stdout_lines[2] | default('') == 'yes'
     fail_msg: >-
-      {{ inventory_hostname }}'s clock is wrong by more than {{ common_clock_tolerance }} s, or not synchronized:
-      certificates and rounds need the time; install systemd-timesyncd or chrony
+      {{ inventory_hostname }}'s clock is off by more than {{ common_clock_tolerance }} s, or is not synchronized.
+      Certificates and rounds need accurate time. Install systemd-timesyncd or chrony
     quiet: true

@@ -1,11 +1,11 @@
 ---
-- name: Look whether the wanted release is there already
+- name: Check whether the release is already installed
   ansible.builtin.stat:
     path: "{{ common_prefix }}/{{ common_release }}/.installed"
   register: common_there
   when: common_release | length > 0
 
-- name: Make the wheel
+- name: Prepare the wheel
   ansible.builtin.include_tasks: wheel.yml
   when:
     - common_wheel_file is not defined
@@ -15,26 +15,26 @@
   ansible.builtin.set_fact:
     common_release_name: "{{ common_release or (common_wheel_file | basename).split('-')[1] }}"
 
-- name: Install it beside the others
+- name: Install it alongside the others
   ansible.builtin.include_tasks: install.yml
   when: not (common_there.stat.exists | default(false))
 
-- name: Look which release is current
+- name: Find the current release
   ansible.builtin.stat:
     path: "{{ common_prefix }}/current"
   register: common_current
 
-- name: Make it the current one
+- name: Activate the release
   ansible.builtin.file:
     src: "{{ common_release_name }}"
     dest: "{{ common_prefix }}/current"
     state: link
     owner: "{{ common_owner }}"
     follow: false
-    # In check mode a release that is not installed yet is no target.
+    # In check mode the link's target may not be installed yet.
     force: "{{ ansible_check_mode }}"
 
-- name: Look for old releases
+- name: Find old releases
   ansible.builtin.find:
     paths: "{{ common_prefix }}"
     file_type: directory
@@ -43,7 +43,7 @@
       - cache
   register: common_releases
 
-- name: Remove those that nobody goes back to
+- name: Remove releases not kept for rollback
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent

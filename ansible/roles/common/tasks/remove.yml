@@ -1,5 +1,5 @@
 ---
-- name: Look which units are here
+- name: Find the installed units
   ansible.builtin.find:
     paths: /etc/systemd/system
     patterns: fleetfed-*
@@ -15,8 +15,8 @@
   loop_control:
     label: "{{ item.path }}"
 
-# A service that did not stop in good order would stay in systemd's list when its file is gone.
-- name: Forget how they ended
+# A service that did not stop cleanly would stay in systemd's list after its file is removed.
+- name: Reset their failed state
   ansible.builtin.command:
     argv: [systemctl, reset-failed, "{{ item.path | basename }}"]
   loop: "{{ common_units.files | default([]) }}"
@@ -25,14 +25,14 @@
   changed_when: false
   failed_when: false
 
-- name: Look which state directories are here
+- name: Find the state directories
   ansible.builtin.find:
     paths: /var/lib
     patterns: fleetfed-*
     file_type: directory
   register: common_states
 
-# Keys first: whatever comes in between, they are gone.
+# Remove the keys first, in case the run is interrupted.
 - name: Remove state, settings, releases and units
   ansible.builtin.file:
     path: "{{ item }}"
@@ -41,7 +41,7 @@
     {{ common_states.files | default([]) | map(attribute='path') | list + ['/etc/fleetfed', '/var/lib/fleetfed', common_prefix]
        + common_units.files | default([]) | map(attribute='path') | list }}
 
-- name: Forget the units
+- name: Unload the units
   ansible.builtin.systemd_service:
     daemon_reload: true
 

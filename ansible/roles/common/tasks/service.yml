@@ -1,5 +1,5 @@
 ---
-# A hardened unit. Called by the other roles with common_service: name, description, user, exec and what differs.
+# A hardened unit. Called by the other roles with common_service: name, description, user, exec and any overrides.
 - name: Write the unit
   ansible.builtin.template:
     src: service.j2

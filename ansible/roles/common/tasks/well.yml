@@ -1,6 +1,6 @@
 ---
 # Called with common_service_name.
-- name: Ask for the health of {{ common_service_name }}
+- name: Check the health of {{ common_service_name }}
   ansible.builtin.command:
     argv:
       - sh

@@ -3,7 +3,7 @@
 - name: Check that there is something to install
   ansible.builtin.assert:
     that: (common_wheel | length > 0) != (common_source | length > 0)
-    fail_msg: Give either common_source, a source tree to build from, or common_wheel, a wheel
+    fail_msg: Set either common_source (a source tree) or common_wheel (a prebuilt wheel)
     quiet: true
 
 - name: Build the wheel
@@ -19,7 +19,7 @@
       - "{{ common_build_directory }}"
       - "{{ common_source }}"
   environment:
-    # The same sources make the same bytes.
+    # Make the build reproducible.
     SOURCE_DATE_EPOCH: "1577836800"
   when:
     - common_source | length > 0
@@ -30,7 +30,7 @@
   become: false
   run_once: true
 
-- name: Remember that it is built
+- name: Record the build
   ansible.builtin.set_fact:
     common_built: "{{ common_source }}"
   delegate_to: localhost
@@ -46,7 +46,7 @@
          (lookup('ansible.builtin.file', common_source ~ '/shared/version.py') | regex_search('VERSION = "(.+)"', '\1') | first) ~
          '-py3-none-any.whl' }}
 
-- name: Look at the wheel
+- name: Inspect the wheel
   ansible.builtin.stat:
     path: "{{ common_wheel_file }}"
     checksum_algorithm: sha256

@@ -1,5 +1,5 @@
 ---
-# In the order in which they are restarted; `status` has --healthy where the release is new enough.
+# Listed in restart order. `status` supports --healthy if the release is new enough.
 common_programs:
   - name: fleetfed-enroller
     group: enrollers
@@ -18,7 +18,7 @@ common_programs:
 common_unhealthy: |
   set -eu
   state=$(systemctl is-active "$1" || true)
-  test "$state" = active || { echo "$1 is $state: journalctl -u $1 says why"; exit 1; }
+  test "$state" = active || { echo "$1 is $state: see journalctl -u $1"; exit 1; }
   test -n "$2" || exit 0
   cd /var/lib/"$1"
   if "$3"/current/bin/$2 --help 2>/dev/null | grep -q -e --healthy; then

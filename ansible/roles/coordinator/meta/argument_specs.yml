@@ -6,11 +6,11 @@ argument_specs:
       coordinator_id:
         type: str
         default: coordinator
-        description: Its identity; C(coordinator) is the one that the authority begins with.
+        description: The identity's name; C(coordinator) is the one that the authority creates first.
       coordinator_broker_host:
         type: str
         default: "{{ fleetfed_broker_host }}"
-        description: How it reaches the broker.
+        description: The broker's host name.
       coordinator_broker_port:
         type: int
         default: "{{ fleetfed_broker_port | default(8883) }}"
@@ -24,7 +24,7 @@ argument_specs:
       coordinator_model:
         type: str
         default: ""
-        description: The first model, a C(.tflite) on the control node with its C(.card) beside it; by default the digits that come with FleetFed.
+        description: The initial model, a C(.tflite) file and its C(.card) on the control node. Defaults to the built-in digits model.
       coordinator_validation:
         type: str
         default: ""
@@ -32,20 +32,20 @@ argument_specs:
       coordinator_settings:
         type: dict
         default: {}
-        description: More of C(coordinator.toml), such as C(rounds).
+        description: Additional settings for C(coordinator.toml), such as C(rounds).
       coordinator_database_password:
         type: str
         default: ""
         description: >-
-          Written to C(/etc/fleetfed/pgpass) where PostgreSQL holds the versions; from the vault. The URL in
+          Written to C(/etc/fleetfed/pgpass) if you use PostgreSQL. Keep it in the vault. The URL in
           O(coordinator_settings) names that file with C(?passfile=).
       coordinator_metrics:
         type: str
         default: ""
         description: >-
-          Where it answers Prometheus, such as C(0.0.0.0:9464), without TLS and without a password; empty for nowhere. Read
+          The metrics address, such as C(0.0.0.0:9464), with no TLS or password. Leave empty to disable metrics. Read
           by the role C(monitoring) from the inventory.
       coordinator_memory:
         type: str
         default: 2G
-        description: Most memory.
+        description: The memory limit.

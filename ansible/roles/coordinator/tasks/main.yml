@@ -1,12 +1,12 @@
 ---
-- name: Make the account
+- name: Create the account
   ansible.builtin.include_role:
     name: fleetfed.fleet.common
     tasks_from: account
   vars:
     common_account: fleetfed-coordinator
 
-- name: Bring its identity
+- name: Copy the identity
   ansible.builtin.include_role:
     name: fleetfed.fleet.pki
     tasks_from: identity
@@ -28,7 +28,7 @@
     - card
   when: coordinator_model | length > 0
 
-- name: Take the model that FleetFed comes with
+- name: Use the built-in model
   ansible.builtin.shell:
     cmd: >-
       set -eu; cd {{ coordinator_shipped }};
@@ -48,7 +48,7 @@
   when: coordinator_validation | length > 0
   notify: Restart the coordinator
 
-- name: Write the database's password
+- name: Write the database password
   ansible.builtin.copy:
     content: "*:*:*:*:{{ coordinator_database_password | regex_replace('([\\\\:])', '\\\\\\1') }}\n"
     dest: /etc/fleetfed/pgpass
@@ -69,7 +69,7 @@
       secrets: /var/lib/fleetfed-coordinator/broker
       owner: fleetfed-coordinator
 
-- name: Write its settings
+- name: Write the configuration
   ansible.builtin.template:
     src: coordinator.toml.j2
     dest: /var/lib/fleetfed-coordinator/coordinator.toml
@@ -95,10 +95,10 @@
       memory: "{{ coordinator_memory }}"
       notify: Restart the coordinator
 
-- name: Take changes over
+- name: Apply pending changes
   ansible.builtin.meta: flush_handlers
 
-- name: See it work
+- name: Verify that it is running
   ansible.builtin.include_role:
     name: fleetfed.fleet.common
     tasks_from: healthy

@@ -1,12 +1,12 @@
 ---
 argument_specs:
   main:
-    short_description: Runs a device, which makes its own keys and enrolls itself with a one-time token
+    short_description: Runs a device, which generates its own keys and enrolls itself with a one-time token
     options:
       device_id:
         type: str
         default: "{{ inventory_hostname if inventory_hostname is match('^d-') else 'd-' ~ inventory_hostname }}"
-        description: The id that its token stands for; begins with C(d-).
+        description: The device id in its token. It must start with C(d-).
       device_site:
         type: str
         required: true
@@ -18,15 +18,15 @@ argument_specs:
       device_enrollment_url:
         type: str
         default: "{{ fleetfed_enrollment_url }}"
-        description: The enrollment service.
+        description: The enrollment service's URL.
       device_token:
         type: str
         default: ""
-        description: A token that was made before, from the vault; by default one is made when the device has no identity.
+        description: An existing token from the vault. By default, one is created if the device has no identity.
       device_token_lifetime:
         type: str
         default: 12h
-        description: How long a token that is made here is good.
+        description: How long a newly created token is valid.
       device_hardware:
         type: str
         default: ""
@@ -34,7 +34,7 @@ argument_specs:
       device_broker_host:
         type: str
         default: "{{ fleetfed_broker_host }}"
-        description: How it reaches its site's broker.
+        description: The site broker's host name.
       device_broker_port:
         type: int
         default: "{{ fleetfed_broker_port | default(8883) }}"
@@ -48,16 +48,16 @@ argument_specs:
       device_data:
         type: str
         default: ""
-        description: An C(.npz) on the control node with the examples; empty where O(device_settings) names a sensor or a file.
+        description: An C(.npz) on the control node with the examples. Leave empty if O(device_settings) names a sensor or a file.
       device_settings:
         type: dict
         default: {}
-        description: More of C(device.toml), such as C(data), C(labels) and C(run).
+        description: Additional settings for C(device.toml), such as C(data), C(labels) and C(run).
       device_accelerators:
         type: list
         elements: str
         default: []
-        description: Device nodes that the service may use, in the form of C(DeviceAllow), such as C(/dev/apex_0 rw).
+        description: Device nodes that the service may use, in C(DeviceAllow) format, such as C(/dev/apex_0 rw).
       device_readers:
         type: list
         elements: str
@@ -71,5 +71,5 @@ argument_specs:
         type: str
         default: 768M
         description: >-
-          Most memory of the device and its training process together. Allow 256 MiB more than C(data.max_mib), and more
+          The memory limit for the device and its training process together. Allow 256 MiB more than C(data.max_mib), and more
           for a model of several million weights.

@@ -1,5 +1,5 @@
 ---
-# Lets applications on the host use what the fleet learned: docs/how-to/applications.md.
+# Lets applications on the host use the released model. See docs/how-to/applications.md.
 - name: Let their accounts read the released model
   ansible.builtin.user:
     name: "{{ item }}"
@@ -7,7 +7,7 @@
     append: true
   loop: "{{ device_readers }}"
 
-- name: Make the directory where they look for it
+- name: Create the directory that applications use
   ansible.builtin.file:
     path: /var/lib/fleetfed
     state: directory
@@ -15,7 +15,7 @@
     group: root
     mode: "0755"
 
-- name: Lead them to it
+- name: Link to the released model
   ansible.builtin.file:
     src: "{{ device_home }}/state/release"
     dest: /var/lib/fleetfed/release
@@ -23,7 +23,7 @@
     force: true
     follow: false
 
-- name: Watch it for an application
+- name: Notify an application of new releases
   when: device_application | length > 0
   block:
     - name: Write the units
@@ -38,20 +38,20 @@
         - reload.path
       notify: Reload systemd
 
-    - name: Begin
+    - name: Start the unit
       ansible.builtin.systemd_service:
         name: fleetfed-device-reload.path
         state: started
         enabled: true
         daemon_reload: true
 
-- name: Look whether an application was told before
+- name: Check for an existing release watcher
   ansible.builtin.stat:
     path: /etc/systemd/system/fleetfed-device-reload.path
   register: device_reload
   when: device_application | length == 0
 
-- name: Tell it no more
+- name: Remove the release watcher
   when: device_application | length == 0 and device_reload.stat.exists
   block:
     - name: Stop watching

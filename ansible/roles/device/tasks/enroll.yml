@@ -1,12 +1,12 @@
 ---
-- name: Read the fleet's authority
+- name: Read the fleet's CA certificate
   ansible.builtin.slurp:
     path: "{{ pki_directory }}/keys/tls/infra.crt"
   register: device_authority
   delegate_to: "{{ pki_host }}"
   become: false
 
-- name: Write it, so that the device knows the enrollment service
+- name: Write the CA certificate for verifying the enrollment service
   ansible.builtin.copy:
     content: "{{ device_authority.content | b64decode }}"
     dest: "{{ device_home }}/ca.pem"
@@ -14,7 +14,7 @@
     group: fleetfed-device
     mode: "0600"
 
-- name: Write the unit that enrolls
+- name: Write the enrollment unit
   ansible.builtin.template:
     src: enroll.service.j2
     dest: /etc/systemd/system/fleetfed-device-enroll.service
@@ -23,7 +23,7 @@
     mode: "0644"
   notify: Reload systemd
 
-- name: Look for identity and token
+- name: Check for an identity or token
   ansible.builtin.stat:
     path: "{{ device_home }}/{{ item }}"
   loop:
@@ -34,7 +34,7 @@
 - name: Give it a token
   when: not device_files.results[0].stat.exists and not device_files.results[1].stat.exists
   block:
-    - name: Make a token
+    - name: Create a token
       ansible.builtin.command:
         argv:
           - runuser
@@ -61,8 +61,8 @@
       no_log: true
       when: device_token | length == 0
 
-    # The same token until it succeeds: the answer to it may have been lost.
-    - name: Leave it on the device
+    # Reuse the token until enrollment succeeds, because a response may have been lost.
+    - name: Store it on the device
       ansible.builtin.copy:
         content: "{{ device_token or (device_made.stdout | default('{\"tokens\": [{\"token\": \"\"}]}', true) | from_json).tokens[0].token }}\n"
         dest: "{{ device_home }}/token"
@@ -80,7 +80,7 @@
 - name: Enroll
   when: not device_files.results[0].stat.exists
   block:
-    - name: Begin
+    - name: Start the unit
       ansible.builtin.systemd_service:
         name: fleetfed-device-enroll
         state: started
@@ -90,5 +90,5 @@
       ansible.builtin.wait_for:
         path: "{{ device_home }}/identity/fleet.toml"
         timeout: "{{ common_start_seconds }}"
-        msg: "{{ device_id }} has no identity: journalctl -u fleetfed-device-enroll on {{ inventory_hostname }} says why"
+        msg: "{{ device_id }} has no identity: see journalctl -u fleetfed-device-enroll on {{ inventory_hostname }}"
       when: not ansible_check_mode

@@ -5,16 +5,16 @@
       - device_id is match('^d-[a-z0-9_-]{1,46}$')
       - device_site is match('^[a-z0-9_-]{1,48}$')
       - device_owner is match('^[a-z0-9_-]{1,48}$')
-    fail_msg: "{{ device_id }}: ids, sites and owners are 1 to 48 of a-z 0-9 _ -, a device's id begins with d-"
+    fail_msg: "{{ device_id }}: ids, sites and owners must match [a-z0-9_-]{1,48}. A device id must start with d-"
     quiet: true
 
-- name: Know where the authority is
+- name: Locate the authority
   ansible.builtin.include_role:
     name: fleetfed.fleet.pki
     tasks_from: place
     public: true
 
-- name: Make the account
+- name: Create the account
   ansible.builtin.include_role:
     name: fleetfed.fleet.common
     tasks_from: account
@@ -42,7 +42,7 @@
       secrets: "{{ device_home }}/broker"
       owner: fleetfed-device
 
-- name: Write its settings
+- name: Write the configuration
   ansible.builtin.template:
     src: device.toml.j2
     dest: "{{ device_home }}/device.toml"
@@ -69,14 +69,14 @@
         - ConditionPathExists={{ device_home }}/identity/fleet.toml
       exec: "{{ common_prefix }}/current/bin/fleetfed-device run --config {{ device_home }}/device.toml"
       memory: "{{ device_memory }}"
-      # A sensor's own programs go first when memory is short.
+      # The device's other processes take priority when memory is low.
       oom: 500
       devices: "{{ device_accelerators }}"
-      # Its group passes through to the released model, and reads nothing else.
+      # Its group can traverse to the released model, but cannot read anything else.
       state_mode: "0710"
       service:
         - CPUWeight=50
-        # The OOM killer takes the training process. That costs one round, and must not stop the service.
+        # The OOM killer ends the training process. That costs one round, and must not stop the service.
         - OOMPolicy=continue
       notify: Restart the device
 
@@ -86,10 +86,10 @@
 - name: Enroll it
   ansible.builtin.include_tasks: enroll.yml
 
-- name: Take changes over
+- name: Apply pending changes
   ansible.builtin.meta: flush_handlers
 
-- name: See it work
+- name: Verify that it is running
   ansible.builtin.include_role:
     name: fleetfed.fleet.common
     tasks_from: healthy

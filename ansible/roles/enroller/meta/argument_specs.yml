@@ -1,12 +1,12 @@
 ---
 argument_specs:
   main:
-    short_description: Runs the enrollment service, which certifies devices for one-time tokens
+    short_description: Runs the enrollment service, which exchanges one-time tokens for device certificates
     options:
       enroller_id:
         type: str
         default: e-{{ inventory_hostname }}
-        description: Its identity.
+        description: The identity's name.
       enroller_operator:
         type: str
         default: o-{{ inventory_hostname }}
@@ -20,19 +20,19 @@ argument_specs:
       enroller_port:
         type: int
         default: "{{ fleetfed_enrollment_url | urlsplit('port') or 8443 }}"
-        description: Where it listens.
+        description: The port to listen on.
       enroller_settings:
         type: dict
         default: {}
-        description: More of C(enroll.toml), such as C(days) and C(limits).
+        description: Additional settings for C(enroll.toml), such as C(days) and C(limits).
       enroller_listed:
         type: bool
         default: false
-        description: Name every enrolled device in the broker's access list.
+        description: Whether to list every enrolled device in the broker's access list.
       enroller_broker_host:
         type: str
         default: "{{ fleetfed_broker_host }}"
-        description: How it reaches the broker.
+        description: The broker's host name.
       enroller_broker_port:
         type: int
         default: "{{ fleetfed_broker_port | default(8883) }}"
@@ -47,16 +47,15 @@ argument_specs:
         type: str
         default: ""
         description: >-
-          When it has the latest revocations signed into the trust metadata, as OnCalendar of systemd has it, such as
-          C(daily); empty for never. What was published is good for seven days: once begun, rounds stop when
-          it ends.
+          The schedule for publishing revocations as trust metadata, in systemd's OnCalendar format, such as C(daily).
+          Leave empty to disable it. The metadata is valid for seven days. Once published, it must be renewed or rounds stop.
       enroller_metrics:
         type: str
         default: ""
         description: >-
-          Where it answers Prometheus, such as C(0.0.0.0:9467), without TLS and without a password; empty for nowhere. Read
+          The metrics address, such as C(0.0.0.0:9467), with no TLS or password. Leave empty to disable metrics. Read
           by the role C(monitoring) from the inventory.
       enroller_memory:
         type: str
         default: 256M
-        description: Most memory.
+        description: The memory limit.

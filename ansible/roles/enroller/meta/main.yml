@@ -1,7 +1,7 @@
 ---
 galaxy_info:
   author: FleetFed
-  description: The enrollment service, which certifies devices for one-time tokens
+  description: The enrollment service, which exchanges one-time tokens for device certificates
   license: Apache-2.0
   min_ansible_version: "2.16"
   platforms:

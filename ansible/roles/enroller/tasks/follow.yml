@@ -1,11 +1,11 @@
 ---
-- name: Know where releases are
+- name: Locate the releases
   ansible.builtin.include_role:
     name: fleetfed.fleet.common
     tasks_from: place
     public: true
 
-- name: Bring what the authority says
+- name: Copy the authority's public files
   ansible.builtin.include_role:
     name: fleetfed.fleet.pki
     tasks_from: deliver
@@ -16,5 +16,5 @@
     pki_owner: fleetfed-enroller
     pki_notify: Restart the enrollment service
 
-- name: Take changes over
+- name: Apply pending changes
   ansible.builtin.meta: flush_handlers

@@ -1,25 +1,25 @@
 ---
-- name: Know where the authority is
+- name: Locate the authority
   ansible.builtin.include_role:
     name: fleetfed.fleet.pki
     tasks_from: place
     public: true
 
-- name: Make the account
+- name: Create the account
   ansible.builtin.include_role:
     name: fleetfed.fleet.common
     tasks_from: account
   vars:
     common_account: fleetfed-enroller
 
-- name: Make the directory of what brokers read
+- name: Create the directory for broker files
   ansible.builtin.include_role:
     name: fleetfed.fleet.broker
     tasks_from: files
   vars:
     broker_files_owner: fleetfed-enroller
 
-- name: Bring what the authority says
+- name: Copy the authority's public files
   ansible.builtin.include_role:
     name: fleetfed.fleet.pki
     tasks_from: deliver
@@ -29,7 +29,7 @@
     pki_owner: fleetfed-enroller
     pki_notify: Restart the enrollment service
 
-- name: Bring the operator's identity
+- name: Copy the operator's identity
   ansible.builtin.include_role:
     name: fleetfed.fleet.pki
     tasks_from: identity
@@ -39,15 +39,15 @@
     pki_owner: fleetfed-enroller
     pki_notify: Restart the enrollment service
 
-- name: Look whether the service has its directory
+- name: Check whether the service's directory exists
   ansible.builtin.stat:
     path: /var/lib/fleetfed-enroller/enroll.toml
   register: enroller_directory
 
-- name: Make the service's directory
+- name: Create the service's directory
   when: not enroller_directory.stat.exists
   block:
-    - name: Bring its identity
+    - name: Copy the identity
       ansible.builtin.include_role:
         name: fleetfed.fleet.pki
         tasks_from: identity
@@ -57,7 +57,7 @@
         pki_owner: fleetfed-enroller
         pki_notify: Restart the enrollment service
 
-    - name: Make the register and the authority of its devices
+    - name: Create the device registry and CA
       ansible.builtin.command:
         argv:
           - runuser
@@ -77,7 +77,7 @@
         path: /var/lib/fleetfed-enroller/issued
         state: absent
 
-- name: Write its settings
+- name: Write the configuration
   ansible.builtin.template:
     src: enroll.toml.j2
     dest: /var/lib/fleetfed-enroller/enroll.toml
@@ -115,19 +115,19 @@
       user: fleetfed-enroller
       exec: "{{ common_prefix }}/current/bin/fleetfed-enroll run --dir /var/lib/fleetfed-enroller"
       memory: "{{ enroller_memory }}"
-      # The broker, in the group of the directory, reads what it writes there.
+      # The broker is in the directory's group, so it can read these files.
       umask: "0027"
       service:
         - ReadWritePaths=/var/lib/fleetfed-broker-files
       notify: Restart the enrollment service
 
-- name: Keep its word in the trust metadata
+- name: Schedule publishing revocations as trust metadata
   ansible.builtin.include_tasks: publish.yml
 
-- name: Take changes over
+- name: Apply pending changes
   ansible.builtin.meta: flush_handlers
 
-- name: See it work
+- name: Verify that it is running
   ansible.builtin.include_role:
     name: fleetfed.fleet.common
     tasks_from: healthy

@@ -1,14 +1,14 @@
 ---
-# The service's word in the trust metadata. It fails where the coordinator cannot be reached, and is seen to have failed
-# (`systemctl --failed`, the journal) until a later run goes well.
-- name: Write the unit that puts its word into the trust metadata
+# Publishes the service's revocations as trust metadata. If the coordinator is unreachable, the unit shows as failed
+# (`systemctl --failed`, the journal) until a later run succeeds.
+- name: Write the publishing unit
   ansible.builtin.include_role:
     name: fleetfed.fleet.common
     tasks_from: service
   vars:
     common_service:
       name: fleetfed-enroller-publish
-      description: Puts the word of the FleetFed enrollment service into the trust metadata
+      description: Publishes FleetFed device revocations as trust metadata
       user: fleetfed-enroller
       type: oneshot
       watchdog: 0
@@ -34,23 +34,23 @@
   notify: Reload systemd
   when: enroller_publish | length > 0
 
-- name: Take the units over
+- name: Load the units
   ansible.builtin.meta: flush_handlers
 
-- name: Run it from then on
+- name: Enable the timer
   ansible.builtin.systemd_service:
     name: fleetfed-enroller-publish.timer
     state: "{{ 'restarted' if enroller_timer is changed else 'started' }}"
     enabled: true
   when: enroller_publish | length > 0
 
-- name: Look whether there was one
+- name: Check for an existing timer
   ansible.builtin.stat:
     path: /etc/systemd/system/fleetfed-enroller-publish.timer
   register: enroller_timer_there
   when: enroller_publish | length == 0
 
-- name: Take it away
+- name: Disable publishing
   when: enroller_publish | length == 0 and enroller_timer_there.stat.exists
   block:
     - name: Stop the timer

@@ -1,5 +1,5 @@
 ---
-# Those of enroller_revoked that this service enrolled and that are not revoked yet.
+# Revokes the devices in enroller_revoked that this service enrolled, unless already revoked.
 - name: List the devices
   ansible.builtin.command:
     argv:
@@ -16,7 +16,7 @@
   changed_when: false
   check_mode: false
 
-- name: Choose
+- name: Select the members to revoke
   ansible.builtin.set_fact:
     enroller_out: >-
       {{ (enroller_devices.stdout | from_json).devices | selectattr('id', 'in', enroller_revoked) | rejectattr('revoked')
@@ -31,7 +31,7 @@
   changed_when: true
   when: enroller_out | length > 0
 
-- name: Check that the fleet knows
+- name: Check that the fleet was notified
   ansible.builtin.assert:
     that: (enroller_done.stdout | from_json).delivered
     fail_msg: "{{ (enroller_done.stdout | from_json).detail }}"

@@ -6,7 +6,7 @@ argument_specs:
       gateway_id:
         type: str
         default: "{{ inventory_hostname }}"
-        description: Its identity; read by the role C(pki) from the inventory.
+        description: The identity's name; read by the role C(pki) from the inventory.
       gateway_site:
         type: str
         required: true
@@ -14,11 +14,11 @@ argument_specs:
       gateway_upstream:
         type: str
         default: _
-        description: The site above; C(_) for the coordinator's.
+        description: The upstream site; C(_) for the coordinator's.
       gateway_broker_host:
         type: str
         default: "{{ fleetfed_broker_host }}"
-        description: How it reaches its site's broker.
+        description: The site broker's host name.
       gateway_broker_port:
         type: int
         default: "{{ fleetfed_broker_port | default(8883) }}"
@@ -32,18 +32,18 @@ argument_specs:
       gateway_upstream_broker:
         type: dict
         default: {}
-        description: The same for the upstream broker, with at least C(host); empty where one broker carries both sites.
+        description: The same for the upstream broker, with at least C(host); empty if one broker carries both sites.
       gateway_settings:
         type: dict
         default: {}
-        description: More of C(gateway.toml).
+        description: Additional settings for C(gateway.toml).
       gateway_metrics:
         type: str
         default: ""
         description: >-
-          Where it answers Prometheus, such as C(0.0.0.0:9465), without TLS and without a password; empty for nowhere. Read
+          The metrics address, such as C(0.0.0.0:9465), with no TLS or password. Leave empty to disable metrics. Read
           by the role C(monitoring) from the inventory.
       gateway_memory:
         type: str
         default: 1G
-        description: Most memory.
+        description: The memory limit.

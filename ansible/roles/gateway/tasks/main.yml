@@ -1,12 +1,12 @@
 ---
-- name: Make the account
+- name: Create the account
   ansible.builtin.include_role:
     name: fleetfed.fleet.common
     tasks_from: account
   vars:
     common_account: fleetfed-gateway
 
-- name: Bring its identity
+- name: Copy the identity
   ansible.builtin.include_role:
     name: fleetfed.fleet.pki
     tasks_from: identity
@@ -27,7 +27,7 @@
       owner: fleetfed-gateway
   when: gateway_upstream_broker | length > 0
 
-- name: Keep its settings
+- name: Save the upstream settings
   ansible.builtin.set_fact:
     gateway_above: "{{ common_broker if gateway_upstream_broker else none }}"
 
@@ -41,7 +41,7 @@
       secrets: /var/lib/fleetfed-gateway/broker
       owner: fleetfed-gateway
 
-- name: Write its settings
+- name: Write the configuration
   ansible.builtin.template:
     src: gateway.toml.j2
     dest: /var/lib/fleetfed-gateway/gateway.toml
@@ -67,10 +67,10 @@
       memory: "{{ gateway_memory }}"
       notify: Restart the gateway
 
-- name: Take changes over
+- name: Apply pending changes
   ansible.builtin.meta: flush_handlers
 
-- name: See it work
+- name: Verify that it is running
   ansible.builtin.include_role:
     name: fleetfed.fleet.common
     tasks_from: healthy

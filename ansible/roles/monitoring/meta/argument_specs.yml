@@ -6,7 +6,7 @@ argument_specs:
       monitoring_prometheus:
         type: bool
         default: "{{ inventory_hostname == groups['monitoring'] | default([inventory_hostname]) | first }}"
-        description: Whether this host runs Prometheus; by default the first of the group.
+        description: Whether this host runs Prometheus; by default, the group's first host does.
       monitoring_address:
         type: str
         default: "{{ ansible_host | default(inventory_hostname) }}"
@@ -14,7 +14,7 @@ argument_specs:
       monitoring_listen:
         type: str
         default: 127.0.0.1:9090
-        description: Where Prometheus listens; it asks for no password.
+        description: Where Prometheus listens; it requires no password.
       monitoring_node_listen:
         type: str
         default: 0.0.0.0:9100
@@ -26,11 +26,11 @@ argument_specs:
       monitoring_alerts:
         type: str
         default: ""
-        description: Rules on the control node, such as C(deploy/monitoring/alerts.yml); none where it is empty.
+        description: An optional rules file on the control node, such as C(deploy/monitoring/alerts.yml).
       monitoring_targets:
         type: list
         elements: str
         default: []
         description: >-
-          More addresses whose C(/metrics) are scraped, as C(host:port); coordinators, gateways and enrollment services
-          whose inventory has C(coordinator_metrics), C(gateway_metrics), C(enroller_metrics) are found by themselves.
+          Additional scrape targets, as C(host:port). Hosts with C(coordinator_metrics), C(gateway_metrics) or
+          C(enroller_metrics) in the inventory are added automatically.

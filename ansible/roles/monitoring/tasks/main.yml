@@ -5,7 +5,7 @@
     state: present
     install_recommends: false
 
-- name: Say where it listens
+- name: Set the listen address
   ansible.builtin.copy:
     content: |
       # Written by Ansible.
@@ -42,7 +42,7 @@
       when: monitoring_alerts | length > 0
       notify: Restart Prometheus
 
-    - name: Write its settings
+    - name: Write the configuration
       ansible.builtin.template:
         src: prometheus.yml.j2
         dest: /etc/prometheus/prometheus.yml
@@ -52,7 +52,7 @@
         validate: promtool check config %s
       notify: Restart Prometheus
 
-    - name: Say where it listens and for how long it keeps samples
+    - name: Set the listen address and retention time
       ansible.builtin.copy:
         content: |
           # Written by Ansible.

@@ -1,16 +1,16 @@
 ---
 argument_specs:
   main:
-    short_description: Makes the fleet's authority, on the control node or on the host of the group authority, and issues identities
+    short_description: Creates the fleet's authority, on the control node or the authority group's host, and issues identities
     options:
       pki_host:
         type: str
         default: "{{ groups['authority'][0] if groups['authority'] | default([]) else 'localhost' }}"
-        description: The machine of the key directory.
+        description: The host with the key directory.
       pki_directory:
         type: path
         default: "{{ lookup('ansible.builtin.env', 'HOME') }}/.local/share/fleetfed/{{ fleetfed_fleet }}"
-        description: The authority's directory on that machine; C(keys/) in it makes members, so back it up and keep it private.
+        description: The authority's directory on that machine. Its C(keys/) can issue identities, so back it up and keep it private.
       pki_software:
         type: path
         default: "{{ pki_directory }}/software"
@@ -46,7 +46,7 @@ argument_specs:
         default: false
         description: >-
           Allow the coordinator on the host of the authority, the enrollment service or a gateway. Whoever controls that
-          host can then read single updates.
+          host can then read individual updates.
       pki_days:
         type: int
         default: 730
@@ -54,7 +54,7 @@ argument_specs:
       pki_crl_days:
         type: int
         default: 90
-        description: How long the brokers' revocation lists are valid. A broker whose list has ended rejects everybody.
+        description: How long the brokers' revocation lists are valid. A broker with an expired list rejects all clients.
       pki_broker_host:
         type: str
         default: "{{ fleetfed_broker_host }}"

@@ -1,6 +1,6 @@
 ---
-# The id that a member has now: pki_base, or after n rotations pki_base-rN.
-- name: Look who is there
+# Finds a member's current id: pki_base, or after n rotations pki_base-rN.
+- name: List existing identities
   ansible.builtin.include_tasks: members.yml
 
 - name: Find the current identity

@@ -1,7 +1,7 @@
 ---
-# Makes the directory pki_to equal to pki_from on the authority's machine, whole or not at all; it never lies on the
-# control node's disk.
-- name: Read what the authority has
+# Atomically replaces pki_to with pki_from from the authority's machine.
+# Nothing is written to the control node's disk.
+- name: Read the authority's copy
   ansible.builtin.shell:
     chdir: "{{ pki_from }}"
     cmd: set -o pipefail; find . -type f -print0 | sort -z | xargs -0r sha256sum
@@ -12,7 +12,7 @@
   delegate_to: "{{ pki_host }}"
   become: false
 
-- name: Read what the host has
+- name: Read the host's copy
   ansible.builtin.shell:
     cmd: set -o pipefail; cd '{{ pki_to }}' 2>/dev/null || exit 0; find . -type f -print0 | sort -z | xargs -0r sha256sum
     executable: /bin/bash
@@ -20,7 +20,7 @@
   changed_when: false
   check_mode: false
 
-- name: Bring the difference
+- name: Copy if they differ
   when: pki_there.stdout != pki_here.stdout
   block:
     - name: Pack

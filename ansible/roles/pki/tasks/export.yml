@@ -1,12 +1,12 @@
 ---
-# What the enrollment service may know of the key directory; nothing in it is secret.
-- name: Make the directory of what the enrollment service may know
+# Exports the key directory's public files for the enrollment service.
+- name: Create the export directory for the enrollment service
   ansible.builtin.file:
     path: "{{ pki_directory }}/enrollment"
     state: directory
     mode: "0700"
 
-- name: Name its parts
+- name: List the files to export
   ansible.builtin.copy:
     content: |
       identity = "none"
@@ -24,6 +24,6 @@
       - "{{ pki_directory }}/keys"
       - --dir
       - "{{ pki_directory }}/enrollment"
-  # Whoever gets a copy says whether it changed.
+  # The tasks that copy these files report any changes.
   changed_when: false
   when: groups['enrollers'] | default([]) | length > 0

@@ -1,8 +1,8 @@
 ---
-- name: Look who is there
+- name: List existing identities
   ansible.builtin.include_tasks: members.yml
 
-- name: Collect who is wanted
+- name: Collect the required identities
   ansible.builtin.set_fact:
     pki_wanted: "{{ lookup('ansible.builtin.template', 'members.json.j2') | from_json }}"
 
@@ -11,14 +11,14 @@
     that:
       - item.id is match('^[a-z0-9_-]{1,48}$')
       - item.site | default('x') is match('^[a-z0-9_-]{1,48}$')
-    fail_msg: "{{ item.id }}: ids and sites are 1 to 48 of a-z 0-9 _ -"
+    fail_msg: "{{ item.id }}: ids and sites must be 1 to 48 characters from a-z 0-9 _ -"
     quiet: true
   loop: "{{ pki_wanted }}"
   loop_control:
     label: "{{ item.id }}"
 
-# A member that was revoked is not made again: whoever wants it back gives it another id.
-- name: Issue what is missing
+# A revoked member is never reissued. To restore it, give it a new id.
+- name: Issue missing identities
   ansible.builtin.command:
     argv: >-
       {{ [pki_software ~ '/current/bin/fleetfed', 'keys', 'issue', item.id, '--role', item.role,

@@ -1,18 +1,18 @@
 ---
-# On the authority's machine, as whoever owns the key directory.
-- name: Check that the coordinator's host cannot read single updates
+# Runs on the authority's machine as the key directory's owner.
+- name: Check that the coordinator's host cannot read individual updates
   ansible.builtin.assert:
     that: pki_allow_shared_host | bool or pki_shared | length == 0
     fail_msg: >-
       {{ pki_shared | join(', ') }} runs the coordinator and also the authority, the enrollment service or a gateway.
-      Whoever controls that host can read single updates. Move the coordinator, or set pki_allow_shared_host to true.
+      Whoever controls that host can read individual updates. Move the coordinator, or set pki_allow_shared_host to true.
     quiet: true
   vars:
     pki_shared: >-
       {{ groups['coordinators'] | default([])
          | intersect([pki_host] + groups['enrollers'] | default([]) + groups['gateways'] | default([])) }}
 
-- name: Make the directory
+- name: Create the directory
   ansible.builtin.file:
     path: "{{ pki_directory }}"
     state: directory
@@ -39,7 +39,7 @@
     creates: "{{ pki_directory }}/model.card"
   when: pki_model | length == 0
 
-- name: Make the authority
+- name: Create the authority
   ansible.builtin.command:
     argv:
       - "{{ pki_software }}/current/bin/fleetfed"
@@ -73,7 +73,7 @@
     that: (pki_signed.stdout | from_json).active
     fail_msg: >-
       The new policy lacks signatures: {{ (pki_signed.stdout | from_json).missing | to_json }}.
-      Run `fleetfed keys sign --key FILE` in {{ pki_directory }}, then this playbook again.
+      Run `fleetfed keys sign --key FILE` in {{ pki_directory }}, then rerun this playbook.
     quiet: true
   when: pki_signed is not skipped
 
@@ -95,5 +95,5 @@
     dest: "{{ pki_directory }}/operator.toml"
     mode: "0600"
 
-- name: Say what other machines may know
+- name: Export the public files
   ansible.builtin.include_tasks: export.yml

@@ -13,7 +13,7 @@
   check_mode: false
   delegate_to: "{{ pki_host }}"
   become: false
-  # Before the first run there is no authority, and check mode makes none.
+  # Before the first run there is no authority, and check mode does not create one.
   failed_when: pki_list.rc != 0 and not ansible_check_mode
 
 - name: Read the list

@@ -1,5 +1,5 @@
 ---
-# Hands trust metadata that is new to the running coordinator.
+# Sends new trust metadata to the running coordinator.
 - name: Write the current files
   ansible.builtin.command:
     argv:
@@ -12,13 +12,13 @@
       - "{{ pki_directory }}/keys"
   changed_when: false
 
-- name: Look at it
+- name: Inspect the trust metadata
   ansible.builtin.stat:
     path: "{{ pki_directory }}/bundle.bin"
     checksum_algorithm: sha256
   register: pki_bundle
 
-- name: Look what was published
+- name: Check what was published
   ansible.builtin.slurp:
     path: "{{ pki_directory }}/published"
   register: pki_published
@@ -27,7 +27,7 @@
 - name: Publish it
   when: (pki_published.content | default('') | b64decode | trim) != pki_bundle.stat.checksum | default('')
   block:
-    - name: Hand it to the coordinator
+    - name: Send it to the coordinator
       ansible.builtin.command:
         argv:
           - "{{ pki_software }}/current/bin/fleetfed"
@@ -44,7 +44,7 @@
       until: pki_handed is succeeded
       changed_when: true
 
-    - name: Remember it
+    - name: Record it
       ansible.builtin.copy:
         content: "{{ pki_bundle.stat.checksum }}\n"
         dest: "{{ pki_directory }}/published"

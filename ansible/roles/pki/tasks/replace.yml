@@ -1,9 +1,9 @@
 ---
-# The old identity is revoked first: a site has one gateway. It is away until its host has the new one, a few seconds.
+# The old identity is revoked first, because a site has one gateway. The gateway is offline for a few seconds.
 - name: Find the current identity
   ansible.builtin.include_tasks: current.yml
 
-- name: Find out what it is
+- name: Look up its definition
   ansible.builtin.set_fact:
     pki_old: "{{ pki_members | selectattr('id', 'equalto', pki_current) | rejectattr('revoked') | first }}"
     pki_wanted: "{{ lookup('ansible.builtin.template', 'members.json.j2') | from_json | selectattr('id', 'equalto', pki_base) | list }}"
@@ -11,7 +11,7 @@
 - name: Check that Ansible issues it
   ansible.builtin.assert:
     that: pki_wanted | length == 1
-    fail_msg: "{{ pki_base }} is nobody's first id in this inventory; the coordinator's is replaced by hand (docs/how-to/members.md)"
+    fail_msg: "{{ pki_base }} is not an original id in this inventory. Replace the coordinator's identity by hand (docs/how-to/members.md)"
     quiet: true
 
 - name: Revoke the old one

@@ -1,5 +1,5 @@
 ---
-- name: Write the brokers' revocation lists again
+- name: Regenerate the brokers' revocation lists
   ansible.builtin.command:
     argv:
       - "{{ pki_software }}/current/bin/fleetfed"
@@ -17,7 +17,7 @@
   loop_control:
     loop_var: pki_base
 
-- name: Ask what ends soon
+- name: Check what expires soon
   ansible.builtin.command:
     argv:
       - "{{ pki_software }}/current/bin/fleetfed"
@@ -31,8 +31,8 @@
   check_mode: false
   failed_when: pki_status.rc not in [0, 1]
 
-# With the keys that are at hand; what is missing is said, and signed elsewhere.
-- name: Prolong trust metadata
+# Signs with the available keys, and reports any signatures that must be added elsewhere.
+- name: Renew trust metadata
   ansible.builtin.command:
     argv:
       - "{{ pki_software }}/current/bin/fleetfed"
@@ -47,5 +47,5 @@
        | intersect(['root', 'targets']) }}
   changed_when: true
 
-- name: Say what other machines may know
+- name: Export the public files
   ansible.builtin.include_tasks: export.yml

@@ -18,5 +18,5 @@ fleetfed_enrollment_url: https://enroll.example.org:8443
 # fleetfed_policy: {minimum_cohort: 3}
 # fleetfed_policy: {modes: [plain]}
 
-# The source tree that the wheel is built from; or common_wheel, a wheel that is there.
+# The source tree to build the wheel from. To use a prebuilt wheel, set common_wheel instead.
 common_source: "{{ inventory_dir }}/../../.."
