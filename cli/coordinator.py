@@ -125,7 +125,7 @@ def init(
     if not operator.exists():
         member = Path(identity).with_name("operator")
         operator.write_text(
-            f'# What `fleetfed round`, `model` and `fleet` read.\nidentity = "{member}"\n\n'
+            f'# Used by `fleetfed round`, `model` and `fleet`.\nidentity = "{member}"\n\n'
             f'[broker]\nhost = "{host}"\nport = {port}\n{prefixes}'
         )
         files.append(operator)

@@ -43,7 +43,7 @@ def privacy_line(status: dict[str, int]) -> str:
     """Describe the state of the privacy ledger, as `privacy` returns it, in one line."""
     if not status.get("most"):
         return "no round with differential privacy yet"
-    last = f"; the last in round {status['last_round']}" if status["participations"] else ""
+    last = f"; last used in round {status['last_round']}" if status["participations"] else ""
     return f"{status['participations']} of {status['most']} participations, {status['left']} left{last}"
 
 

@@ -33,15 +33,15 @@ _FOR_MODELS: Final = 300.0
 
 
 class Fleet:
-    """A running fleet, as an operator sees it. Each call has a connection of its own, so there is nothing to close.
+    """An operator's client for a running fleet. Each call opens its own connection, so there is nothing to close.
 
     Args:
-        config: path of ``operator.toml``.
-        timeout: seconds to wait for the broker, and for each answer of the coordinator.
+        config: The path of ``operator.toml``.
+        timeout: The seconds to wait for the broker, and for each response from the coordinator.
 
     Raises:
-        ConfigError: the settings or the identity are invalid.
-        RejectedError, NoAnswerError: from every method, as `ControlClient.request`.
+        ConfigError: The configuration or the identity is invalid.
+        RejectedError, NoAnswerError: From any method, as in `ControlClient.request`.
     """
 
     def __init__(self, config: str | Path = "operator.toml", *, timeout: float = DEFAULT_TIMEOUT) -> None:
@@ -49,7 +49,7 @@ class Fleet:
         self._timeout = timeout
 
     def request(self, command: str, **arguments: Any) -> Table:
-        """Send a command of docs/concepts/protocol.md, such as ``round.pause``; return what ``--json`` prints of it."""
+        """Send a command such as ``round.pause`` (docs/concepts/protocol.md), and return its ``--json`` output."""
         if command not in set(Command):
             raise ConfigError(f"unknown command {command!r}. Use one of: {', '.join(Command)}")
         return self._connected(lambda client: client.request(Command(command), as_toml(arguments)))
@@ -59,7 +59,7 @@ class Fleet:
         return self.request(Command.ROUND_STATUS)
 
     def publish(self, model: Any) -> int:
-        """Send a model, of any kind that `simulate` takes, to the coordinator; return the number of its version."""
+        """Publish a model in any form that `simulate` accepts, and return its version number."""
         run, timeout = as_run(model), max(self._timeout, _FOR_MODELS)
         row = self._connected(lambda client: upload_model(client, run.model, run.card.encode(), timeout=timeout))
         return row.version
@@ -72,15 +72,15 @@ class Fleet:
         progress: bool = True,
         **settings: Any,
     ) -> Run:
-        """Run rounds until they are finished or paused; return them with the latest model.
+        """Train until the run finishes or pauses, and return the latest model and its history.
 
-        An interrupt ends this call, and not the rounds. While the coordinator is away, the call waits for it.
+        Interrupting this call does not stop the rounds. If the coordinator is offline, the call waits for it.
 
         Args:
-            rounds: versions to make.
-            stop: called with each round's row, in another thread; a true result pauses after the round that is open.
-            progress: whether to print a line for each round, and what the rounds wait for.
-            settings: any setting of ``[rounds]`` and ``[rounds.training]``; the others are the coordinator's.
+            rounds: The number of rounds to complete.
+            stop: Called in another thread with each round's history row. Return true to pause after the open round.
+            progress: Whether to print a line for each round, and the reason for any wait.
+            settings: Overrides for the coordinator's ``[rounds]`` and ``[rounds.training]`` settings.
         """
         table, show = rounds_table(rounds, settings), console.print_lines if progress else lambda _: None
         history = self._connected(lambda client: _follow(client, table, stop, show))

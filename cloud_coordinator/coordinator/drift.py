@@ -110,7 +110,7 @@ def measure_drift(before: DataProfile, after: DataProfile, card: ModelCard, conf
     if labels > config.labels:
         at = int(moved[:classes].argmax())
         name = card.class_names[at] if card.class_names else str(at)
-        group = f" (with every {classes}th after it)" if card.classes > classes else ""
+        group = f" (and every {classes}th class after it)" if card.classes > classes else ""
         changes.append(f"class {name}{group} went from {means[0, at]:.0%} to {means[1, at]:.0%} of the labels")
 
     centers, deviations = np.hsplit(means[:, classes:], 2)

@@ -24,8 +24,8 @@ def _make(config: HelperConfig) -> Helper:
 
 COMMANDS: Final = ServiceCommands(
     role="helper",
-    description="The second holder of mask seeds: with it, gateway and coordinator together read no update either. An "
-    "independent party should run it.",
+    description="Hold a second mask seed, so that a colluding gateway and coordinator cannot read updates. An "
+    "independent party should run the helper.",
     examples="""\
 example:
   fleetfed keys issue h-two --role helper

@@ -47,14 +47,14 @@ class _Loaded:
 
 
 class CurrentModel:
-    """The model that the device agent on this machine released. Any thread may use it; one call runs at a time.
+    """The released model on this device. It is thread-safe, and runs one call at a time.
 
     Args:
-        directory: ``release`` in the agent's state directory.
-        threads: number of threads of the TFLite runtime.
+        directory: The ``release`` directory in the device's state directory.
+        threads: The number of TFLite threads.
 
     Raises:
-        ConfigError: the released model cannot be read; the message says what to do.
+        ConfigError: The released model cannot be read.
     """
 
     def __init__(self, directory: str | Path = DIRECTORY, *, threads: int = 1) -> None:
@@ -72,14 +72,15 @@ class CurrentModel:
         """Run the latest released version.
 
         Args:
-            x: one example of the shape that the model takes, or a batch of shape (n, ...), with values as in the data
-                that the device trains on. For a model with several inputs, a mapping from their names.
+            x: One example in the model's input shape, or a batch of shape (n, ...). Scale it like the device's training
+                data. For a model with several inputs, pass a mapping keyed by input name.
 
         Returns:
-            float32, shape ``output_shape`` of `about`, for a batch (n, ...): a score per class, or numbers.
+            Class scores or regression outputs, as float32 of shape ``output_shape`` (see `about`). A batch adds a
+            leading dimension.
 
         Raises:
-            ConfigError: there is no model yet, or ``x`` does not fit it; the message says what to do.
+            ConfigError: There is no model yet, or ``x`` does not fit it.
         """
         with self._guard:
             loaded = self._refresh()
@@ -93,7 +94,7 @@ class CurrentModel:
         """Return the name of an example's class (see `classes`), or a list of them for a batch.
 
         Raises:
-            ConfigError: as `predict`, or the model is not a classifier.
+            ConfigError: `predict` failed, or the model is not a classifier.
         """
         scores, about = self.predict(x), self.about
         if about["task"] != "classification":
@@ -107,21 +108,21 @@ class CurrentModel:
 
     @property
     def about(self) -> Mapping[str, Any]:
-        """The content of ``model.json`` for the version in use, which is that of the last `predict`.
+        """The content of ``model.json`` for the loaded version, which the last `predict` used.
 
         Raises:
-            ConfigError: there is no model yet.
+            ConfigError: There is no model yet.
         """
         return self._in_use().about
 
     @property
     def path(self) -> Path:
-        """The file of the version in use."""
+        """The path of the loaded model file."""
         return self._in_use().path
 
     @property
     def version(self) -> int:
-        """The number of the version in use; 0 while there is none."""
+        """The loaded version, or 0 if there is none."""
         loaded = self._loaded
         return int(loaded.about["version"]) if loaded else 0
 
@@ -132,7 +133,7 @@ class CurrentModel:
 
     @property
     def classes(self) -> tuple[str, ...]:
-        """Names of the classes in the order of the scores; their numbers where they have no names."""
+        """The class names, in score order. Unnamed classes use their indices."""
         about = self.about
         return tuple(about["class_names"]) or tuple(map(str, range(about["classes"])))
 

@@ -33,8 +33,8 @@ class HeldBackError(FleetFedError):
     """Raised if a version must not be released.
 
     Attributes:
-        reason: the stable label.
-        detail: a human-readable explanation that stays on the device.
+        reason: A stable, machine-readable label.
+        detail: A human-readable explanation that stays on the device.
     """
 
     def __init__(self, reason: HeldBack, detail: str) -> None:
@@ -51,8 +51,8 @@ class TrainingDeclinedError(FleetFedError):
     """Raised if there is no result; the device then declines the plan.
 
     Attributes:
-        reason: the stable label.
-        detail: a human-readable explanation.
+        reason: A stable, machine-readable label.
+        detail: A human-readable explanation.
     """
 
     def __init__(self, reason: DeclineReason, detail: str) -> None:
@@ -70,26 +70,24 @@ class TrainingCancelledError(FleetFedError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TrainingTask:
-    """The training for one round.
+    """The training task for one round.
 
     Attributes:
-        training: the plan's settings for training.
-        eligibility: the plan's requirements for the data.
-        card: the model card.
-        model: the model file to start from, which must not be changed.
-        rng: source of all randomness.
-        since: first version after which only rounds changed the model; state that a trainer kept from before is
-            invalid.
-        round: the number of the round.
-        counted: the last rounds whose updates were counted. Use no state that any other round left: it would show in
-            the next sum as this device's alone.
-        projection: the part of the delta that is sent; a trainer may train only that part. None for all of it.
-        correction: a term to add to every gradient, float32 of shape (parameters,); only a simulation of SCAFFOLD has
-            one.
-        cancelled: returns whether to stop without a result; call it often.
-        until: when the plan's training time ends, by ``time.monotonic``.
-        time_is_up: returns whether to stop training and return what is done; call it after each batch with the seconds
-            that the trainer needs after training.
+        training: The plan's training settings.
+        eligibility: The plan's data requirements.
+        card: The model card.
+        model: The model file to start from. Do not modify it.
+        rng: The source of all randomness.
+        since: The version since which only rounds have changed the model. Discard any state from before it.
+        round: The round number.
+        counted: The recent rounds whose updates were counted. Do not use state from any other round, because the
+            next sum would expose it as this device's.
+        projection: The part of the delta that is sent, or None for all of it. A trainer may train just that part.
+        correction: A term to add to each gradient, as float32 of shape (parameters,). Only SCAFFOLD simulations set it.
+        cancelled: Returns whether to stop without a result. Call it often.
+        until: The end of the plan's training time, on the ``time.monotonic`` clock.
+        time_is_up: Returns whether to stop and return the partial work. Call it after each batch, passing the seconds
+            that the trainer needs to finish up.
     """
 
     training: Training
@@ -107,27 +105,27 @@ class TrainingTask:
     time_is_up: Callable[[float], bool] = lambda _: False
 
     def tensors(self) -> dict[str, Floats]:
-        """Read the initial weights by their names in the card; see `read_tensors`."""
+        """Read the initial weights, keyed by their names in the card; see `read_tensors`."""
         return read_tensors(self.model, self.card)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
 class Trained:
-    """The result of a training.
+    """The result of local training.
 
     Attributes:
-        delta: trained minus initial weights, float32 of shape (parameters,), finite.
-        examples: distinct training examples of the whole work: the weight of the update, before the plan's cap.
-        seen: examples trained on, over all epochs.
-        steps: batches trained.
-        planned: batches of the whole work, if the time was up before; the device makes up for the rest. Else 0.
-        training_loss: mean over ``seen``.
-        holdout_examples, holdout_score, holdout_loss: number of held-out examples, and the trained model's mean metric
-            and loss on them; zeros for none.
-        before_score, before_loss: the same for the model before training, which the update reports to the fleet. If the
-            loss is None, the update reports the trained model instead.
-        comparison, profile: answers to the plan's analytics query; the device adds them.
-        weight: the weight of the update, which the device adds; 0 for that of ``examples``.
+        delta: The trained minus the initial weights, as finite float32 of shape (parameters,).
+        examples: The number of distinct examples in the full workload. It is the update's weight, before the cap.
+        seen: The number of examples processed in all epochs.
+        steps: The number of batches completed.
+        planned: The number of planned batches if time ran out, and otherwise 0. The device compensates for the rest.
+        training_loss: The mean loss over ``seen``.
+        holdout_examples, holdout_score, holdout_loss: The number of held-out examples, and the trained model's mean
+            metric and loss on them. All are 0 without such examples.
+        before_score, before_loss: The same scores before training, which the update reports to the fleet. If the
+            loss is None, the update reports the trained model's scores instead.
+        comparison, profile: The answers to the plan's analytics query, filled in by the device.
+        weight: The update's weight, filled in by the device. 0 uses ``examples``.
     """
 
     delta: Floats
@@ -149,17 +147,17 @@ class Trained:
     def from_tensors(
         cls, task: TrainingTask, tensors: Mapping[str, Any], *, examples: int, training_loss: float, **measured: Any
     ) -> Trained:
-        """Return the result of a custom trainer.
+        """Build a result from a custom trainer's weights.
 
         Args:
-            task: the task that was trained.
-            tensors: the trained weights by their names in `TrainingTask.tensors`.
-            examples: distinct training examples.
-            training_loss: mean over them.
-            measured: other attributes of this class.
+            task: The training task.
+            tensors: The trained weights, keyed as in `TrainingTask.tensors`.
+            examples: The number of distinct training examples.
+            training_loss: The mean training loss.
+            measured: Other attributes of this class.
 
         Raises:
-            ConfigError: a tensor is missing or has another shape.
+            ConfigError: A tensor is missing or has the wrong shape.
         """
         delta = flat_weights(tensors, task.card) - flat_weights(task.tensors(), task.card)
         facts: dict[str, Any] = {"seen": examples, "steps": 1} | measured
@@ -173,35 +171,35 @@ class Trainer(Protocol):
         """Load the data, check it against a model, and describe it in a few lines.
 
         Raises:
-            ConfigError: the data is missing or does not fit.
+            ConfigError: The data is missing or does not fit the model.
         """
 
     def train(self, task: TrainingTask) -> Trained:
         """Train the model on this device's data.
 
         Raises:
-            TrainingDeclinedError: there is no result; the device declines the plan with this reason.
-            DataError: there is no data at present; the device reports that it is not ready, and tries again.
+            TrainingDeclinedError: There is no result. The device declines the plan with this reason.
+            DataError: The data is currently unavailable. The device reports that it is not ready, and retries.
             TrainingCancelledError: ``task.cancelled`` returned true.
         """
 
 
 @runtime_checkable
 class MeasuringTrainer(Protocol):
-    """The part of a trainer with which the device checks a version before applications use it; optional."""
+    """An optional trainer interface for checking a version before applications use it."""
 
     def measure(self, card: ModelCard, model: Path, interrupted: Callable[[], bool]) -> Scores:
         """Measure a version on this device's examples.
 
         Args:
-            card, model: card and file of the version.
-            interrupted: returns whether to stop; call it often.
+            card, model: The version's card and model file.
+            interrupted: Returns whether to stop. Call it often.
 
         Returns:
-            The metric of each example; empty without examples.
+            The metric for each example, or an empty array if there are none.
 
         Raises:
-            HeldBackError: the version must not be used.
+            HeldBackError: The version must not be used.
             InterruptedCheckError: ``interrupted`` returned true.
         """
 
@@ -217,30 +215,30 @@ class Evaluated:
 
 @runtime_checkable
 class EvaluatingTrainer(Protocol):
-    """The part of a trainer with which the device takes part in evaluation rounds; optional."""
+    """An optional trainer interface for evaluation rounds."""
 
     def evaluate(self, task: TrainingTask) -> Evaluated:
         """Measure the task's model on this device's held-out examples, without training.
 
         Raises:
-            TrainingDeclinedError, DataError, TrainingCancelledError: as `Trainer.train`.
+            TrainingDeclinedError, DataError, TrainingCancelledError: As in `Trainer.train`.
         """
 
 
 @runtime_checkable
 class ExampleSource(Protocol):
-    """The part of a trainer with which the device profiles its data and tunes personal layers; optional."""
+    """An optional trainer interface for data profiles and personal layers."""
 
     def examples(self, card: ModelCard) -> tuple[Dataset, Dataset] | None:
-        """Return the training and the held-out examples, the oldest first; None if there are none for this model."""
+        """Return the training and held-out examples, oldest first, or None if there are none for this model."""
 
 
 class Signals(NamedTuple):
-    """Requests of the device to work in progress.
+    """The device's signals to a running task.
 
     Attributes:
-        cancelled: returns whether to stop without a result.
-        finish: returns whether to stop and return what is done.
+        cancelled: Returns whether to stop without a result.
+        finish: Returns whether to stop and return the partial work.
     """
 
     cancelled: Callable[[], bool] = lambda: False

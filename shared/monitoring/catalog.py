@@ -102,7 +102,7 @@ _TOPICS: Final[dict[str, tuple[_Row, ...]]] = {
          "Failures by mode: dropout, divergence, poisoning, overload, privacy, corruption, "
          "communication, version_skew. All modes are always exported."),
         ("fleetfed_rejected_total", _COUNTER, ("reason", "failure"), (*_CLIENTS, MetricSource.ENROLLER),
-         "Messages rejected by this process, by reason and failure mode. The mode none marks harmless rejections."),
+         "Messages rejected by this process, by reason and failure mode. failure=none marks harmless rejections."),
     ),
     "Connection": (
         ("fleetfed_connects_total", _COUNTER, ("side",), _CLIENTS, "Connections made to the broker."),
@@ -116,7 +116,7 @@ _TOPICS: Final[dict[str, tuple[_Row, ...]]] = {
          "Devices in each direct gateway's subtree: ready, sleeping, resting, not_ready, lost, disconnected."),
         ("fleetfed_site_connected", _GAUGE, ("site",), _C, "1 while the site's gateway is ready."),
         ("fleetfed_round_expected_devices", _GAUGE, (), _C,
-         "Devices from which the open or last round expects an answer."),
+         "Devices expected to answer in the open or last round."),
         ("fleetfed_round_answered_devices", _GAUGE, (), _C,
          "Expected devices that sent an update or declined."),
         ("fleetfed_participation_ratio", _GAUGE, (), _C,

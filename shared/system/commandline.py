@@ -114,7 +114,7 @@ class ServiceCommands(Generic[C]):
             help="exit with 0 if running and connected; otherwise print the reason and exit with 1",
         )
         for command in (run, status):
-            command.add_argument("--config", type=Path, required=True, metavar="FILE", help=f"{self.role}.toml")
+            command.add_argument("--config", type=Path, required=True, metavar="FILE", help=f"path to {self.role}.toml")
         return parser
 
     def _status(self, path: Path, arguments: argparse.Namespace) -> int:

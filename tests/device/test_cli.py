@@ -90,7 +90,7 @@ def test_status(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert "round 4     accepted, 5 steps in 1.5 s, loss 0.5000, 99 bytes" in said
     assert "late 2" in said
     assert "released   version 2; version 3 is held back: accuracy 0.1" in said
-    assert "privacy    3 of 50 participations, 47 left; the last in round 4" in said
+    assert "privacy    3 of 50 participations, 47 left; last used in round 4" in said
     assert "declined:policy" in said
     assert "below_policy: mode plain is not allowed" in said
     assert run("status", "--config", directory / "device.toml", "--json") == 0

@@ -33,18 +33,18 @@ from fleetfed.shared.wire.fields import Count, Positive
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 UNIT: Final = "one device"
-RELATION: Final = "zero-out (REPLACE_SPECIAL): one device's content replaced by zero, its participation public"
+RELATION: Final = "zero-out (REPLACE_SPECIAL): one device's update is replaced by zero; participation is public"
 _DIGITS: Final = 4
 _HOPELESS: Final = 100.0
 
 TRUSTED: Final = {
-    Mechanism.CENTRAL: "the coordinator; in plain mode the device's gateway and the brokers on the way too",
-    Mechanism.SECURE_CENTRAL: "the device's gateway or the coordinator: either one, against the other and the public",
+    Mechanism.CENTRAL: "the coordinator; in plain mode, also the device's gateway and the brokers in between",
+    Mechanism.SECURE_CENTRAL: "the device's gateway or the coordinator: each protects against the other and outsiders",
     Mechanism.MATRIX: (
-        "the coordinator, and whoever can read its noise state; in plain mode the device's gateway and the brokers on "
-        "the way too"
+        "the coordinator and anyone who can read its noise state; in plain mode, also the device's gateway and the "
+        "brokers in between"
     ),
-    Mechanism.SKELLAM: "gateway and coordinator not to work together, and the promised number of devices to add noise",
+    Mechanism.SKELLAM: "the gateway or the coordinator (no collusion), and the assumed number of devices adding noise",
 }
 """The parties that must be honest for the guarantee to hold, by mechanism."""
 

@@ -137,29 +137,29 @@ def accuracy(ratio: float) -> dict[str, Any]:
     basis = "measured on the digits model only (bench/privacy.py, docs/concepts/privacy.md); other models differ"
     nearest = [lost for known, lost in MEASURED if known >= ratio]
     if not MEASURED or not nearest:
-        return {"points_lost_at_most": None, "basis": f"beyond what was {basis}"}
+        return {"points_lost_at_most": None, "basis": f"outside the range {basis}"}
     return {"points_lost_at_most": nearest[0], "basis": basis}
 
 
 def adversaries(privacy: Privacy) -> list[dict[str, str]]:
     """Return what each party learns and, for parties that collude, what they learn in addition."""
-    within = f"the noised models: epsilon {privacy.epsilon:.3g} at delta {privacy.delta:g}"
+    within = f"the noisy models: epsilon {privacy.epsilon:.3g} at delta {privacy.delta:g}"
     exact = "exact sums of each cohort"
-    broker = "who takes part and when; sizes, which are equal"
+    broker = "who takes part and when; message sizes (all equal)"
     gateway, coordinator, both, joined, device = within, within, "every update", exact, within
     match privacy.mechanism:
         case Mechanism.CENTRAL | Mechanism.MATRIX:
             coordinator = exact
-            gateway = f"{within}; in plain mode every update of its site"
-            broker = f"{broker}; in plain mode whatever passes it: updates, or exact sums"
+            gateway = f"{within}; in plain mode, every update from its site"
+            broker = f"{broker}; in plain mode, the updates or exact sums that it relays"
         case Mechanism.SECURE_CENTRAL:
             coordinator = f"sums with the gateway's noise: epsilon {privacy.epsilon:.3g}"
-            gateway = f"its own noise, and models with the coordinator's: epsilon {privacy.epsilon:.3g}"
+            gateway = f"its own noise, and models with the coordinator's noise: epsilon {privacy.epsilon:.3g}"
         case Mechanism.SKELLAM:
             coordinator = f"sums with the devices' noise: epsilon {privacy.epsilon:.3g}"
-            both = "every update, with one device's share of the noise: nearly nothing hidden"
+            both = "every update, with only one device's noise, which hides almost nothing"
             joined = coordinator
-            device = f"{within}; each knows its own share of the noise, {privacy.honest} honest others must remain"
+            device = f"{within}; each knows its own noise, so {privacy.honest} other devices must be honest"
     return [
         {"who": "device owner", "learns": device},
         {"who": "broker", "learns": broker},
@@ -167,7 +167,7 @@ def adversaries(privacy: Privacy) -> list[dict[str, str]]:
         {"who": "coordinator", "learns": coordinator},
         {"who": "helper", "learns": f"who takes part and when; {within}"},
         {"who": "gateway and coordinator", "learns": both},
-        {"who": "the same, where there is a helper that helps neither", "learns": joined},
+        {"who": "gateway and coordinator, with an honest helper", "learns": joined},
         {"who": "public", "learns": within},
     ]
 

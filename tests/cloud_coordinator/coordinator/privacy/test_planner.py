@@ -45,13 +45,13 @@ def test_each_mechanism_says_whom_it_protects_against() -> None:
             "coordinator",
             "helper",
             "gateway and coordinator",
-            "the same, where there is a helper that helps neither",
+            "gateway and coordinator, with an honest helper",
             "public",
         }
         assert knows in rows["coordinator"]
         assert "every update" in rows["gateway and coordinator"]
         # A gateway knows its own noise, and can take it out of what the coordinator has; devices' noise nobody can.
-        together = rows["the same, where there is a helper that helps neither"]
+        together = rows["gateway and coordinator, with an honest helper"]
         assert ("exact sums" in together) == (mechanism is not Mechanism.SKELLAM)
         # Both of these run in plain mode too, where nothing is encrypted to anybody.
         plain = mechanism in (Mechanism.CENTRAL, Mechanism.MATRIX)
