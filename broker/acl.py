@@ -134,7 +134,7 @@ def parse_acl(text: str, name: str = "acl") -> Acl:
             case "pattern":
                 patterns.append(_parse_rule(rest, f"{name}:{number}"))
             case _:
-                raise ConfigError(f"{name}:{number}: {word!r} is not one of user, topic, pattern")
+                raise ConfigError(f"{name}:{number}: unknown keyword {word!r}; expected user, topic or pattern")
     return Acl({key: _denials_first(rules) for key, rules in users.items()}, _denials_first(patterns))
 
 
@@ -144,7 +144,7 @@ def _parse_rule(text: str, where: str) -> AclRule:
     if not rest:
         return AclRule(Access.READWRITE, word)
     if word not in _WORDS:
-        raise ConfigError(f"{where}: {word!r} is not one of {', '.join(_WORDS)}")
+        raise ConfigError(f"{where}: unknown access type {word!r}; valid types are {', '.join(_WORDS)}")
     return AclRule(_WORDS[word], rest)
 
 

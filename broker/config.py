@@ -178,10 +178,10 @@ class BrokerConfig:
             if not 0 <= port <= 0xFFFF:
                 raise ConfigError(f"port {port} is out of range; expected 0 to 65535")
         if self.tls is None and not is_loopback(self.host):
-            raise ConfigError(f"host {self.host} needs [tls], because only a loopback address is allowed without TLS")
+            raise ConfigError(f"host {self.host} needs [tls], because it is not a loopback address")
         if self.tls is None and self.plain_port is not None:
             raise ConfigError(
-                "plain_port is set, but the main listener has no TLS either; remove plain_port or add [tls]"
+                "plain_port is set, but the main listener does not use TLS; remove plain_port or add [tls]"
             )
 
 

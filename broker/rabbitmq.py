@@ -36,7 +36,7 @@ def render_definitions(inventory: Inventory, *, vhost: str = "/") -> dict[str, s
     """
     if "." in inventory.topic_prefix:
         raise ConfigError(
-            f"topic_prefix {inventory.topic_prefix!r} contains a dot, a level separator in RabbitMQ; remove it"
+            f"topic_prefix {inventory.topic_prefix!r} must not contain a dot, the level separator in RabbitMQ"
         )
     users, grants, topics = [], [], []
     for name, rules in sorted(permissions(inventory).items()):

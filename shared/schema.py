@@ -127,7 +127,7 @@ def _bounded(decode: Decoder, bound: Range | Length) -> Decoder:
     def sized(value: Any) -> Any:
         built = decode(value)
         if not low <= len(built) <= high:
-            raise SchemaError(f"its length {len(built)} is not between {low} and {high}", out_of_range=True)
+            raise SchemaError(f"the length must be between {low} and {high}, not {len(built)}", out_of_range=True)
         return built
 
     return ranged if isinstance(bound, Range) else sized

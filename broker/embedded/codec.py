@@ -239,7 +239,7 @@ def _decode_connect(body: Buffer) -> Connect:
     will_qos, will_retain = flags >> 3 & 3, bool(flags & 0x20)
     if flags & 4:
         if will_qos == 3:
-            raise malformed("the will's QoS must be 0, 1 or 2")
+            raise malformed("the will QoS must be 0, 1 or 2")
         will_properties = NO_PROPERTIES
         if version == V5:
             will_properties, at = read_properties(body, at, _WILL)

@@ -265,7 +265,7 @@ class Connection:
             case Disconnect():
                 self._broker.handle_disconnect(self, session, packet)
             case _:
-                raise PacketError(ReasonCode.PROTOCOL_ERROR, f"a client must not send {type(packet).__name__}")
+                raise PacketError(ReasonCode.PROTOCOL_ERROR, f"a client must not send {type(packet).__name__} packets")
 
     # ------------------------------------------------------------------------------------------ QoS
 

@@ -230,7 +230,9 @@ class Broker:
         asked = packet.properties.get(Property.SESSION_EXPIRY)
         if isinstance(asked, int):
             if asked and not session.expiry:
-                raise PacketError(ReasonCode.PROTOCOL_ERROR, "the session expiry cannot be raised from zero")
+                raise PacketError(
+                    ReasonCode.PROTOCOL_ERROR, "DISCONNECT must not set a session expiry if it was 0 in CONNECT"
+                )
             session.expiry = float(min(asked, self._limits.max_session_expiry))
         if packet.code != ReasonCode.DISCONNECT_WITH_WILL:
             session.will = None

@@ -82,7 +82,7 @@ class SqliteStore:
             "SELECT client_id, username FROM session UNION ALL SELECT client_id, filter FROM subscription"
         ).fetchall()
         if any(db.execute(query).fetchone() for query in _INVALID):
-            raise CorruptStateError("a row is invalid", self._path)
+            raise CorruptStateError("the database contains an invalid row", self._path)
         (last,) = db.execute(
             "SELECT max((SELECT coalesce(max(row), 0) FROM message), (SELECT coalesce(max(row), 0) FROM delivery))"
         ).fetchone()

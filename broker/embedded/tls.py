@@ -35,7 +35,7 @@ def server_context(files: TlsFiles) -> ssl.SSLContext:
     try:
         context.load_verify_locations(files.ca)
     except (OSError, ssl.SSLError) as error:
-        raise ConfigError(f"cannot load the TLS authority {files.ca}: {error}") from error
+        raise ConfigError(f"cannot load the CA certificate {files.ca}: {error}") from error
     if files.crl is not None:
         try:
             context.load_verify_locations(files.crl)

@@ -86,7 +86,7 @@ class Ring:
 
     def __post_init__(self) -> None:
         if self.layout.meta_words != self.meta.words or self.layout.dimension != sum(self.meta.sizes):
-            raise ValueError(f"the layout {self.layout} does not fit the tensor sizes {self.meta.sizes}")
+            raise ValueError(f"the layout {self.layout} does not match the tensor sizes {self.meta.sizes}")
         levels(self.bits)
 
     @classmethod
@@ -184,9 +184,9 @@ class Accumulator:
 
     def __init__(self, ring: Ring, *, capacity: int, words: Words | None = None, count: int = 0) -> None:
         if not 1 <= capacity <= ring.capacity:
-            raise ValueError(f"capacity {capacity} exceeds the ring's limit of {ring.capacity}")
+            raise ValueError(f"capacity must be between 1 and {ring.capacity}, not {capacity}")
         if not 0 <= count <= capacity:
-            raise ValueError(f"{count} contributions do not fit in an accumulator with capacity {capacity}")
+            raise ValueError(f"count must be between 0 and the capacity ({capacity}), not {count}")
         self.ring = ring
         self.capacity = capacity
         self._words: Words | None = ring.layout.zeros() if words is None else words
@@ -235,7 +235,9 @@ class Accumulator:
         """
         words = self._open()
         if count > self._count:
-            raise LocalProtocolError(f"cannot remove {count} contributions from a sum of {self._count}")
+            raise LocalProtocolError(
+                f"cannot remove more contributions ({count}) than the sum contains ({self._count})"
+            )
         self._check(values, meta, count)
         self._add(words, values, meta, count, negate=True)
         self._count -= count
@@ -269,7 +271,9 @@ class Accumulator:
         words = self._open()
         self._check_partial(other)
         if not 0 <= other.count <= self._count:
-            raise LocalProtocolError(f"cannot remove {other.count} contributions from a sum of {self._count}")
+            raise LocalProtocolError(
+                f"the number of contributions to remove must be between 0 and {self._count}, not {other.count}"
+            )
         words -= other.words
         self._count -= other.count
 
@@ -324,7 +328,9 @@ class Accumulator:
 
     def _check(self, values: Values, meta: Words, count: int) -> None:
         if count < 1:
-            raise RemoteProtocolError(RejectReason.BELOW_MINIMUM, f"the count must be at least 1, not {count}")
+            raise RemoteProtocolError(
+                RejectReason.BELOW_MINIMUM, f"the contribution count must be at least 1, not {count}"
+            )
         self.ring.meta.decode(meta, count=count)
         check_range(values, self.ring.limit(count))
 
@@ -335,8 +341,10 @@ def check_range(values: Values, limit: int, *, secret: bool = False) -> None:
     The error includes the values' magnitude unless they are ``secret``, since errors reach logs and messages.
     """
     if values.size and (int(values.min()) < -limit or int(values.max()) > limit):
-        span = "" if secret else f" ({values.min()} to {values.max()})"
-        raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, f"the values{span} exceed the limit of ±{limit}")
+        span = "" if secret else f" (min {values.min()}, max {values.max()})"
+        raise RemoteProtocolError(
+            RejectReason.OUT_OF_RANGE, f"some values{span} are outside the allowed range of ±{limit}"
+        )
 
 
 def check_partial(partial: PartialSum) -> MetaSum:
@@ -375,7 +383,7 @@ def decode_words(body: bytes | bytearray | memoryview, ring: Ring, *, count: int
         detail = f"{count} contributions exceed the capacity of {ring.capacity}"
         raise RemoteProtocolError(RejectReason.COHORT_FULL, detail)
     if count < 1:
-        raise RemoteProtocolError(RejectReason.BELOW_MINIMUM, f"the count must be at least 1, not {count}")
+        raise RemoteProtocolError(RejectReason.BELOW_MINIMUM, f"the contribution count must be at least 1, not {count}")
     layout = ring.layout
     values, meta = decode_body(body, dimension=layout.dimension, limit=ring.limit(count), meta_words=layout.meta_words)
     ring.meta.decode(meta, count=count)
@@ -405,7 +413,7 @@ def decode_masked(body: bytes | bytearray | memoryview, ring: Ring, *, count: in
         detail = f"{count} contributions exceed the capacity of {ring.capacity}"
         raise RemoteProtocolError(RejectReason.COHORT_FULL, detail)
     if count < 1:
-        raise RemoteProtocolError(RejectReason.BELOW_MINIMUM, f"the count must be at least 1, not {count}")
+        raise RemoteProtocolError(RejectReason.BELOW_MINIMUM, f"the contribution count must be at least 1, not {count}")
     if len(body) != masked_size(ring):
         detail = f"the body is {len(body)} bytes, expected {masked_size(ring)}"
         raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)

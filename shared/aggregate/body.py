@@ -80,7 +80,9 @@ def decode_body(
         raise RemoteProtocolError(RejectReason.TRUNCATED, f"the body is too short ({len(body)} bytes)")
     (peak,) = _PEAK.unpack_from(body)
     if peak > min(limit, _MAX_PEAK):
-        raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, f"peak {peak} exceeds the limit of {limit}")
+        raise RemoteProtocolError(
+            RejectReason.OUT_OF_RANGE, f"the declared peak of {peak} exceeds the limit of {limit}"
+        )
     size = 8 * meta_words + packed_size(dimension, peak)
     content = decompress(memoryview(body)[_PEAK.size :], size=size)
     meta = np.frombuffer(content, dtype="<u8", count=meta_words).astype(np.uint64)

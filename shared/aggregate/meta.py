@@ -308,7 +308,7 @@ class MetaLayout:
         if not -most <= said <= most:
             # The message omits the value, because it has no noise yet and errors reach logs and messages.
             raise RemoteProtocolError(
-                RejectReason.OUT_OF_RANGE, f"the count of clipped updates exceeds the limit of ±{most}"
+                RejectReason.OUT_OF_RANGE, f"the count of clipped updates is outside the allowed range of ±{most}"
             )
         return MetaSum(
             count=n,
@@ -331,7 +331,7 @@ def meta_words(tensors: int, analytics: AnalyticsQuery | None = None) -> int:
 
 def _fixed(value: float) -> int:
     if not value >= 0:
-        raise ValueError(f"a loss or an error must be a non-negative number, not {value}")
+        raise ValueError(f"a loss or error metric must be a non-negative number, not {value}")
     return round(min(value * _FIXED, float(_WORD_CAP)))
 
 
@@ -345,7 +345,7 @@ def _check_count(n: int, count: int | None) -> None:
     if n == 0 and count in (None, 0):
         raise RemoteProtocolError(RejectReason.BELOW_MINIMUM, "the sum has no contributions")
     if count is not None and n != count:
-        detail = f"the sum counts {n} contributions, but {count} are listed"
+        detail = f"the contribution count in the sum is {n}, expected {count}"
         raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, detail)
 
 

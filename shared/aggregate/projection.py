@@ -40,7 +40,9 @@ def check_projection(projection: Projection, sizes: tuple[int, ...]) -> None:
         last = factor.tensor
         columns, left = divmod(sizes[last], factor.rows)
         if left or not 0 < factor.rank < factor.rows or factor.rank > columns:
-            raise ValueError(f"a {factor.rows} x {factor.rank} basis does not fit a tensor of {sizes[last]} values")
+            raise ValueError(
+                f"a {factor.rows} x {factor.rank} basis is not valid for a tensor with {sizes[last]} values"
+            )
         traveling[last] = factor.rank * columns
     if tuple(traveling) != projection.sizes:
         raise ValueError(

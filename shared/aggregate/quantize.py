@@ -144,9 +144,13 @@ def quantize(
         ValueError: wrong shape or weight.
     """
     if delta.shape != (grid.dimension,) or delta.dtype.kind != "f":
-        raise ValueError(f"the delta must be {grid.dimension} floats, not {delta.dtype} of shape {delta.shape}")
+        raise ValueError(
+            f"the delta must be a vector of {grid.dimension} floats, got {delta.dtype} of shape {delta.shape}"
+        )
     if residual is not None and (residual.shape != delta.shape or residual.dtype != np.float32):
-        raise ValueError(f"the residual must be {grid.dimension} float32 values, not {residual.dtype} {residual.shape}")
+        raise ValueError(
+            f"the residual must be {grid.dimension} float32 values, got {residual.dtype} of shape {residual.shape}"
+        )
     if not 1 <= weight <= grid.weight_cap:
         raise ValueError(f"weight must be between 1 and {grid.weight_cap}, not {weight}")
     limit, share = grid.limit, weight / grid.weight_cap

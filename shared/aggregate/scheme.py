@@ -80,7 +80,7 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
             analytics=plan.analytics,
         )
         if plan.quorum.cohort_cap > ring.capacity:
-            raise ValueError(f"a cohort of {plan.quorum.cohort_cap} exceeds the ring's capacity of {ring.capacity}")
+            raise ValueError(f"cohort_cap {plan.quorum.cohort_cap} exceeds the ring's capacity of {ring.capacity}")
         grid = Grid(traveling, quantization.clips, quantization.bits, quantization.weight_cap)
     except ValueError as error:
         raise RemoteProtocolError(RejectReason.WRONG_SHAPE, str(error)) from error
@@ -96,7 +96,9 @@ def _checked_noise(plan: Plan) -> RingNoise | None:
     if plan.privacy is None:
         return None
     if plan.analytics is not None or plan.evaluation:
-        raise ValueError("a differentially private round cannot request measurements, because they carry no noise")
+        raise ValueError(
+            "a differentially private round cannot include analytics or evaluation, because they get no noise"
+        )
     # Imported late, so that devices in rounds without differential privacy do not load it.
     from fleetfed.shared.privacy.mechanism import check_privacy, ring_noise
 

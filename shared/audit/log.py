@@ -109,7 +109,7 @@ class Head:
                 int(table["entries"]), int(table["size"]), str(table["hash"]), int(table["at"]), key, certificate
             )
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
-            raise ConfigError(f"{name} is corrupt: it is not a signed head of an audit log") from error
+            raise ConfigError(f"{name} is corrupt: it is not a valid signed audit log head") from error
         if not signature_is_good(key, head.signed(), signature):
             raise ConfigError(f"the signature in {name} is invalid")
         return head
@@ -181,7 +181,7 @@ class AuditLog:
         except ConfigError as error:
             raise RemoteProtocolError(RejectReason.BAD_SIGNATURE, str(error)) from error
         if key != self._key.public:
-            raise RemoteProtocolError(RejectReason.WRONG_SENDER, "the anchor was signed by another key")
+            raise RemoteProtocolError(RejectReason.WRONG_SENDER, "the anchor was signed with a different key")
 
     def _resume(self, now: int, anchor: bytes) -> tuple[Head, list[AuditEntry]]:
         """Return the head to continue from, and entries about a new log, or about what was wrong."""
@@ -334,7 +334,7 @@ def read_log(
         try:
             stated, _ = _read_head(path)
             if key not in (None, stated.key):
-                raise ConfigError(f"{head_of(path).name} is signed by another key, {stated.key.hex()}")
+                raise ConfigError(f"{head_of(path).name} is signed with a different key ({stated.key.hex()})")
             head = stated
         except ConfigError as error:
             no_head = str(error)

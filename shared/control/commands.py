@@ -226,7 +226,7 @@ class PublishModel(Change[replies.PublishedVersion]):
 
     def __post_init__(self) -> None:
         if (self.file is None) == (self.upload is None) or (self.card and self.file is None):
-            raise ConfigError("specify either upload or file (with an optional card)")
+            raise ConfigError("specify either upload or file; card is allowed only with file")
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -52,8 +52,8 @@ def check_finite(values: Array, what: str) -> Array:
         others = int((~good).sum()) - 1
         message = (
             f"{what}: example {int(np.argmin(good)) + 1} of {len(values)} contains NaN, infinity or a number that is "
-            f"too large{f', and so do {others} more' if others else ''}; remove the invalid examples or fill in the "
-            "values"
+            f"too large{f' ({others + 1} examples are affected)' if others else ''}; remove the invalid examples or "
+            "fill in the values"
         )
         raise DataError(DataProblem.UNREADABLE, message)
     return values

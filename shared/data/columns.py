@@ -29,7 +29,7 @@ def in_model_order(names: Sequence[str], card: ModelCard | None, where: str, *, 
     if wrong := [name for name, key in zip(wanted, keys, strict=True) if found.count(key) != 1]:
         raise DataError(
             DataProblem.UNFIT,
-            f"{where}: the model needs exactly one column named {first_names(wrong)}, but the columns are "
+            f"{where}: required columns are missing or duplicated: {first_names(wrong)}. The columns are "
             f"{first_names(names)}. Rename or add columns",
         )
     return [found.index(key) for key in keys]

@@ -170,7 +170,7 @@ def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = 
     examples = files.count(content, where)
     size = content.nbytes + _BOOKKEEPING * examples
     if examples > config.max_examples or size > config.max_mib * MIB:
-        raise size_error(where, config, f"{examples} examples of {size / MIB:.1f} MiB")
+        raise size_error(where, config, f"{examples} examples, {size / MIB:.1f} MiB")
     taken = inputs.fit(content.x, card.inputs if card else (), scale=config.scale, where=where)
     y = targets.fit(content.y, examples, where)
     return Dataset(

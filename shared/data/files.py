@@ -84,7 +84,9 @@ def count(content: Content, where: str) -> int:
     examples = len(next(iter(content.x.values())))
     for name, part in arrays.items():
         if len(part) != examples:
-            raise DataError(DataProblem.UNREADABLE, f"{where} has {examples} examples, but {len(part)} {name}")
+            raise DataError(
+                DataProblem.UNREADABLE, f"{where}: found {examples} examples, but {name!r} has length {len(part)}"
+            )
     return examples
 
 
@@ -158,7 +160,8 @@ def size_error(where: str, config: DataConfig, what: str) -> DataError:
     """Return an error for more data than the settings allow."""
     limit = f"{config.max_mib} MiB or {config.max_examples:,} examples"
     return DataError(
-        DataProblem.UNREADABLE, f"{where}: {what} exceed the limit of {limit}. Raise data.max_mib or use less data"
+        DataProblem.UNREADABLE,
+        f"{where}: the data ({what}) exceeds the limit of {limit}. Raise data.max_mib or use less data",
     )
 
 
@@ -238,7 +241,7 @@ def _named(names: Sequence[str], name: str) -> str | None:
 
 
 def _missing(where: str, names: Sequence[str], name: str, remedy: str) -> ConfigError:
-    return ConfigError(f"{where}: there is no array {name!r} among {first_names(sorted(names))}; {remedy}")
+    return ConfigError(f"{where}: there is no array {name!r} (found {first_names(sorted(names))}); {remedy}")
 
 
 def _read_npz(config: DataConfig, path: Path, targets: Targets) -> Content:
@@ -277,7 +280,7 @@ class _ArrayReader:
             shape, dtype, by_column = _array_header(file, where)
             if dtype.hasobject:
                 raise ConfigError(
-                    f"{where} contains Python objects, which are never loaded; save numeric arrays instead"
+                    f"{where} contains Python objects, which are not safe to load; save numeric arrays instead"
                 )
             # A header may claim any size.
             size = math.prod(shape) * dtype.itemsize
@@ -291,7 +294,7 @@ class _ArrayReader:
                 progress.advance()
             if found < size or file.read(1):
                 has = found if found < size else "more"
-                raise ValueError(f"the header of {where} declares {size} bytes of values, but the file has {has}")
+                raise ValueError(f"the header of {where} declares {size} bytes of data, but the file contains {has}")
         return data.view(dtype).reshape(shape, order="F" if by_column else "C")
 
 
@@ -308,7 +311,7 @@ def _array_header(file: IO[bytes], where: str) -> tuple[tuple[int, ...], np.dtyp
         )
         return shape, dtype, by_column
     if len(magic) != 4 or magic[:2] != _IDX or magic[2] not in _IDX_TYPES or not 1 <= magic[3] <= 8:
-        raise ConfigError(f"{where} is neither .npy nor IDX; create it with numpy.save")
+        raise ConfigError(f"{where} is not in .npy or IDX format; create it with numpy.save")
     sizes = file.read(4 * magic[3])
     if len(sizes) != 4 * magic[3]:
         raise ConfigError(f"{where}: the header is truncated")
@@ -351,7 +354,7 @@ class _Rows:
         for name, column in labels.items():
             if column is None and targets.needed:
                 raise ConfigError(
-                    f"{table.where}: there is no column {name!r} among {first_names(table.names)}; "
+                    f"{table.where}: there is no column {name!r} (found {first_names(table.names)}); "
                     "set label to the name of the label column"
                 )
         found = [column for column in labels.values() if column is not None]

@@ -76,7 +76,7 @@ def _batches(values: Iterator[Any], config: DataConfig, targets: Targets) -> Ite
         size += batch.nbytes
         # Checked while reading: a sensor's generator may be infinite.
         if size > config.max_mib * MIB or examples > config.max_examples:
-            raise size_error(config.function, config, f"the first {examples} examples ({size / MIB:.1f} MiB)")
+            raise size_error(config.function, config, f"{examples} examples, {size / MIB:.1f} MiB so far")
         yield batch
 
 
@@ -116,7 +116,7 @@ def _joined(batches: Iterator[Content], reference: str) -> Content:
             for name in columns.keys() | parts.keys():
                 columns[name].append(parts[name])
         except (ValueError, TypeError, KeyError) as error:
-            raise DataError(DataProblem.UNREADABLE, f"{reference} returned batches of different shapes") from error
+            raise DataError(DataProblem.UNREADABLE, f"{reference} returned batches with different shapes") from error
     if batch is None:
         raise DataError(DataProblem.UNREADABLE, f"{reference} returned no batches")
     if not columns:

@@ -65,7 +65,7 @@ def fit(parts: dict[str, Array], expected: Sequence[Input], *, scale: float, whe
         (part,) = parts.values()
         return {expected[0].name: _fit(part, expected[0], scale, where)}
     if parts.keys() != {each.name for each in expected}:
-        message = f"{where}: the model has several inputs: {first_names([each.name for each in expected])}"
+        message = f"{where}: the model expects the inputs {first_names([each.name for each in expected])}"
         raise DataError(DataProblem.UNFIT, f"{message}; provide an .npz file or a dict with one named array per input")
     return {each.name: _fit(parts[each.name], each, scale, _place(where, each.name, parts)) for each in expected}
 
@@ -106,12 +106,10 @@ def _shaped(x: Array, shape: tuple[int, ...], where: str) -> Array:
         remedy = "the axis order is ambiguous; reorder the axes in the file, or set a processing function"
     elif len(found) == 1:
         more = "if a column is not a model input (such as a timestamp or a row number), list it in ignore"
-        remedy = more if found[0] > size else f"each example is missing {size - found[0]} values"
+        remedy = more if found[0] > size else "add the missing values to each example"
     else:
         remedy = "crop or resample them in the file, or set a processing function"
-    raise DataError(
-        DataProblem.UNFIT, f"{where}: examples have the shape {found}, but the model expects {shape}: {remedy}"
-    )
+    raise DataError(DataProblem.UNFIT, f"{where}: examples have shape {found}, but the model expects {shape}; {remedy}")
 
 
 def _whole(x: Array, expected: Input, where: str) -> Array:

@@ -62,7 +62,7 @@ class Targets:
             raise ValueError(f"the label {text!r} is not an integer; labels must be class indices")
         if not 0 <= value < self._classes:
             remedy = "if your labels start at 1, subtract 1 from each"
-            raise ValueError(f"the label {text} is not one of the model's classes 0 to {self._classes - 1}; {remedy}")
+            raise ValueError(f"the label {text} is not one of the model's classes (0 to {self._classes - 1}); {remedy}")
         return int(value)
 
     def _named(self, text: str) -> int:
@@ -110,7 +110,7 @@ class Targets:
                     "autoencoder"
                 )
                 remedy = "omit the targets if they equal the inputs, or build the model with --task regression"
-                raise DataError(DataProblem.UNFIT, f"{message}: {remedy}")
+                raise DataError(DataProblem.UNFIT, f"{message}; {remedy}")
             return np.empty((examples, 0), dtype=np.float32)
         if y.dtype == object and all(isinstance(each, str) for each in y.flat):
             # pandas keeps text as objects.
@@ -135,7 +135,7 @@ class Targets:
             return check_finite(y, f"{where}: y") if y.ndim > 1 else _packed(check_finite(y, f"{where}: y"))
         if y.shape[1:] != shape or y.dtype.kind not in "iufUS":
             wanted = f"class indices of shape {shape} per example" if shape else "one class index per example"
-            message = f"{where}: the labels are {y.dtype} of shape {y.shape}, expected {wanted}"
+            message = f"{where}: the labels have dtype {y.dtype} and shape {y.shape}, expected {wanted}"
             raise DataError(DataProblem.UNREADABLE, message)
         if y.dtype.kind in "iuf" and _are_below(y, self._classes):
             return y if shape else y.astype(np.int32, copy=False)
@@ -158,13 +158,13 @@ class Targets:
         if found is None:
             wanted = "0 or 1 for each class" if several else "one number per model output"
             message = (
-                f"{where}: each example has labels of shape {y.shape[1:]}, but the model's output has the shape {shape}"
+                f"{where}: each example has labels of shape {y.shape[1:]}, but the model's output has shape {shape}"
             )
-            remedy = f"provide {wanted}. For a table, list all label columns in label"
-            raise DataError(DataProblem.UNFIT, f"{message}: {remedy}")
+            remedy = f"provide {wanted}. For a table, list all label columns in data.label"
+            raise DataError(DataProblem.UNFIT, f"{message}; {remedy}")
         if several and not (good := passes(found, _is_binary)).all():
             wrong = int(np.argmin(good))
-            message = f"{where}: example {wrong + 1}: the labels are {found[wrong].ravel()[:6].tolist()}"
+            message = f"{where}: example {wrong + 1}: the labels {found[wrong].ravel()[:6].tolist()} are not binary"
             raise DataError(
                 DataProblem.UNFIT, f"{message}; use 1 for each class that the example belongs to, and 0 for all others"
             )

@@ -99,7 +99,7 @@ class TextTable:
         found = found or [index for index, each in enumerate(self.names) if each.casefold() == name.casefold()]
         if len(found) > 1:
             places = " and ".join(str(index + 1) for index in found)
-            raise ConfigError(f"{self.where}: columns {places} are both named {name!r}; rename or remove one")
+            raise ConfigError(f"{self.where}: columns {places} have the same name, {name!r}; make the names unique")
         return found[0] if found else None
 
     def rows(self) -> Iterator[tuple[int, list[str]]]:
@@ -133,7 +133,9 @@ class TextTable:
                 quoted = self._last.startswith('"') and self._last.count('"') < 2 * len(cells)
                 self._has_row_names = quoted and len(cells) == len(self.names) + 1
                 if not self._has_row_names and len(cells) == len(self.names) + 1:
-                    counts = f"found {len(cells)} values but {len(self.names)} column names"
+                    counts = (
+                        f"the number of values ({len(cells)}) does not match the number of columns ({len(self.names)})"
+                    )
                     remedy = "If the first value is a row name, as in R, start the header with a separator"
                     raise self.error(self._line, f"{counts}; fix or remove the line. {remedy}")
             if self._has_row_names:
@@ -142,7 +144,7 @@ class TextTable:
                 if self.is_truncated:
                     self.drop_last_row()
                     return
-                counts = f"found {len(cells)} values but {len(self.names)} column names"
+                counts = f"the number of values ({len(cells)}) does not match the number of columns ({len(self.names)})"
                 raise self.error(self._line, f"{counts}; fix or remove the line")
             yield self._line - lines + 1, cells
 
@@ -179,7 +181,7 @@ class TextTable:
             self._whole = line.endswith("\n")
             if "\0" in line:
                 if not self.names:
-                    unknown = "the file contains null bytes, so it is not text, and it is not an .npz, .npy or IDX file"
+                    unknown = "the file contains null bytes and is not in a supported format (CSV, .npz, .npy or IDX)"
                     raise self.error(self._line, f"{unknown}. If the file is intact, {USE_FUNCTION}")
                 # After a power cut some file systems hold zeros where the last lines were to be.
                 while line and not line.endswith("\n"):
@@ -218,7 +220,7 @@ class TextTable:
                 raise self.error(self._line, f"{wanted} that includes {key!r}" if needed else wanted)
             if not needed:
                 return
-            missing = f"there is no column {key!r} among {first_names(self.names)}"
+            missing = f"there is no column {key!r} (found {first_names(self.names)})"
             raise self.error(self._line, f"{missing}; {remedy}" if remedy else missing)
 
 

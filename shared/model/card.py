@@ -244,10 +244,10 @@ class ModelCard:
                 raise _malformed(f"input {each.name!r} has an invalid range {each.range}")
         self._validate_classes()
         if self.kinds and len(self.kinds) != len(self.tensors):
-            raise _malformed(f"there are {len(self.kinds)} tensor kinds for {len(self.tensors)} tensors")
+            raise _malformed(f"expected one kind per tensor ({len(self.tensors)}), found {len(self.kinds)}")
         known = self.signatures == INFERENCE or set(SIGNATURES) <= set(self.signatures)
         if self.signatures and not (self.inputs and known):
-            raise _malformed(f"the signatures {self.signatures} do not fit a model with {len(self.inputs)} inputs")
+            raise _malformed(f"the signatures {self.signatures} are incomplete, or the model has no inputs")
         self.table.validate(self.file_bytes)
         if self.layout != self.table.layout_hash():
             raise _malformed("the layout hash does not match the tensors")
@@ -263,10 +263,10 @@ class ModelCard:
                 fits = not self.classes
         if not fits:
             raise _malformed(
-                f"a {self.task} model with output shape {self.output_shape} cannot have {self.classes} classes"
+                f"classes = {self.classes} is invalid for a {self.task} model with output shape {self.output_shape}"
             )
         if self.class_names and len(self.class_names) != self.classes:
-            raise _malformed(f"there are {len(self.class_names)} class names for {self.classes} classes")
+            raise _malformed(f"expected {self.classes} class names, found {len(self.class_names)}")
 
     def check_file(self, data: bytes | bytearray | memoryview) -> None:
         """Reject a model file that differs from this card's in more than its weights.
@@ -280,7 +280,7 @@ class ModelCard:
             problem = f"the SHA-256 of the graph is {found.hex()[:12]}, but its card expects {self.graph.hex()[:12]}"
         else:
             return
-        raise ConfigError(f"model {self.name}: {problem}. Copy the model and its card again from the same build")
+        raise ConfigError(f"model {self.name}: {problem}. Use a model and a card from the same build")
 
 
 def _malformed(detail: str) -> RemoteProtocolError:

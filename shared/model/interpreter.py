@@ -85,7 +85,7 @@ class Model:
                 self._signatures: dict[str, Any] = self._interpreter.get_signature_list()
         # Both runtimes raise bare ValueError or RuntimeError for a file that they cannot load.
         except (ValueError, RuntimeError) as error:
-            raise ConfigError(f"model {card.name}: the TFLite runtime rejects the file: {error}") from error
+            raise ConfigError(f"model {card.name}: the TFLite runtime cannot load the file: {error}") from error
         missing = set(card.signatures) - set(self._signatures)
         if missing:
             raise ConfigError(f"model {card.name}: the file is missing the signatures {sorted(missing)}")
@@ -230,7 +230,7 @@ class Model:
             ConfigError: ``flat`` has another shape or dtype.
         """
         if flat.shape != (self._table.parameters * _slots(optimizer),) or flat.dtype != np.float32:
-            raise ConfigError(f"the optimizer state ({flat.dtype} of shape {flat.shape}) does not fit the model")
+            raise ConfigError(f"the optimizer state ({flat.dtype} of shape {flat.shape}) does not match the model")
         values = self._slot_parts(flat)
         for name in self._names("set_slots") - values.keys():
             # The second slots, which SGD has no use for.

@@ -137,7 +137,9 @@ def make_patch(
     table.validate(len(base))
     dimension = table.parameters
     if step.shape != (dimension,) or (residual is not None and residual.shape != (dimension,)):
-        raise ValueError(f"a step of shape {step.shape} does not match {dimension} weights")
+        raise ValueError(
+            f"the step (shape {step.shape}) or its residual does not match the model's {dimension} weights"
+        )
     if not clip > 0:
         raise ValueError(f"clip must be positive, not {clip}")
     wanted = step.astype(np.float64)
@@ -198,7 +200,7 @@ def read_info(patch: bytes | bytearray | memoryview) -> PatchInfo:
     except ValueError as error:
         raise RemoteProtocolError(RejectReason.MALFORMED, str(error)) from error
     if reserved:
-        raise RemoteProtocolError(RejectReason.MALFORMED, "a reserved byte is not zero")
+        raise RemoteProtocolError(RejectReason.MALFORMED, "a reserved byte in the patch header is not zero")
     if not (
         1 <= tensors <= limits.MAX_TENSORS
         and tensors <= dimension <= limits.MAX_PARAMETERS
@@ -244,14 +246,14 @@ def apply_patch(
         raise RemoteProtocolError(RejectReason.WRONG_MODEL, "the patch was made for a different base file")
     table.validate(len(base))
     if table.parameters != info.dimension or len(table.tensors) != info.tensors:
-        detail = f"the patch has {info.tensors} tensors and {info.dimension} weights, which does not match the model"
+        detail = f"the patch ({info.tensors} tensors, {info.dimension} weights) does not match the model"
         raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
     scale_bytes = 4 * info.tensors
     size = scale_bytes + packed_size(info.dimension, info.peak)
     content = decompress(memoryview(patch)[_HEADER.size :], size=size)
     scales = np.frombuffer(content, dtype="<f4", count=info.tensors)
     if not (np.isfinite(scales).all() and (scales >= 0).all()):
-        raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, "a scale is negative or not finite")
+        raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, "a scale in the patch is negative or not finite")
     values = unpack_symbols(np.frombuffer(content, dtype=np.uint8, offset=scale_bytes), info.peak, info.dimension)
     new = bytearray(base)
     _add(new, table, values, scales)

@@ -123,7 +123,7 @@ class WeightTable:
             if not slot.shape or min(slot.shape) < 1:
                 raise _malformed(f"{slot.name} has an invalid shape {slot.shape}")
             if slot.offset < 0 or slot.offset % _ITEM:
-                raise _malformed(f"the offset of {slot.name} ({slot.offset}) is not aligned")
+                raise _malformed(f"the offset of {slot.name} ({slot.offset}) is negative or not aligned")
             if slot.end > file_bytes:
                 raise _malformed(f"{slot.name} ends at byte {slot.end}, but the file has only {file_bytes} bytes")
         ordered = sorted(self.tensors, key=lambda slot: slot.offset)

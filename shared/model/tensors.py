@@ -88,6 +88,6 @@ def flat_weights(tensors: Mapping[str, Any], card: ModelCard) -> Floats:
     for slot, part in zip(card.tensors, card.table.splits(), strict=True):
         value = np.asarray(tensors[slot.name])
         if value.shape != slot.shape:
-            raise ConfigError(f"model {card.name}: {slot.name} has the shape {value.shape}, expected {slot.shape}")
+            raise ConfigError(f"model {card.name}: {slot.name} has shape {value.shape}, expected {slot.shape}")
         flat[part] = value.reshape(-1)
     return flat

@@ -78,7 +78,7 @@ def _load_authorities(context: ssl.SSLContext, ca: Path) -> None:
     Raises:
         ConfigError: the file is missing, unreadable or holds none.
     """
-    _readable(ca, "the CA certificates (ca)")
+    _readable(ca, "the CA bundle (ca)")
     try:
         context.load_verify_locations(cafile=ca)
     except ssl.SSLError as error:
@@ -124,8 +124,8 @@ def _readable(path: Path, what: str) -> None:
     try:
         with path.open("rb") as file:
             if not file.read(1):
-                raise ConfigError(f"{path}: {what} is an empty file; issue it again")
+                raise ConfigError(f"{path}: {what} is empty; reissue it")
     except FileNotFoundError as error:
         raise ConfigError(f"{path}: {what} is missing; issue it, or correct the path in the [tls] table") from error
     except OSError as error:
-        raise ConfigError(f"{path}: cannot read {what}: {error.strerror}; check owner and permissions") from error
+        raise ConfigError(f"{path}: cannot read {what}: {error.strerror}; check its owner and permissions") from error

@@ -65,7 +65,7 @@ class MemberLimits:
         """
         member = f"{topic.kind}/{topic.member}"
         if not self._messages.allows(member, now=now / 1000, cost=cost):
-            detail = f"{topic.member} sends more than {RATE} messages per second"
+            detail = f"{topic.member} is sending more than {RATE} messages per second"
             raise RemoteProtocolError(RejectReason.OVERLOADED, detail)
 
     def answer_due(self, topic: MemberTopic, now: int) -> bool:

@@ -174,7 +174,7 @@ class MessageReassembler:
                 raise
             if known:
                 raise _RepeatedError(header) from error
-            raise RemoteProtocolError(RejectReason.LATE, "the message is for a round that is over") from error
+            raise RemoteProtocolError(RejectReason.LATE, "the message is for a round that has ended") from error
         sender.rejected = header
         if not self._admit(header, sender.certificate, sender.touched):
             raise _RepeatedError(header)

@@ -79,7 +79,7 @@ def clip_and_round(delta: Floats, grid: Grid, *, clip: float, rng: np.random.Gen
     """
     if delta.shape != (grid.dimension,) or delta.dtype.kind != "f":
         raise ValueError(
-            f"delta is {delta.dtype} with shape {delta.shape}; expected floats with shape ({grid.dimension},)"
+            f"delta has dtype {delta.dtype} and shape {delta.shape}; expected floats with shape ({grid.dimension},)"
         )
     allowed = unrounded_norm(clip, grid.dimension)
     square = 0.0

@@ -121,26 +121,24 @@ def check_privacy(plan: Plan) -> None:
         and secure is not None
         and not 2 <= privacy.honest <= secure.minimum_cohort
     ):
-        raise ValueError(
-            f"honest is {privacy.honest}, but it must be between 2 and minimum_cohort ({secure.minimum_cohort})"
-        )
+        raise ValueError(f"honest must be between 2 and minimum_cohort ({secure.minimum_cohort}), not {privacy.honest}")
     if privacy.mechanism is Mechanism.MATRIX:
         if privacy.band > privacy.min_separation:
-            raise ValueError(
-                f"a band of {privacy.band} exceeds the minimum separation of {privacy.min_separation} rounds"
-            )
+            raise ValueError(f"band ({privacy.band}) must not exceed min_separation ({privacy.min_separation})")
         if privacy.flag_noise:
             raise ValueError(
-                "the matrix mechanism needs a fixed clip, because its noise cancels only between equal scales"
+                "the matrix mechanism needs a fixed clip, because its noise cancels only if the scale is constant"
             )
     elif privacy.band != 1:
-        raise ValueError(f"the {privacy.mechanism} mechanism does not support a band of {privacy.band}")
+        raise ValueError(f"the {privacy.mechanism} mechanism requires band = 1, not {privacy.band}")
     least = device_sigma(privacy)[0] or coordinator_sigma(privacy)[0]
     most = {Mechanism.SKELLAM: noise.MOST_SKELLAM, Mechanism.MATRIX: MOST_CORRELATED}.get(
         privacy.mechanism, noise.MOST_SIGMA
     )
     if not LEAST_SIGMA <= least <= most:
-        raise ValueError(f"noise of {least:g} levels is outside the supported range of {LEAST_SIGMA:g} to {most:g}")
+        raise ValueError(
+            f"the noise scale ({least:g} levels) is outside the supported range of {LEAST_SIGMA:g} to {most:g}"
+        )
     if 0 < flag_sigma(privacy) < LEAST_SIGMA:
         raise ValueError(
             f"flag_noise {privacy.flag_noise:g} is too small; privacy accounting needs at least {LEAST_SIGMA / 2:g}"

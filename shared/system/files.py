@@ -138,5 +138,5 @@ def lock_directory(directory: Path) -> Iterator[None]:
                 f"state directory {directory} is in use by another process; stop that process first"
             ) from error
         except OSError as error:
-            raise ConfigError(f"the state directory {directory} must be writable: {error.strerror}") from error
+            raise ConfigError(f"cannot write to the state directory {directory}: {error.strerror}") from error
         yield

@@ -39,7 +39,9 @@ def check_ref(ref: BlobRef) -> BlobRef:
         RemoteProtocolError: `MALFORMED`.
     """
     if len(ref.parts) % _PART or part_count(ref) != -(-ref.size // ref.chunk):
-        raise RemoteProtocolError(RejectReason.MALFORMED, f"the chunk hashes do not cover {ref.size} bytes")
+        raise RemoteProtocolError(
+            RejectReason.MALFORMED, f"the number of chunk hashes is wrong for a {ref.size}-byte object"
+        )
     return ref
 
 
@@ -62,7 +64,7 @@ def make_publishable(raw: bytes, *, level: int = 9, chunk: int = limits.CHUNK_DA
         LocalProtocolError: it is empty or larger than `limits.MAX_BLOB`.
     """
     if not 0 < len(raw) <= limits.MAX_BLOB:
-        raise LocalProtocolError(f"the object is {len(raw)} bytes, but it must be between 1 and {limits.MAX_BLOB}")
+        raise LocalProtocolError(f"the object size must be between 1 and {limits.MAX_BLOB} bytes, not {len(raw)}")
     return wrap(compress(raw, level=level), raw_size=len(raw), chunk=chunk)
 
 

@@ -84,15 +84,15 @@ def decompress(frame: bytes | bytearray | memoryview, *, size: int) -> bytes:
     try:
         header = zstandard.frame_header_size(raw)
         if len(raw) < header:
-            raise RemoteProtocolError(RejectReason.TRUNCATED, "the frame's header is truncated")
+            raise RemoteProtocolError(RejectReason.TRUNCATED, "the frame header is truncated")
         parameters = zstandard.get_frame_parameters(raw)
     except zstandard.ZstdError as error:
         raise RemoteProtocolError(RejectReason.DECOMPRESSION, f"the frame header is invalid: {error}") from error
     if parameters.content_size != size:
-        detail = f"the frame contains {parameters.content_size} bytes, expected {size}"
+        detail = f"the frame declares {parameters.content_size} bytes, expected {size}"
         raise RemoteProtocolError(RejectReason.DECOMPRESSION, detail)
     if parameters.dict_id:
-        raise RemoteProtocolError(RejectReason.DECOMPRESSION, "the frame needs a dictionary")
+        raise RemoteProtocolError(RejectReason.DECOMPRESSION, "zstd dictionaries are not supported")
     _check_blocks(raw, header, parameters.has_checksum, _SPARE_BLOCKS + size // _BYTES_PER_BLOCK)
     if size == 0:
         return b""

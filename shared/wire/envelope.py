@@ -266,7 +266,10 @@ def parse_header(data: bytes | memoryview) -> SignedHeader:
         raise RemoteProtocolError(RejectReason.TOO_LARGE, "the header's extension or certificate is too large")
     compressed = bool(flags & _FLAG_ZSTD)
     if not compressed and raw_size != body_size:
-        raise RemoteProtocolError(RejectReason.MALFORMED, "an uncompressed body declares two different sizes")
+        raise RemoteProtocolError(
+            RejectReason.MALFORMED,
+            f"the body is not compressed, but body_size ({body_size}) differs from raw_size ({raw_size})",
+        )
     signature_at = FIELDS_SIZE + extension_size
     certificate_at = signature_at + SIGNATURE_SIZE
     end = certificate_at + certificate_size

@@ -60,9 +60,9 @@ def check_key(suite: int, public_key: bytes) -> None:
     """
     due = KEY_SIZES.get(suite)
     if due is None:
-        raise RemoteProtocolError(RejectReason.UNKNOWN_SUITE, f"suite {suite} is not supported")
+        raise RemoteProtocolError(RejectReason.UNKNOWN_SUITE, f"cipher suite {suite} is not supported")
     if len(public_key) != due:
-        detail = f"a key of {len(public_key)} bytes is invalid for suite {suite}"
+        detail = f"a {len(public_key)}-byte key is invalid for suite {suite}"
         raise RemoteProtocolError(RejectReason.BAD_BOX, detail)
 
 

@@ -37,6 +37,6 @@ def quarantined_by(plan: Plan, encoded: bytes) -> frozenset[str]:
     if not plan.eligibility.quarantine:
         return frozenset()
     if not is_quarantine_of(plan, encoded):
-        detail = f"plan {plan.round} refers to a different quarantine list"
+        detail = f"the plan for round {plan.round} refers to a different quarantine list"
         raise RemoteProtocolError(RejectReason.BODY_MISMATCH, detail)
     return frozenset(codec.decode(QuarantineList, encoded, limit=limits.MAX_PLAN).devices)

@@ -54,7 +54,7 @@ def test_everything_has_a_default(tmp_path: Path) -> None:
         ("[limits]\nmax_packet = 10", "1024 bytes"),
         ("host = '0.0.0.0'", r"needs \[tls\]"),
         ("host = 'broker.example'", r"needs \[tls\]"),
-        ("plain_port = 0", "has no TLS either"),
+        ("plain_port = 0", "does not use TLS"),
         ("port =", "broker.toml"),
     ],
 )

@@ -35,7 +35,7 @@ def test_the_prefixes_reach_every_topic_and_rabbitmqs_queues() -> None:
 
 @pytest.mark.parametrize("engine", [Engine.RABBITMQ, Engine.NATS])
 def test_a_dot_in_the_topic_prefix_is_rejected(engine: Engine, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="contains a dot"):
+    with pytest.raises(ConfigError, match="must not contain a dot"):
         render_permissions(engine, replace(FLEET, topic_prefix="example.org"), tmp_path)
 
 

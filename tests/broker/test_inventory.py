@@ -61,7 +61,7 @@ def test_an_inventory_is_read(tmp_path: Path) -> None:
         ("fleet = 'demo'\n[sites]\na = 'c'\n[uplinks]\nb = { node = 'c', site = 'a' }", "is already on this broker"),
         ("fleet = 'demo'\n[sites]\na = 'c'\n[uplinks]\n'+' = { node = 'c', site = '_' }", "bridge '\\+'"),
         ("fleet = 'demo'\ndenied = 'd'\n[sites]\na = 'c'", "denied must be a list"),
-        ("fleet = 'demo'\ndenied = ['c']\n[sites]\na = 'c'", "c is listed as a member but is also denied"),
+        ("fleet = 'demo'\ndenied = ['c']\n[sites]\na = 'c'", "c is listed both as a member and as denied"),
         ("fleet = 'demo'\ntopic_prefix = 1\n[sites]\na = 'c'", "topic_prefix must be a string"),
         ("fleet = 'demo'\ntopic_prefix = 'a/#'\n[sites]\na = 'c'", "topic_prefix 'a/#' is invalid"),
         ("fleet = 'demo'\ntopic_prefix = 'a/ff1'\n[sites]\na = 'c'", "the level ff1"),

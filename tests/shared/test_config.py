@@ -65,7 +65,7 @@ def test_a_file_becomes_a_dataclass_and_paths_begin_at_the_file(tmp_path: Path) 
         ({"broker": {"host": "h", "port": True}}, "broker.port: expected int, found bool"),
         ({"broker": "h"}, "broker: expected a table"),
         ({"broker": {"host": "h"}, "mode": "quick"}, "mode: 'quick' is not one of: fast, slow"),
-        ({"broker": {"host": "h"}, "tags": ["a", "b", "c"]}, "tags: its length 3 is not between 0 and 2"),
+        ({"broker": {"host": "h"}, "tags": ["a", "b", "c"]}, "tags: the length must be between 0 and 2, not 3"),
         ({"broker": {"host": "h"}, "tags": ["a", 1]}, "tags.1: expected str, found int"),
         ({"broker": {"host": "h"}, "rate": float("nan")}, "rate: nan is not a finite number"),
         ({"broker": {"host": "h"}, "data": ""}, "data: expected a path"),

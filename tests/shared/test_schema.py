@@ -51,7 +51,7 @@ def test_plain_values_get_the_annotated_types() -> None:
         ({"parts": [{"count": True}]}, "parts.0.count: expected int, found bool", False),
         ({"parts": [{"count": 2}]}, "parts.0: count must be odd", False),
         ({"parts": [{"count": 1}, {"count": 4}]}, "parts.1.count: 4 is not between 1 and 3", True),
-        ({"parts": [{"count": 1}] * 3}, "parts: its length 3 is not between 0 and 2", True),
+        ({"parts": [{"count": 1}] * 3}, "parts: the length must be between 0 and 2, not 3", True),
         ({"rates": {"a": math.nan}}, "rates.a: nan is not a finite number", True),
         ({"rates": {1: 1.0}}, "rates.1: expected str, found int", False),
         ({"color": "blue"}, "color: 'blue' is not one of: red", False),

@@ -136,7 +136,7 @@ async def test_what_cannot_start_says_why(authority: Authority, tmp_path: Path) 
         (BrokerConfig(port=first.port), "cannot listen"),
         (BrokerConfig(acl_file=tmp_path / "none"), "ACL file"),
         (BrokerConfig(tls=replace(files, key=tmp_path / "none")), "TLS certificate"),
-        (BrokerConfig(tls=TlsFiles(tmp_path / "none", files.cert, files.key)), "TLS authority"),
+        (BrokerConfig(tls=TlsFiles(tmp_path / "none", files.cert, files.key)), "CA certificate"),
         (BrokerConfig(tls=replace(files, crl=tmp_path / "none")), "revocation list"),
     ]
     for config, message in wrong:

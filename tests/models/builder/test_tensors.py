@@ -59,7 +59,7 @@ def test_flat_weights_are_the_inverse_of_reading_them() -> None:
     ("change", "says"),
     [
         ({"scale": None}, "scale is missing"),
-        ({"scale": np.zeros(2)}, "scale has the shape"),
+        ({"scale": np.zeros(2)}, "scale has shape"),
         ({"more": np.zeros(1)}, "more is not in the model"),
     ],
 )

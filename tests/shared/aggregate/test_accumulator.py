@@ -218,7 +218,7 @@ def test_what_was_never_merged_cannot_be_taken_out() -> None:
     ring = ring_for()
     total = Accumulator(ring, capacity=5)
     partial = flat(ring, [update(ring, 1)])
-    with pytest.raises(LocalProtocolError, match="cannot remove 1"):
+    with pytest.raises(LocalProtocolError, match="to remove must be between 0 and 0, not 1"):
         total.unmerge(partial)
     other = ring_for(sizes=(40, 3))
     total.merge(partial)
@@ -333,5 +333,5 @@ def test_a_partial_body_is_bound_to_its_count() -> None:
 
 def test_ring_parts_must_fit() -> None:
     ring = ring_for()
-    with pytest.raises(ValueError, match="fit"):
+    with pytest.raises(ValueError, match="does not match"):
         Ring(ring.layout, ring_for((40, 3)).meta, 4)

@@ -120,7 +120,7 @@ def test_a_log_that_was_rewritten_with_right_hashes_does_not_fit_its_head(tmp_pa
     path.write_bytes((tmp_path / LOG).read_bytes())
     assert "does not match the signed head" in problem(path)
     head_of(path).write_bytes(head_of(tmp_path / LOG).read_bytes())
-    assert "signed by another key" in problem(path)
+    assert "signed with a different key" in problem(path)
     assert read_log(path).key != KEY.public.hex()
 
 
@@ -295,7 +295,7 @@ def test_growth_a_restore_and_a_strangers_anchor_are_no_break(tmp_path: Path) ->
     for each_log in (log, stranger, AuditLog(path.parent, KEY)):
         deed(each_log)
     log.append(now=NOW + 20, anchor=log.anchor)
-    for anchor, reason in ((stranger.anchor, "another key"), (b"junk", "corrupt")):
+    for anchor, reason in ((stranger.anchor, "a different key"), (b"junk", "corrupt")):
         with pytest.raises(RemoteProtocolError, match=reason):
             log.append(now=NOW + 20, anchor=anchor)
     assert read_log(path).count == 5

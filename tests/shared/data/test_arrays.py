@@ -49,11 +49,14 @@ def test_only_flat_rows_and_axes_of_length_1_are_reshaped(
 @pytest.mark.parametrize(
     ("arrays", "says"),
     [
-        ({"x": X, "y": Y[:3]}, "6 examples, but 3 labels"),
+        ({"x": X, "y": Y[:3]}, "6 examples, but 'labels' has length 3"),
         ({"x": X[:0], "y": Y[:0]}, "no examples"),
         ({"x": X.astype(str), "y": Y}, "expected numbers"),
         ({"x": np.array(3), "y": Y}, "examples along the first axis"),
-        ({"x": np.array([[1.0], [np.nan], [np.inf], [1], [1], [1]]), "y": Y}, "example 2 of 6 .* and so do 1 more"),
+        (
+            {"x": np.array([[1.0], [np.nan], [np.inf], [1], [1], [1]]), "y": Y},
+            "example 2 of 6 .* .2 examples are affected",
+        ),
         ({"x": np.full((6, 1), 1e300), "y": Y}, "example 1 of 6 contains"),
     ],
 )

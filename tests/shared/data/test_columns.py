@@ -36,6 +36,6 @@ def test_named_columns_are_found_by_their_names(tmp_path: Path) -> None:
     assert load(other, model).x.tolist() == load(first, model).x.tolist() == [[1, 2]]
     assert load(DataConfig(), model, arrays=(Frame(light=[2], warmth=[1]), [0])).x.tolist() == [[1, 2]]
     (tmp_path / "other.csv").write_text("noise,warmth,label\n2,1,0\n")
-    with pytest.raises(DataError, match="one column named 'light', but the columns are 'noise', 'warmth'") as caught:
+    with pytest.raises(DataError, match="missing or duplicated: 'light'") as caught:
         load(other, model)
     assert caught.value.problem is DataProblem.UNFIT

@@ -36,12 +36,12 @@ from tests.shared.data.examples import X, Y, card, write_npz
             np.array(["run", "rest", "walk"]),
             "example 1: the label 'run' is not one of the model's classes: 'rest', 'wa",
         ),
-        (np.array([1, 2, 3]), "example 3: the label 3 is not one of the model's classes 0 to 2; if your labels"),
+        (np.array([1, 2, 3]), "example 3: the label 3 is not one of the model's classes .0 to 2.; if your labels"),
         (np.array([0, 1, -1]), "example 3: the label -1 is not one of"),
         (np.array([0, 1, 1.5]), "example 3: the label '1.5' is not an integer"),
         (np.array([0, np.nan, 1]), "example 2: the label 'nan' is not an integer"),
         (np.array([0, 1, 2**40]), "is not one of the model's classes"),
-        (np.zeros((3, 4)), "the labels are float64 of shape \\(3, 4\\)"),
+        (np.zeros((3, 4)), "the labels have dtype float64 and shape \\(3, 4\\)"),
     ],
 )
 def test_labels_of_arrays(tmp_path: Path, y: np.ndarray, read: list[int] | str) -> None:

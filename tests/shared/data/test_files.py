@@ -110,28 +110,28 @@ def test_numbered_columns_stand_in_their_order(tmp_path: Path) -> None:
         ("", "the file is empty"),
         ("\n\n", "the file is empty; expected a header line"),
         ("label,a,b\n", "no examples"),
-        ("a,b,c\n1,2,3\n", "line 1: there is no column 'label' among 'a', 'b', 'c'; set label to the name"),
+        ("a,b,c\n1,2,3\n", "line 1: there is no column 'label' .found 'a', 'b', 'c'.; set label to the name"),
         ("1,2,3\n1,2,3\n", "line 1: found numbers instead of column names"),
         ("label\n1\n", "no columns other than 'label'"),
-        ("label,a,b,label\n1,2,3,1\n", "columns 1 and 4 are both named 'label'"),
+        ("label,a,b,label\n1,2,3,1\n", "columns 1 and 4 have the same name, 'label'"),
         ("label,a,b\n1,,3\n", "line 2, column 'a': the value is missing"),
         ("label,a,b\n\n1,2,nan\n", "line 3, column 'b': 'nan' is not finite"),
         ("label,a,b\n1,1e300,3\n", "line 2, column 'a': '1e300' is not finite"),
         ("time,label,a,b\n10:00,1,2,3\n", "column 'time': '10:00' is not a number; .* ignore = \\['time'\\]"),
         (
             "n,label,a,b\n7,1,2,3\n",
-            "shape \\(3,\\), but the model expects \\(2,\\): if a column is not a model input .* ignore",
+            "shape \\(3,\\), but the model expects \\(2,\\); if a column is not a model input .* ignore",
         ),
         ('label,a,b\n1,"2,5",3\n', "column 'a': '2,5' contains a comma"),
-        ("label,a,b\n1,2,5,3,0\n", "line 2: found 5 values but 3 column names"),
-        ("label,a,b\n1,2\n1,2,3\n", "line 2: found 2 values but 3 column names"),
+        ("label,a,b\n1,2,5,3,0\n", "line 2: the number of values .5. does not match .* columns .3."),
+        ("label,a,b\n1,2\n1,2,3\n", "line 2: the number of values .2. does not match .* columns .3."),
         ("label;a;b\n1;2,5;3\n1;1.234;3\n", "line 3: the file mixes decimal commas and decimal points"),
         (
             "label,a,b\nfive,2,3\n",
             "line 2, column 'label': the label 'five' is not a number, and the model has no class names",
         ),
         ("label,a,b\n,2,3\n", "line 2, column 'label': the label is missing"),
-        ("label,a,b\n3,2,3\n", "line 2, column 'label': the label 3 is not one .* 0 to 2; if your labels start at 1"),
+        ("label,a,b\n3,2,3\n", "line 2, column 'label': the label 3 is not one .*0 to 2.; if your labels start at 1"),
         ("label,a,b\n0.5,2,3\n", "the label '0.5' is not an integer"),
         ('label,a,b\n1,"2,3\n1,2,3\n1,2,3\n', "line 2: a quotation mark is never closed"),
         ('label,a,b\n1,2,"3\n1,2,3\n1,2,3', "line 2: a quotation mark is never closed"),
@@ -140,8 +140,8 @@ def test_numbered_columns_stand_in_their_order(tmp_path: Path) -> None:
         ("label;a;b\n1;1.000,5;3\n", "column 'a': '1.000,5' has both commas and points"),
         ("label,a,b\n1,2,3\n1,,3", "line 3, column 'a': the value is missing"),
         ("label,a,b\n1,2,3\n3,2,3", "line 3, column 'label': the label 3 is not one"),
-        ("label,a,b\n" + "1,2,3\n" * 9, "exceed the limit"),
-        ("label,a,b\n1,2,3,4\n", "line 2: found 4 values but 3 column names.*as in R"),
+        ("label,a,b\n" + "1,2,3\n" * 9, "exceeds the limit"),
+        ("label,a,b\n1,2,3,4\n", "line 2: the number of values .4. does not match .* columns .3..*as in R"),
         ("MZ\0\0", "line 1: the file contains null bytes.*data.function"),
     ],
 )
@@ -216,9 +216,9 @@ def test_a_pair_of_npy(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("arrays", "says"),
     [
-        ({"x": X}, "no array 'y' among 'x'; set y"),
-        ({"arr_0": X, "arr_1": Y}, "no array 'x' among 'arr_0', 'arr_1'; set x"),
-        ({"x": np.array([{}] * 6), "y": Y}, "contains Python objects, which are never loaded"),
+        ({"x": X}, "no array 'y' .found 'x'.; set y"),
+        ({"arr_0": X, "arr_1": Y}, "no array 'x' .found 'arr_0', 'arr_1'.; set x"),
+        ({"x": np.array([{}] * 6), "y": Y}, "contains Python objects, which are not safe to load"),
     ],
 )
 def test_archives_that_are_rejected(tmp_path: Path, arrays: dict[str, Any], says: str) -> None:
@@ -231,12 +231,12 @@ def test_a_header_that_promises_too_much_is_rejected_before_memory_is_taken(tmp_
     """Also one that compresses well: the size on disk says nothing."""
     np.savez_compressed(tmp_path / "d.npz", x=np.zeros((4 << 20, 1), np.uint8), y=np.zeros(1))
     assert (tmp_path / "d.npz").stat().st_size < 100_000
-    with pytest.raises(DataError, match="exceed the limit"):
+    with pytest.raises(DataError, match="exceeds the limit"):
         load(DataConfig(path=tmp_path / "d.npz", max_mib=2))
     header = np.lib.format.magic(1, 0) + struct.pack("<H", 118)
     shape = b"{'descr': '<f8', 'fortran_order': False, 'shape': (1000000000000, 64), }"
     (tmp_path / "x.npy").write_bytes(header + shape.ljust(117) + b"\n")
-    with pytest.raises(DataError, match="exceed the limit"):
+    with pytest.raises(DataError, match="exceeds the limit"):
         load(DataConfig(path=tmp_path / "x.npy", labels=tmp_path / "x.npy"))
 
 
@@ -270,10 +270,10 @@ def test_idx_pair(tmp_path: Path, compress: bool, code: int, dtype: str) -> None
     ("raw", "says"),
     [
         (b"\0\0\x08\x03\0\0", "the header is truncated"),
-        (b"\0\0\x08\x01\0\0\0\x05abc", "declares 5 bytes of values, but the file has 3"),
-        (b"\0\0\x08\x01\0\0\0\x01abc", "declares 1 bytes of values, but the file has more"),
-        (b"\0\0\x08\x02\xff\xff\xff\xff\xff\xff\xff\xff", "exceed the limit"),
-        (b"\0\0\x07\x01\0\0\0\0", "neither .npy nor IDX"),
+        (b"\0\0\x08\x01\0\0\0\x05abc", "declares 5 bytes of data, but the file contains 3"),
+        (b"\0\0\x08\x01\0\0\0\x01abc", "declares 1 bytes of data, but the file contains more"),
+        (b"\0\0\x08\x02\xff\xff\xff\xff\xff\xff\xff\xff", "exceeds the limit"),
+        (b"\0\0\x07\x01\0\0\0\0", "not in .npy or IDX format"),
         (gzip.compress(b"\0\0\x08\x01\0\0\0\x05abcde", mtime=0)[:-9], "corrupt or still being written"),
     ],
 )

@@ -105,9 +105,9 @@ def test_processing(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("changes", "says"),
     [
-        ({"function": "sensor_of_this_test:endless", "max_mib": 20}, "exceed the limit"),
+        ({"function": "sensor_of_this_test:endless", "max_mib": 20}, "exceeds the limit"),
         ({"function": "sensor_of_this_test:endless_nothing"}, "only empty batches"),
-        ({"function": "sensor_of_this_test:uneven"}, "3 examples, but 2 labels"),
+        ({"function": "sensor_of_this_test:uneven"}, "3 examples, but 'labels' has length 2"),
         ({"function": "sensor_of_this_test:ragged"}, "all examples must have the same shape"),
         ({"function": "sensor_of_this_test:giving_up"}, "SystemExit: no bus"),
         ({"function": "sensor_of_this_test:broken"}, "RuntimeError: no sensor"),

@@ -118,12 +118,12 @@ def test_each_input_is_found_by_its_name_and_scaled_for_itself(tmp_path: Path) -
     [
         (
             {"image": X, "y": Y},
-            "no array 'word' among 'image', 'y'; provide one array for each model .*: 'image', 'word'",
+            "no array 'word' .found 'image', 'y'.; provide one array for each model .*: 'image', 'word'",
         ),
-        ({"image": X, "word": Y[:5], "y": Y}, "6 examples, but 5 word"),
+        ({"image": X, "word": Y[:5], "y": Y}, "6 examples, but 'word' has length 5"),
         ({"image": 10 * X, "word": Y + 0.5, "y": Y}, "word: example 1 has values from 0.5 to 0.5, .* expects integers"),
         ({"image": 10 * X, "word": Y + 8, "y": Y}, "example 3 has values from 10 to 10, but .* integers from 0 to 9"),
-        ({"image": X.reshape(6, 4)[:, :3], "word": Y, "y": Y}, "image: examples have the shape \\(3,\\)"),
+        ({"image": X.reshape(6, 4)[:, :3], "word": Y, "y": Y}, "image: examples have shape \\(3,\\)"),
     ],
 )
 def test_what_is_wrong_with_one_of_several_inputs_is_said_of_it(
@@ -135,5 +135,5 @@ def test_what_is_wrong_with_one_of_several_inputs_is_said_of_it(
 
 def test_a_table_has_one_input_alone(tmp_path: Path) -> None:
     (tmp_path / "d.csv").write_text("label,a,b\n0,1,2\n")
-    with pytest.raises(DataError, match=r"several inputs: 'image', 'word'; provide an \.npz file or a dict"):
+    with pytest.raises(DataError, match=r"expects the inputs 'image', 'word'; provide an \.npz file or a dict"):
         load(DataConfig(path=tmp_path / "d.csv"), replace(card(), inputs=TWO))

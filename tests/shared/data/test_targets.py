@@ -58,13 +58,17 @@ def test_targets_have_the_shape_that_the_task_asks_for(model: ModelCard, y: np.n
         (
             NUMBER,
             np.zeros((2, 3)),
-            r"labels of shape \(3,\), but the model's output has the shape \(1,\): provide one number per",
+            r"labels of shape \(3,\), but the model's output has shape \(1,\); provide one number per",
         ),
-        (ITSELF, np.zeros((4, 2)), "is an autoencoder: omit the targets.*--task regression"),
+        (ITSELF, np.zeros((4, 2)), "is an autoencoder; omit the targets.*--task regression"),
         (PIXELS, np.array([0, 1]), r"expected class indices of shape \(2, 2\) per example"),
         (PIXELS, np.array([[[0, 1], [1, 0]], [[0, 1], [255, 0]]]), "example 2: the label 255 is not one of"),
-        (PETS, np.array([0, 2]), "provide 0 or 1 for each class. For a table, list all label columns in label"),
-        (PETS, np.array([[0, 1, 0], [0, 2, 0]]), r"example 2: the labels are \[0, 2, 0\]; use 1 for each class"),
+        (PETS, np.array([0, 2]), "provide 0 or 1 for each class. For a table, list all label columns in data.label"),
+        (
+            PETS,
+            np.array([[0, 1, 0], [0, 2, 0]]),
+            r"example 2: the labels \[0, 2, 0\] are not binary; use 1 for each class",
+        ),
     ],
 )
 def test_labels_of_another_task_are_rejected_with_the_cure(model: ModelCard, y: np.ndarray, says: str) -> None:
@@ -105,5 +109,5 @@ def test_a_wrong_number_to_learn_is_named_by_its_place(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="column 'label': 'high' is not a number, but the model needs a numeric target"):
         load(DataConfig(path=tmp_path / "d.csv"), NUMBER)
     (tmp_path / "d.csv").write_text("a,b,label\n1,2,3.5\n")
-    with pytest.raises(DataError, match="no column 'price' among 'a', 'b', 'label'; set label"):
+    with pytest.raises(DataError, match=r"no column 'price' \(found 'a', 'b', 'label'\); set label"):
         load(DataConfig(path=tmp_path / "d.csv", label=("label", "price")), card(Task.REGRESSION, (2,)))

@@ -40,7 +40,7 @@ def test_a_last_line_that_was_cut_off_is_left_out_and_noted() -> None:
         (b"", "the file is empty"),
         (b"1,2\n3,4\n", "found numbers instead of column names"),
         (b"x,y\n1,2\n", "no column 'label'"),
-        (b"x,label\n1\n2,3\n", "line 2: found 1 values but 2 column names"),
+        (b"x,label\n1\n2,3\n", "line 2: the number of values .1. does not match .* columns .2."),
     ],
 )
 def test_what_has_no_clear_meaning_is_rejected_with_its_place(raw: bytes, message: str) -> None:

@@ -226,7 +226,7 @@ def test_a_file_that_is_not_the_cards_is_rejected(digits, tmp_path):
     with pytest.raises(ConfigError, match="num_threads"):
         Model(digits.data, digits.card, num_threads=0)
     corrupt = digits.data[:8] + bytes(len(digits.data) - 8)
-    with pytest.raises(ConfigError, match="rejects the file"):
+    with pytest.raises(ConfigError, match="cannot load the file"):
         Model(corrupt, replace(digits.card, graph=digits.card.table.graph_hash(corrupt)))
 
 

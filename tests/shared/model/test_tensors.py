@@ -34,7 +34,7 @@ def test_a_renamed_or_reshaped_tensor_is_named() -> None:
     first = tensors.pop(name)
     with pytest.raises(ConfigError, match=f"{name} is missing; other is not in the model"):
         flat_weights(tensors | {"other": first}, CARD)
-    with pytest.raises(ConfigError, match=f"{name} has the shape"):
+    with pytest.raises(ConfigError, match=f"{name} has shape"):
         flat_weights(tensors | {name: first[None]}, CARD)
 
 

@@ -228,15 +228,15 @@ def test_without_an_adapting_clip_devices_say_nothing_of_theirs() -> None:
     ring = ring_of(privacy())
     assert ring.meta.encode_private(beyond=True).tolist() == [1, 0]
     assert ring.meta.decode(ring.meta.encode_private(beyond=True), count=1).beyond is None
-    with pytest.raises(RemoteProtocolError, match="the limit of ±"):
+    with pytest.raises(RemoteProtocolError, match="allowed range of ±"):
         ring.meta.decode(ring.meta.shift(1, 1), count=1)
-    with pytest.raises(RemoteProtocolError, match="the sum counts"):
+    with pytest.raises(RemoteProtocolError, match="the contribution count in the sum"):
         ring.meta.decode(ring.meta.shift(2, 0), count=1)
 
 
 def test_a_claim_beyond_what_the_noise_explains_is_rejected() -> None:
     ring = ring_of(privacy(flag_noise=3.0))
-    with pytest.raises(RemoteProtocolError, match="the limit of ±"):
+    with pytest.raises(RemoteProtocolError, match="allowed range of ±"):
         ring.meta.decode(ring.meta.shift(5, 6), count=5)
     assert ring.meta.decode(ring.meta.shift(5, -5), count=5).beyond == 0.0
 
@@ -261,8 +261,8 @@ def test_a_claim_beyond_what_the_noise_explains_is_rejected() -> None:
             },
             "9000 shares",
         ),
-        ({"privacy": privacy(band=4, min_separation=4)}, "band of"),
-        ({"privacy": privacy(Mechanism.MATRIX, band=4)}, "minimum separation"),
+        ({"privacy": privacy(band=4, min_separation=4)}, "requires band = 1"),
+        ({"privacy": privacy(Mechanism.MATRIX, band=4)}, "min_separation"),
         ({"privacy": privacy(Mechanism.MATRIX, flag_noise=5.0)}, "fixed clip"),
         ({"privacy": privacy(Mechanism.SKELLAM)}, "only in secure mode"),
         ({"privacy": privacy(Mechanism.SECURE_CENTRAL)}, "only in secure mode"),

@@ -54,5 +54,5 @@ def test_an_impossible_sum_is_rejected_without_a_word_of_what_it_holds() -> None
     for values, said in ((np.full(10, 12_345), 0), (np.zeros(10, dtype=np.int64), 54_321)):
         with pytest.raises(RemoteProtocolError) as caught:
             add_coordinator_noise(total_of(private, values, said), private, NOISE)
-        assert "the limit of ±" in str(caught.value)
+        assert "allowed range of ±" in str(caught.value)
         assert not any(number in str(caught.value) for number in ("12345", "54321"))

@@ -30,7 +30,7 @@ JUNK = bytes(len(GOOD.data))
         pytest.param(
             zoo.ZooModel(data=JUNK, card=replace(GOOD.card, **file_fields(JUNK, GOOD.card.tensors))),
             300,
-            "runtime rejects the file",
+            "runtime cannot load the file",
             id="not a model",
         ),
     ],
