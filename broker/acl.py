@@ -110,7 +110,7 @@ def parse_acl(text: str, name: str = "acl") -> Acl:
 
     Args:
         text: the file's content.
-        name: how to call the file in an error.
+        name: the file's name in error messages.
 
     Raises:
         ConfigError: a line is not understood; the message has its number.

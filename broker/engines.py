@@ -18,7 +18,7 @@ _FILE_MODE: Final = 0o644
 
 
 class Engine(StrEnum):
-    """A supported broker program."""
+    """A supported third-party broker."""
 
     MOSQUITTO = "mosquitto"
     RABBITMQ = "rabbitmq"

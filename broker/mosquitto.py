@@ -44,7 +44,7 @@ def probe(program: str | None = None) -> tuple[int, int, int]:
     """Return the version of the installed Mosquitto.
 
     Raises:
-        ConfigError: it is not installed, or does not say its version.
+        ConfigError: it is not installed, or does not report its version.
     """
     program = program or find_mosquitto()
     if program is None:

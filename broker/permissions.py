@@ -2,14 +2,14 @@
 
 Least privilege: a member writes below its own id and reads the messages to itself and to its whole site; the node that
 serves a site reads its members, answers them and is the only publisher of the site's broadcasts; operators and helpers
-have branches of their own at the cloud site. All other access is rejected.
+have their own branches at the cloud site. All other access is rejected.
 
 Topics that a member may write are listed one by one, so that it cannot fill the broker with retained messages on unused
 topics. For reading, the member gets the filter that it subscribes to: only its node writes there.
 
-A site's broker may be *bridged* to the upstream broker. Then the site's gateway connects to its own broker alone, and
-has there the permissions of a member of the upstream site; the bridge, a client of the upstream broker with an identity
-of its own, has that gateway's permissions there and no others.
+A site's broker may be *bridged* to the upstream broker. Then the site's gateway connects only to its own broker, where
+it has the permissions of a member of the upstream site. The bridge is a client of the upstream broker with its own
+identity. It has that gateway's permissions there and no others.
 """
 
 from __future__ import annotations

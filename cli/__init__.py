@@ -10,5 +10,5 @@ Exit codes::
     5  the coordinator rejected the command
     130  interrupted
 
-Each group of commands is a module of its own and is imported when it is used.
+Each command group is a separate module, which is imported on first use.
 """

@@ -37,14 +37,14 @@ class _Time(click.ParamType):  # type: ignore[type-arg]  # click's stubs differ 
 
 
 def parse_time(text: str, *, now: datetime) -> datetime:
-    """Return the time that an operator means: the start of a day, or so long ago; all in local time.
+    """Parse an operator's time argument, in local time: the start of a day, or a duration ago.
 
     >>> now = datetime(2026, 12, 23, 15, 30)
     >>> [str(parse_time(text, now=now)) for text in ("monday", "90m", "2026-12-01T08:00")]
     ['2026-12-21 00:00:00', '2026-12-23 14:00:00', '2026-12-01 08:00:00']
 
     Raises:
-        ValueError: it is no time.
+        ValueError: it is not a valid time.
     """
     word = text.lower()
     if duration := re.fullmatch(r"([0-9]{1,4})([mhdw])", word):
@@ -148,7 +148,7 @@ def _verdict(path: Path, report: AuditReport) -> str:
 
 
 def _find(named: tuple[Path, ...]) -> dict[Path, Identity | None]:
-    """Return the current logs, each with the identity of its program, if that is known."""
+    """Return the current logs, each with the identity of its service, if that is known."""
     found: dict[Path, Identity | None] = {}
     paths = named or tuple(path for path in _DEFAULTS if path.exists())
     if not paths:

@@ -65,7 +65,7 @@ def bench(
     written as Markdown and as a plot. If a run is interrupted, repeat the command to resume it. See docs/benchmarks.md
     for the results.
     """
-    # The image of the coordinator has no code of devices.
+    # The coordinator's image does not include the device package.
     extras.require("demo", "fleetfed.device", "matplotlib", purpose="a benchmark")
     from fleetfed.sdk.simulation.papers import measure, report, tables
 

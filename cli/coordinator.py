@@ -168,7 +168,7 @@ def run(config: Path, log_level: str | None, log_format: str | None, once: bool,
     from fleetfed.shared.system import plugins
     from fleetfed.shared.system.logs import configure_logging
 
-    # Functions named in the settings may be in files beside them.
+    # Functions named in the settings may be in files in the same directory.
     plugins.search_in(config.parent)
     settings = CoordinatorConfig.load(config)
     configure_logging("coordinator", log_level or settings.log_level, log_format=log_format or settings.log_format)

@@ -1,4 +1,4 @@
-"""What `fleetfed demo` and `fleetfed quickstart` share: the options of a local fleet, its run, and its summary."""
+"""Shared code of `fleetfed demo` and `fleetfed quickstart`: a local fleet's options, run and summary."""
 
 from __future__ import annotations
 

@@ -99,7 +99,7 @@ def table(
     """Print rows as a table, in full if the output is not a terminal.
 
     Args:
-        columns: column names; those that end in ``>`` are aligned right, and never folded.
+        columns: column names; those that end in ``>`` are aligned right, and never wrapped.
         rows: a value for each column.
         title: line above the table.
         empty: text to print if there are no rows.
@@ -128,7 +128,7 @@ _NARROWEST: Final = 12
 
 
 def grid(columns: Sequence[str], rows: Iterable[Sequence[object]], *, width: int, spare: Sequence[str] = ()) -> Any:
-    """Return a rich table that fits ``width``: spare columns are omitted, then the widest texts are folded."""
+    """Return a rich table that fits ``width``: spare columns are omitted, then the widest cells are wrapped."""
     from rich.cells import cell_len
     from rich.table import Table
     from rich.text import Text
@@ -137,13 +137,13 @@ def grid(columns: Sequence[str], rows: Iterable[Sequence[object]], *, width: int
     names = [name.rstrip(">") for name in columns]
     wide = [max(map(cell_len, column)) for column in zip(names, *body, strict=True)]
     shown = list(range(len(names)))
-    # A long text is folded before a column is omitted: one device's label must not hide those of all others.
+    # A long cell is wrapped before a column is omitted: one device's label must not hide those of all others.
     needed = [size if name.endswith(">") else min(size, _FOLDED) for name, size in zip(columns, wide, strict=True)]
     for name in spare:
         if sum(needed[each] + _GAP for each in shown) <= width:
             break
         shown.remove(names.index(name))
-    # Only the widest texts are folded: narrowing all columns would break every id.
+    # Only the widest cells are wrapped: narrowing all columns would break every id.
     texts = [index for index in shown if not columns[index].endswith(">")]
     while texts and sum(wide[each] + _GAP for each in shown) > width:
         widest = max(texts, key=lambda index: wide[index])

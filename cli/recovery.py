@@ -1,4 +1,4 @@
-"""`fleetfed coordinator backup`, `restore` and `catch-up`."""
+"""`fleetfed coordinator backup`, `restore` and `catch-up`: recover the coordinator's state."""
 
 from __future__ import annotations
 

@@ -234,7 +234,7 @@ def _watch(config: Path, timeout: float, until_idle: bool, show: Callable[[Statu
                 return
             from fleetfed.cli import terminal
 
-            # The view itself shows that it is old, and must not be overwritten.
+            # The view itself shows that it is stale, and must not be overwritten.
             quiet = follow_rounds(client, lambda _: None, until_idle=until_idle, on_no_answer=lambda _: None)
             await terminal.show(client, until=quiet)
 

@@ -74,7 +74,7 @@ def simulate(
     MODEL is the name of a built-in model, a .keras file or a .tflite file. DATA is `digits`, a file, or a directory
     with one file per device. Part of the data is used as the validation set.
     """
-    # The image of the coordinator has no code of devices.
+    # The coordinator's image does not include the device package.
     extras.require("demo", "fleetfed.device", purpose="a simulation")
     from fleetfed.sdk import models
     from fleetfed.sdk.simulation import datasets

@@ -41,7 +41,7 @@ _END: Final = "Ctrl-C stops watching; the rounds continue"
 
 
 async def show(client: ControlClient, *, until: Awaitable[None]) -> None:
-    """Draw the fleet of a connected client until ``until`` is done; the last picture stays."""
+    """Draw the fleet of a connected client until ``until`` is done; the last frame stays."""
     feed = Feed(client)
     tasks = [asyncio.ensure_future(feed.run()), asyncio.ensure_future(until)]
     screen = Console(highlight=False)
@@ -69,11 +69,11 @@ async def show(client: ControlClient, *, until: Awaitable[None]) -> None:
 
 
 def draw(view: View, screen: Console, *, now: int) -> RenderableType:
-    """Return a picture that fits the screen, and leaves its last line free.
+    """Return a frame that fits the screen, and leaves its last line free.
 
     Args:
-        view: of the fleet.
-        screen: its width and height count.
+        view: the state of the fleet.
+        screen: the screen, whose width and height limit the frame.
         now: unix milliseconds.
     """
     top = _happens(view, screen, now)
@@ -110,7 +110,7 @@ def _needs_somebody(found: Sequence[Trouble], screen: Console, room: int) -> lis
 
 
 def _rounds(view: View, width: int, room: int) -> list[RenderableType]:
-    """Return the course of the score, and the last rounds that fit."""
+    """Return the score's history, and the last rounds that fit."""
     scores = [score for score in Score.series(row.metrics for row in view.rounds) if score]
     if room <= _HEADS or not view.rounds:
         return []
@@ -127,7 +127,7 @@ def _rounds(view: View, width: int, room: int) -> list[RenderableType]:
 
 
 def _course(values: Sequence[float], room: int) -> str:
-    """Return the last values as a line of bars.
+    """Return the last values as a sparkline.
 
     >>> _course([0.1, 0.5, 0.9], 2)
     '▁█'
@@ -169,7 +169,7 @@ def _site(site: Site, wide: int) -> Text:
         (site.quarantined, "quarantined", "/", "yellow"),
     )
     for count, _, sign, color in ((ready, "ready", "■", "green"), *others):
-        # At a large site, one sign stands for several devices. A single lost device still gets one.
+        # At a large site, one symbol represents several devices. A single lost device still gets one.
         text.append(sign * math.ceil(count * min(1.0, _SIGNS / max(1, devices))), color)
     counts = "".join(f", {count:,} {word}" for count, word, _, _ in others if count)
     return text.append(f"  {ready:,} of {devices:,} ready{counts}")

@@ -28,7 +28,7 @@ class Rejection:
     """Why a request did not succeed.
 
     Attributes:
-        text: for people.
+        text: the message for the user.
         code: the MQTT 5 reason code, if there is one.
         closed: whether the broker closed the connection.
     """
@@ -39,7 +39,7 @@ class Rejection:
 
     @property
     def is_denial(self) -> bool:
-        """Whether this is how brokers deny access. Those without reason codes say 0x80, or close the connection."""
+        """Whether this is how brokers deny access. Those without reason codes return 0x80, or close the connection."""
         return self.code in (ReasonCode.NOT_AUTHORIZED, ReasonCode.UNSPECIFIED) or (self.closed and self.code is None)
 
 
@@ -47,16 +47,16 @@ class Client:
     """Makes the connections of one check.
 
     Args:
-        config: where and as whom.
+        config: the broker's address and the client's identity.
         timeout: seconds to wait for an answer or a message.
 
     Attributes:
-        version5: whether to speak MQTT 5.
+        version5: whether to use MQTT 5.
         received: the payloads that the current connection received, by topic.
         copies: the topics among them whose message the broker had retained.
         retained: topics on which a retained message may have been left.
         session_present: whether the current connection resumed a session.
-        throttled: the last rejection that a pause has remedied.
+        throttled: the last rejection that a pause resolved.
     """
 
     def __init__(self, config: ConnectionConfig, *, timeout: float) -> None:
@@ -83,11 +83,11 @@ class Client:
 
         Args:
             resume: whether to ask for the last session.
-            keep: whether the broker is to keep the session.
+            keep: whether the broker should keep the session.
             will: topic of a retained will. The connection then ends without a DISCONNECT.
 
         Raises:
-            ConnectError: there is no connection, or another program took it over.
+            ConnectError: there is no connection, or another process took it over.
         """
         self.received, self.copies = {}, set()
         self.retained.update(filter(None, [will]))
@@ -111,7 +111,7 @@ class Client:
             raise ConnectError("another process connected with this identity", code=connection.lost_code)
 
     async def publish(self, topic: str, payload: bytes, *, retain: bool = False) -> Rejection | None:
-        """Publish at QoS 1; return None if the broker confirmed the message."""
+        """Publish at QoS 1; return None if the broker acknowledged the message."""
         known = topic in self.retained
         if retain and payload:
             self.retained.add(topic)
@@ -136,7 +136,7 @@ class Client:
         return bool(condition())
 
     async def _request(self, request: Callable[[], Awaitable[None]], *, answers: int = 1) -> Rejection | None:
-        """Make a request, and once more if a rate may be why it failed: that must not be blamed on a feature."""
+        """Make a request, and retry once if a rate limit may have caused its failure, so that no feature is blamed."""
         rejection = await self._attempt(request(), answers * self._timeout)
         if rejection is None or rejection.closed or rejection.code not in QUOTA_CODES.keys() - {TOO_LARGE}:
             return rejection

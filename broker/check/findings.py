@@ -1,4 +1,4 @@
-"""The rows of a check's result."""
+"""The result rows of `fleetfed broker check`."""
 
 from __future__ import annotations
 

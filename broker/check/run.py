@@ -64,7 +64,7 @@ async def _choose_version(client: Client) -> None:
         async with client.connected():
             return
     except ConnectError as error:
-        # An old broker says that it lacks MQTT 5, or closes the connection.
+        # An old broker reports that it lacks MQTT 5, or closes the connection.
         if not error.reached or error.code not in (None, ReasonCode.UNSUPPORTED_PROTOCOL_VERSION):
             raise
     client.version5 = False

@@ -146,10 +146,10 @@ def decode(first: int, body: Buffer, version: int) -> Packet:
     Args:
         first: the packet's first byte.
         body: exactly the bytes of the remaining length.
-        version: `V3` or `V5`, as the connection's CONNECT said; CONNECT itself carries its own.
+        version: `V3` or `V5`, as the connection's CONNECT specified. CONNECT itself carries its own.
 
     Raises:
-        PacketError: the packet breaks a rule; its code says which.
+        PacketError: the packet breaks a rule. Its code identifies the rule.
     """
     kind, flags = first >> 4, first & 0x0F
     if kind == PacketType.PUBLISH:

@@ -2,7 +2,7 @@
 
 After each call of `receive_data`, `buffer_filled`, `resume_writing` or `connection_lost`, and after
 `Broker.handle_timer`, the caller must take every connection from `Broker.take_dirty`, send what its `data_to_send`
-returns until that is empty, stop or resume reading as `wants_read` says, and close the transport when `closing`.
+returns until that is empty, stop or resume reading according to `wants_read`, and close the transport when `closing`.
 """
 
 from __future__ import annotations
@@ -219,7 +219,7 @@ class Connection:
         self._dispatch(packet[0], memoryview(packet)[header[0] :], owned=True)
 
     def _dispatch(self, first: int, body: memoryview, *, owned: bool) -> None:
-        """Handle one packet; the payload is copied unless ``body`` has memory of its own."""
+        """Handle one packet; the payload is copied unless ``body`` owns its memory."""
         kind = first >> 4
         if self.session is None:
             if kind != PacketType.CONNECT:
@@ -305,7 +305,7 @@ class Connection:
             if qos == 2 and code < 0x80:
                 session.received.add(packet.packet_id)
             self._acknowledge(packet.packet_id, qos, code, congested)
-            # MQTT 3.1.1 has no receive maximum, so the window is enforced by not reading on.
+            # MQTT 3.1.1 has no receive maximum, so the window is enforced by pausing reads.
             if not self.v5 and len(self._tickets) >= limits.receive_maximum:
                 self.pause_reading(_PAUSE_WINDOW)
         if message.speaker is Speaker.MEMBER or code == ReasonCode.NOT_AUTHORIZED:

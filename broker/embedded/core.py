@@ -1,7 +1,7 @@
-"""The broker without I/O: connections, sessions, wills and timers.
+"""The core of the embedded broker: connections, sessions, wills and timers. No I/O.
 
-Time is an argument (seconds of any steady clock), randomness is one (`make_id`), bytes go through
-`fleetfed.broker.embedded.connection.Connection`. A program that serves clients looks like this::
+Time is an argument, in seconds of any monotonic clock, and so is randomness (`make_id`). Bytes go through
+`fleetfed.broker.embedded.connection.Connection`. A server uses it like this::
 
     broker = Broker(limits=Limits(), acl=acl, make_id=..., now=0.0)
     connection = broker.open("d-07", now)             # a client whose certificate says d-07
@@ -68,7 +68,7 @@ class Broker:
             limits: limits on clients, messages and memory.
             acl: access rules; ``None`` allows everything.
             make_id: returns an id for a client that connects without one.
-            now: the present time.
+            now: the current time.
             store: keeps durable state.
         """
         self.router = Router(limits, acl, store, now)

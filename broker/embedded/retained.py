@@ -21,8 +21,8 @@ class _Usage:
 class RetainedStore:
     """The last retained message of every topic.
 
-    Every member has a quota of its own, and so has every site for its node's messages: a full quota takes nothing from
-    the others. Topics outside of any fleet share one quota.
+    Every member has its own quota, and so does every site for its node's messages. A full quota does not affect the
+    others. Topics outside any fleet share one quota.
 
     Attributes:
         size: bytes of all retained messages.
@@ -49,8 +49,8 @@ class RetainedStore:
             if self._remove(topic):
                 self._store.delete_retained(topic)
             return True
-        # The retained message needs a copy of its own: deliveries of the live message count as queued memory, those of
-        # the retained one do not, because it is in memory anyway.
+        # The retained message needs its own copy. Deliveries of the live message count as queued memory, those of the
+        # retained one do not, because it is in memory anyway.
         kept = ApplicationMessage(topic, message.payload, message.qos, True, message.properties, message.expires_at)
         if not self._keep(kept):
             return False

@@ -460,7 +460,7 @@ class Router:
         message.holders += 1
 
     def unhold(self, message: ApplicationMessage) -> None:
-        """Count a message for one connected session less."""
+        """Count a message for one fewer connected session."""
         message.holders -= 1
         if message.holders == 0:
             if message.speaker is Speaker.NODE:

@@ -166,7 +166,7 @@ class EmbeddedBroker:
         for server in self._servers:
             for sock in server.sockets:
                 loop.remove_reader(sock.fileno())
-        # An accepted socket needs so many turns of the loop until `connection_made`.
+        # An accepted socket needs this many iterations of the loop until `connection_made`.
         for _ in range(3):
             await asyncio.sleep(0)
 
@@ -240,7 +240,7 @@ class EmbeddedBroker:
             self.schedule_flush()
 
     def schedule_flush(self) -> None:
-        """Write at the end of this turn of the event loop, so that many packets share one write and one commit."""
+        """Write at the end of this iteration of the event loop, so that many packets share one write and one commit."""
         if not self._flush_due:
             self._flush_due = True
             assert self._loop is not None

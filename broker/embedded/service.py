@@ -17,7 +17,7 @@ REPLACEABLE = ("broker.sqlite*",)
 
 
 class BrokerProgram:
-    """The broker, its files read again on SIGHUP; for `fleetfed.shared.system.service.run_program`.
+    """The broker service for `fleetfed.shared.system.service.run_program`. It reloads its files on SIGHUP.
 
     Args:
         config: settings.

@@ -134,7 +134,7 @@ class ApplicationMessage:
         if v5:
             inner = self.properties
             if self.expires_at is not None:
-                # MQTT 5 §3.3.2.3.3: send the received interval less the time that the message has waited here.
+                # MQTT 5 §3.3.2.3.3: send the received interval minus the time that the message has waited here.
                 left = max(1, round(self.expires_at - now))
                 inner = write_property_list({Property.MESSAGE_EXPIRY: left}) + inner
             properties = write_varint(len(inner)) + inner
@@ -221,7 +221,7 @@ class ClientSession:
     Attributes:
         client_id: unique in the broker.
         username: its user; no other user may take it over.
-        expiry: seconds that it lives on without a connection.
+        expiry: seconds that it survives without a connection.
         expires_at: when it ends, while it has no connection.
         connection: the client's connection, if any.
         subscriptions: full filter text, with ``$share``, to its granted options.

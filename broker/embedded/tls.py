@@ -48,7 +48,7 @@ def server_context(files: TlsFiles) -> ssl.SSLContext:
 def revoked_serials(path: Path) -> frozenset[int]:
     """Return the serial numbers in a file of PEM revocation lists (RFC 5280 §5.1), one list per authority.
 
-    The signature is not checked here: OpenSSL does that at every handshake; the result only tells which clients to
+    The signature is not checked here: OpenSSL does that at every handshake; the result only determines which clients to
     disconnect.
 
     Raises:

@@ -237,7 +237,7 @@ class TlsClient(PlainClient):
             own = connection.receive_buffer()
             buffer = scratch if own is None else own
             try:
-                # With a buffer, `read` returns a count, which its type does not say.
+                # With a buffer, `read` returns a count, which its type does not show.
                 size = cast(int, tls.read(len(buffer), cast(bytearray, buffer)))
             except ssl.SSLWantReadError:
                 break

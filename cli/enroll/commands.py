@@ -108,7 +108,7 @@ def init(identity: Path, keys: Path | None, directory: Path, as_json: bool) -> N
         if path.exists():
             raise ConfigError(f"{path} already exists, and keys are never overwritten. Choose a different --dir.")
     directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-    # Whatever may be wrong with the arguments is found before there is a key, which a second attempt would not replace.
+    # Validate all arguments before a key is created, because a second attempt would not replace it.
     imported = _import(keys, directory / "authority") if keys is not None else []
     own.save(directory / "identity")
     for name, mode in (("ca.pem", 0o644), ("cert.pem", 0o644), ("key.pem", 0o600)):

@@ -11,7 +11,7 @@ from fleetfed.shared.errors import ConfigError
 
 
 def main(arguments: list[str] | None = None) -> int:
-    """Build one model; 0 where it worked, 2 where the message on stderr says why not."""
+    """Build one model. Return 0 on success, or 2 after printing the error to stderr."""
     parser = argparse.ArgumentParser(prog="python -m fleetfed.models.builder", description=__doc__)
     parser.add_argument("source", help="path/to/model.keras, or module:function")
     parser.add_argument("directory", type=Path, help="output directory for NAME.tflite and NAME.card")

@@ -59,22 +59,22 @@ def build(
     frozen: str = "float32",
     tell: Callable[[str], object] = lambda _: None,
 ) -> BuiltModel:
-    """Build a trainable .tflite from a Keras model, with the model's present weights.
+    """Build a trainable .tflite from a Keras model, with the model's current weights.
 
     Args:
-        model: built, of any layers that TensorFlow's operations and the builder's rules for them cover.
+        model: a built model. Its layers must use operations that the builder's rules cover.
         batch: examples in one training step, fixed in the file.
         name: the model's name in cards and topics; the Keras model's own where empty.
         class_names: one per class, or none.
         loss: a Keras loss or its name; what the model was compiled with where None. See `objective` for the rules.
-        task: what the model learns (`Task`), where the loss does not tell.
-        clip: whether plans may limit the length of gradients; costs a little at each step.
+        task: what the model learns (`Task`), if the loss does not determine it.
+        clip: whether plans may clip gradients. It costs a little at each step.
         frozen: how weights that are not trained are stored: float32, float16 or int8.
-        tell: called with a line for people at the start of each part that may take minutes.
+        tell: called with a progress message at the start of each stage that may take minutes.
 
     Raises:
         ConfigError: the model cannot be built (`CannotBuildError` lists all reasons), an argument is out of range,
-            TensorFlow or a TFLite runtime is not installed, or the file does not do what the Keras model does.
+            TensorFlow or a TFLite runtime is not installed, or the file does not match the Keras model.
     """
     version = require_tensorflow()
     from fleetfed.models.builder.convert import convert
@@ -170,14 +170,14 @@ def build_from_source(source: str, *, name: str = "", loss: Any = None, **option
 
     Args:
         source: as in `fleetfed.models.builder.source.load`.
-        name: of the model; its own where empty, or that of the file or function.
+        name: the model's name. If empty, its own name is used, or that of the file or function.
         loss, options: as in `build`.
 
     Raises:
         ConfigError: as `build`, or the source cannot be loaded.
     """
     model = sources.load(source, compiled=loss is None)
-    # What is no model has no name: `build` says so.
+    # An object that is not a model has no name. `build` reports that.
     name = name or (sources.name_of(source, model) if hasattr(model, "name") else "")
     return build(model, name=name, loss=loss, **options)
 

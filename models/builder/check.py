@@ -23,11 +23,11 @@ _BATCH: Final = 2
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Findings:
-    """What there is to know of a model before it is built.
+    """The result of checking a model before it is built.
 
     Attributes:
-        problems: all that keep it from being built; none where it can be.
-        facts: what it learns and how large it is, by name, for people; empty where there are problems.
+        problems: everything that prevents the build, or empty.
+        facts: its task and size, by name, for display. It is empty if there are problems.
     """
 
     problems: tuple[Problem, ...] = ()
@@ -40,7 +40,7 @@ def check(source: str, *, loss: Any = None, task: str = "") -> list[Problem]:
 
 
 def diagnose(source: str, *, loss: Any = None, task: str = "") -> Findings:
-    """Look a model over without converting it.
+    """Check a model without converting it.
 
     Args:
         source: as in `fleetfed.models.builder.source.load`.

@@ -30,14 +30,14 @@ def convert(programs: Programs, *, clip: bool) -> tuple[bytes, tuple[TensorSlot,
     """Convert a traced model.
 
     Args:
-        programs: of the model.
-        clip: whether the training signatures can shorten gradients.
+        programs: the model's traced programs.
+        clip: whether the training signatures can clip gradients.
 
     Returns:
-        The .tflite with sentinels for weights, and where each weight stands in it.
+        The .tflite with sentinels for weights, and the position of each weight in it.
 
     Raises:
-        CannotBuildError: the converter rejected.
+        CannotBuildError: the converter rejected the model.
         ConfigError: a weight was not found exactly once.
     """
     reason = ""
@@ -47,7 +47,7 @@ def convert(programs: Programs, *, clip: bool) -> tuple[bytes, tuple[TensorSlot,
         try:
             return data, locate(data, [piece.name for piece in programs.pieces], sentinels)
         except ConfigError as error:
-            # Four random bytes (a bias of one value) may occur twice by chance: other values settle it.
+            # Four random bytes (a bias of one value) may occur twice by chance, so retry with other values.
             reason = str(error)
     raise ConfigError(reason)
 
@@ -61,7 +61,7 @@ def locate(data: bytes, names: Sequence[str], values: Sequence[NDArray[np.float3
     """Find weights in a file by their values.
 
     Raises:
-        ConfigError: one stands nowhere or more than once.
+        ConfigError: a weight is missing or appears more than once.
     """
     slots = []
     for name, value in zip(names, values, strict=True):
@@ -84,7 +84,7 @@ def _run_converter(programs: Programs, signatures: Signatures) -> bytes:
             converter = tf.lite.TFLiteConverter.from_concrete_functions(functions, signatures.state)
             converter.target_spec.supported_ops = [tf.lite.OpsSet.TFLITE_BUILTINS]
             converter.experimental_enable_resource_variables = True
-            # Nobody reads it, and to add it takes a tenth of the build.
+            # Nothing reads it, and adding it takes a tenth of the build time.
             converter.exclude_conversion_metadata = True
             return bytes(converter.convert())
     # TensorFlow has no public name for what its converter raises.
@@ -93,7 +93,7 @@ def _run_converter(programs: Programs, signatures: Signatures) -> bytes:
 
 
 def _rejections(message: str) -> list[Problem]:
-    """Return the operations that the converter names, or the beginning of what it says."""
+    """Return the operations that the converter names, or the beginning of its message."""
     instead = "replace the layer that uses it"
     if names := named_in(message):
         return [Problem(f"TFLite has no operation {name}", instead) for name in names]

@@ -22,15 +22,15 @@ def fitted(objective: Objective, model: str, output_shape: tuple[int, ...]) -> O
     """Try a loss on random numbers, and fit the objective to it.
 
     Args:
-        objective: that wants classes one-hot; the loss may want their numbers instead.
+        objective: an objective with one-hot classes. The loss may expect class indices instead.
         model: its name.
-        output_shape: of one example's output.
+        output_shape: the shape of one example's output.
 
     Returns:
         An objective whose loss gives a value, or several, for each example.
 
     Raises:
-        CannotBuildError: the loss fails, or gives a batch another value than the mean of its examples'.
+        CannotBuildError: the loss fails, or its value for a batch is not the mean over the examples.
     """
     rng = np.random.default_rng(0)
     output = tf.constant(rng.uniform(0.1, 0.9, (_EXAMPLES, *output_shape)).astype(np.float32))

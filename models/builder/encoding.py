@@ -38,7 +38,7 @@ def plain(value: Any) -> Any:
 
 
 class _Builder(flatbuffers.Builder):  # type: ignore[misc]
-    """Writes equal vectors of numbers, and equal texts, once."""
+    """Writes equal vectors of numbers, and equal strings, once."""
 
     def __init__(self, size: int) -> None:
         super().__init__(size)

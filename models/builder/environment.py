@@ -21,7 +21,7 @@ def require_tensorflow() -> str:
     """Import TensorFlow and return its version.
 
     Raises:
-        ConfigError: it is not installed, or cannot be imported; the message says what to install.
+        ConfigError: it is not installed, or cannot be imported. The message names the package.
     """
     missing = f"building a model needs TensorFlow: {extras.how_to_install('model')}"
     os.environ.setdefault("TF_CPP_MIN_LOG_LEVEL", "3")
@@ -33,7 +33,7 @@ def require_tensorflow() -> str:
             import tensorflow  # noqa: F401
 
             if first:
-                # Their objects live as long as the program: to go through them again takes a tenth of a build.
+                # Their objects live as long as the process, and scanning them again takes a tenth of the build time.
                 gc.freeze()
     except ImportError as error:
         raise ConfigError(f"{missing} ({error})") from error
@@ -61,7 +61,7 @@ def quiet() -> Iterator[None]:
 
 @contextmanager
 def uncollected() -> Iterator[None]:
-    """Keep Python from looking for reference cycles: it would go through whole graphs again and again."""
+    """Disable cyclic garbage collection, which would scan whole graphs repeatedly."""
     if not gc.isenabled():
         yield
         return

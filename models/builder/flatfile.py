@@ -48,7 +48,7 @@ def rework(data: bytes) -> bytes:
 
 
 def kind_of(model: Any, operator: Any) -> int:
-    """Return the builtin that an operator is."""
+    """Return an operator's builtin code."""
     found = model.operatorCodes[operator.opcodeIndex]
     return int(max(found.builtinCode, found.deprecatedBuiltinCode))
 
@@ -61,8 +61,8 @@ def content_of(buffer: Any) -> bytes:
 def _flatten_products(model: Any, graph: Any) -> None:
     """Multiply a stack of matrices by one matrix as a single large one.
 
-    The converter takes out the reshapes that do so. Both runtimes then multiply matrix by matrix, with a few rows each:
-    2 to 4 times slower for an image's.
+    The converter removes the reshapes that do so. Both runtimes then multiply matrix by matrix, with a few rows each: 2
+    to 4 times slower for an image's.
     """
     operators = []
     for operator in graph.operators:
@@ -82,7 +82,7 @@ def _flatten_products(model: Any, graph: Any) -> None:
 
 
 def _sizes(tensor: Any) -> list[int]:
-    """Return a tensor's shape, with -1 for what is free."""
+    """Return a tensor's shape, with -1 for dynamic dimensions."""
     return [int(size) for size in (tensor.shape if tensor.shapeSignature is None else tensor.shapeSignature)]
 
 
@@ -115,7 +115,7 @@ def _reshape(model: Any, graph: Any, source: int, target: int, sizes: list[int])
 
 
 def _code(model: Any, kind: int) -> int:
-    """Return the place of a builtin in the file's list; it is added if no operator has used it."""
+    """Return the index of a builtin in the file's list; it is added if no operator has used it."""
     for place, code in enumerate(model.operatorCodes):
         if max(code.builtinCode, code.deprecatedBuiltinCode) == kind:
             return place
@@ -127,9 +127,9 @@ def _code(model: Any, kind: int) -> int:
 
 
 def _drop_names(model: Any) -> None:
-    """Drop names, and tables that say nothing.
+    """Drop names, and empty tables.
 
-    Signatures name what programs look for; the names of `infer`'s ends stay, for those who know no signatures.
+    Callers find tensors by signature. The names of `infer`'s inputs and outputs stay, for callers without signatures.
     """
     for graph in model.subgraphs:
         graph.name = None
@@ -174,7 +174,7 @@ def _join_buffers(model: Any) -> None:
 
 
 def _join_subgraphs(model: Any) -> None:
-    """Keep one of each. Loops hold loops, which are equal only once what they call is: repeat until nothing changes."""
+    """Deduplicate subgraphs. Nested loops become equal only once their callees are, so repeat until nothing changes."""
     while True:
         first: dict[Any, int] = {}
         places = {index: first.setdefault(plain(graph), index) for index, graph in enumerate(model.subgraphs)}
@@ -185,14 +185,14 @@ def _join_subgraphs(model: Any) -> None:
 
 
 def _put_first(model: Any, name: str) -> None:
-    """Move a signature's subgraph to the front: programs that know no signatures run the first one."""
+    """Move a signature's subgraph to the front, since callers without signatures run the first one."""
     (index,) = (each.subgraphIndex for each in model.signatureDefs if each.signatureKey.decode() == name)
     order = [index, *(other for other in range(len(model.subgraphs)) if other != index)]
     _reorder(model, order, {old: old for old in order})
 
 
 def _reorder(model: Any, kept: list[int], places: dict[int, int]) -> None:
-    """Lay out the subgraphs ``kept`` in that order, and lead all links from each old one to what replaces it."""
+    """Lay out the subgraphs ``kept`` in that order, and redirect all references to their replacements."""
     new = {old: kept.index(place) for old, place in places.items()}
     for graph in model.subgraphs:
         for operator in graph.operators:
@@ -261,11 +261,11 @@ def _meanings(graph: Any, known: dict[Any, int]) -> list[Any]:
     """Return what each tensor of a subgraph holds: an input, a constant, or the result of an operator on others.
 
     Args:
-        graph: of a parsed file.
+        graph: a subgraph of a parsed file.
         known: a number for each that was met so far; new ones are added.
 
     Returns:
-        One per tensor, which also says how many of the same came before it.
+        One per tensor, which also counts how many equal ones came before it.
     """
     found = [known.setdefault(plain(tensor), len(known)) for tensor in graph.tensors]
     for operator in graph.operators:

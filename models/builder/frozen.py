@@ -24,7 +24,7 @@ def store(data: bytes, slots: Sequence[TensorSlot], kind: str) -> tuple[bytes, t
     """Pack the constants of a file.
 
     Args:
-        data: the file, with values for weights that stand nowhere else in it.
+        data: the file, with values for weights that appear nowhere else in it.
         slots: where the weights are.
         kind: float16, or int8 with a scale for each channel.
 
@@ -68,7 +68,7 @@ def _pack(model: Any, tensor: Any, values: NDArray[np.float32], kind: str) -> An
     if kind == "float16":
         tensor.type, small = schema.TensorType.FLOAT16, values.astype(np.float16)
     else:
-        # Kernels have their outputs first, but for depthwise ones, where they are last.
+        # Kernels have their outputs first, except for depthwise ones, where they are last.
         axis = values.ndim - 1 if values.shape[0] == 1 else 0
         others = tuple(other for other in range(values.ndim) if other != axis)
         scale = np.maximum(np.abs(values).max(axis=others, keepdims=True), 1e-30) / np.float32(127)

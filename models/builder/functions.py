@@ -23,7 +23,7 @@ def rebuild(name: str, known: Mapping[str, Definition]) -> tuple[Any, list[Tenso
     """Build the graph of a function.
 
     Args:
-        name: of the function.
+        name: the function's name.
         known: definitions of this function and of all that it calls.
 
     Returns:

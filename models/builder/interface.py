@@ -53,7 +53,7 @@ def read_interface(model: Any) -> Interface:
     """Find out what a model takes.
 
     Raises:
-        CannotBuildError: it is no built Keras model, or an input has no fixed shape or no numbers.
+        CannotBuildError: it is not a built Keras model, or an input has no fixed shape or is not numeric.
     """
     if not isinstance(model, keras.Model):
         what = f"the source is a {type(model).__name__}"

@@ -9,7 +9,7 @@ import keras
 
 
 def layers_of(model: object) -> list[keras.Layer]:
-    """Return a model and the layers within it, at any depth; none for what is no model.
+    """Return a model and the layers within it, at any depth, or nothing for a non-model.
 
     Keras lists a model's own layers only, and a layer may keep others in any attribute.
     """

@@ -33,7 +33,7 @@ class Piece:
         name: as in the table.
         shape: as in the table; (1,) for a single number.
         kind: how it changes.
-        constraint: of Keras, which every step ends with; None for most.
+        constraint: the Keras constraint that is applied after every step, or None.
     """
 
     weight: int
@@ -48,7 +48,7 @@ def lay_out(model: keras.Model, program: Program) -> tuple[Piece, ...]:
     """Find the tensors of the weight table, in the order of ``model.weights``.
 
     Args:
-        model: to be built.
+        model: the model to build.
         program: its training step.
 
     Raises:
@@ -78,7 +78,7 @@ def _statistic(model: keras.Model, variable: keras.Variable) -> TensorKind:
 
 
 def _names(model: keras.Model) -> list[str]:
-    """Paths without the model's own name; a number behind those that occur twice."""
+    """Return paths without the model's own name, with a numeric suffix for duplicates."""
     paths = [variable.path.removeprefix(f"{model.name}/")[:150] for variable in model.weights]
     seen = Counter[str]()
     names = []

@@ -56,7 +56,7 @@ _PASSING = frozenset({"Identity", "Reshape", "Squeeze", "ExpandDims", "Cast"})
 
 
 class Ending(StrEnum):
-    """How a model's output is made."""
+    """The last operation of a model's output."""
 
     SOFTMAX = "softmax"
     SIGMOID = "sigmoid"
@@ -65,7 +65,7 @@ class Ending(StrEnum):
 
 
 def ending_of(output: Tensor) -> Ending:
-    """Say what the last operation before a traced output is."""
+    """Identify the last operation before a traced output."""
     operation = output.op
     while operation.type in _PASSING:
         operation = operation.inputs[0].op
@@ -83,15 +83,15 @@ def choose_objective(
     loss: Any = None,
     task: str = "",
 ) -> Objective:
-    """Decide what a model learns; see the module's text for the rules.
+    """Decide what a model learns; see the module docstring for the rules.
 
     Args:
         model: compiled or not.
-        input_shapes: of one example's inputs.
-        output_shape: of one example's output.
+        input_shapes: the shapes of one example's inputs.
+        output_shape: the shape of one example's output.
         ending: how the output is made.
         loss: a Keras loss, its name, or a function of targets and outputs; the model's own where None.
-        task: a `Task`, where the loss does not tell.
+        task: a `Task`, if the loss does not determine it.
 
     Raises:
         CannotBuildError: the loss or the task is not known, or they do not fit the model's output.
@@ -129,7 +129,7 @@ def _problem(model: keras.Model, what: str, instead: str) -> CannotBuildError:
 
 
 def _check_training(model: keras.Model) -> None:
-    """Reject a model that trains in a way of its own, of which devices would know nothing."""
+    """Reject a model with custom training logic, which devices would not run."""
     for method in ("train_step", "compute_loss"):
         if getattr(type(model), method) is not getattr(keras.Model, method):
             what = f"the model has a custom {method}, which devices cannot run"
@@ -198,7 +198,7 @@ def _task(model: keras.Model, loss: str, asked: str, output_shape: tuple[int, ..
 
 
 def _check_ending(model: keras.Model, loss: str, options: dict[str, Any], ending: Ending, scores: int) -> None:
-    """Reject what Keras trains badly without a word: a loss that takes the output for what it is not, above all."""
+    """Reject setups that Keras silently trains badly, above all a loss that misinterprets the output."""
     if ending is Ending.SOFTMAX and scores == 1:
         raise _problem(
             model,

@@ -36,13 +36,13 @@ class Pass(Protocol):
 
 
 class Node:
-    """What a rule sees of an operation. Inputs are fetched, or made again, when they are asked for.
+    """A rule's view of an operation. Inputs are fetched or recomputed on demand.
 
     Attributes:
         replay: the pass that it belongs to.
-        operation: of the traced graph; its tensors have no values here.
+        operation: the operation in the traced graph. Its tensors have no values here.
         type: TensorFlow's name of the operation.
-        shapes: of the inputs.
+        shapes: the shapes of the inputs.
     """
 
     def __init__(self, replay: Pass, operation: Operation) -> None:

@@ -19,7 +19,7 @@ Not every prime will do: `_remainder` rounds a quotient, which with many of them
 
 
 class UniformNoise:
-    """Uniform numbers in [0, 1), other ones for each step, key and call.
+    """Uniform numbers in [0, 1) that differ for each step, key and call.
 
     A number is ``a * x + b * y`` modulo a prime, with random ``a`` and ``b`` for its row and ``x`` and ``y`` for its
     column: few passes over what may be a large mask, and any two numbers are independent. The first examples of a batch
@@ -30,7 +30,8 @@ class UniformNoise:
         """Begin a pass over the model.
 
         Args:
-            step: number of the training step, a whole float32 scalar below 4096; the same step gives the same numbers.
+            step: number of the training step, an integer-valued float32 scalar below 4096; the same step gives the same
+                numbers.
             key: another such number, for a second source of difference.
         """
         self._step = step
@@ -49,7 +50,7 @@ class UniformNoise:
         return tf.reshape(value * (1 / _PRIME), shape)
 
     def normal(self, shape: Sequence[int]) -> Tensor:
-        """Draw numbers of mean 0 and variance 1 by Box and Muller's rule.
+        """Draw numbers of mean 0 and variance 1 by the Box-Muller transform.
 
         LOG and COS differ between runtimes in the last bit.
         """

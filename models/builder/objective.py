@@ -22,7 +22,7 @@ class Objective:
         loss: Keras's name of the loss.
         classes: 0 where there are none.
         probabilities: whether the output has probabilities.
-        target_shape: of one example's target; None where it is the input.
+        target_shape: the shape of one example's target, or None if the target is the input.
         one_hot: whether the loss wants classes one-hot.
         function: Keras's loss of targets and outputs, one value or more per example.
     """
@@ -46,13 +46,13 @@ class Objective:
         """Return the loss of each example, shape (n,).
 
         Args:
-            output: the model's.
+            output: the model's output.
             feeds: inputs, then the target if there is one.
         """
         return _mean_per_example(self.function(self.target(output, feeds), output))
 
     def scores(self, output: Tensor, feeds: Sequence[Tensor]) -> Tensor:
-        """Return the metric of each example, shape (n,): the part that is right, or the mean absolute error."""
+        """Return the metric of each example, shape (n,): the correct fraction, or the mean absolute error."""
         half = 0.5 if self.probabilities else 0.0
         match self.task:
             case Task.CLASSIFICATION if output.shape[-1] == 1:

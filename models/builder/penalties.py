@@ -23,7 +23,7 @@ def penalties_of(model: keras.Model) -> list[Tensor]:
 def by_example(model: keras.Model) -> Iterator[None]:
     """Let activity regularizers take a mean over examples, not a sum over the batch that is divided by its size.
 
-    Both are the same number, but of a mean the file leaves out what only fills up a short batch.
+    Both give the same number, but with a mean the file can exclude the padding of a short batch.
     """
     layers = [layer for layer in layers_of(model) if layer.activity_regularizer is not None]
     before = [layer.activity_regularizer for layer in layers]

@@ -24,9 +24,9 @@ class _Policy(keras.DTypePolicy):  # type: ignore[misc]  # Keras has no types.
 
 @contextlib.contextmanager
 def computing_in(model: keras.Model, dtype: str) -> Iterator[None]:
-    """Let every layer compute in ``dtype`` with its float32 weights, whatever its own policy says.
+    """Let every layer compute in ``dtype`` with its float32 weights, regardless of its own policy.
 
-    Devices train in float32, also a model that was made with mixed precision; and float64 tells how far off float32 is.
+    Devices train in float32, even for a mixed-precision model. Running in float64 measures the error of float32.
     """
     policy = _Policy("float32", dtype)
     layers = [layer for layer in layers_of(model) if layer.compute_dtype != dtype]

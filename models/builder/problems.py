@@ -15,7 +15,7 @@ class Problem:
     """One thing about a model that cannot be built.
 
     Attributes:
-        what: is the matter, and where.
+        what: the problem and its location.
         instead: what to do about it.
         layer: path of the layer that it is about; empty for the model as a whole.
     """
@@ -42,9 +42,9 @@ class CannotBuildError(ConfigError):
 
 
 def reason_of(error: BaseException) -> str:
-    """Say in one sentence what Keras or the user's own code raised.
+    """Summarize in one sentence the error that Keras or the user's code raised.
 
-    Keras puts its reason between a title and all arguments, or behind the model's whole configuration.
+    Keras puts its reason between a title and all arguments, or after the model's whole configuration.
     """
     text = re.sub(r"\x1b\[\d*m", "", str(error)).rpartition("Exception encountered: ")[2].strip()
     text = re.sub(r"^((Exception encountered when calling|Could not automatically infer) .*\s+)+", "", text)
@@ -57,7 +57,7 @@ class UnsupportedOperationError(ConfigError):
 
     Attributes:
         operation: TensorFlow's name of its type, such as ``TopKV2``.
-        layer: where it stands in the model, such as ``sequential/dense``.
+        layer: its location in the model, such as ``sequential/dense``.
         reason: what exactly is not supported.
         forwards: whether devices cannot even compute it, trained or not.
     """

@@ -56,7 +56,7 @@ class Programs:
         return lay_out(self.interface.model, self.train)
 
     def specs(self, batch: int | None) -> list[Any]:
-        """Of the inputs and the target, if there is one."""
+        """The specs of the inputs and of the target, if there is one."""
         return [*self.interface.feeds(batch), *self.objective.target_specs(batch)]
 
     def takes_whole_numbers(self) -> list[bool]:
@@ -69,7 +69,7 @@ class Programs:
 
     def _trace(self, function: Callable[..., list[Tensor]], batch: int | None, *, live: bool = False) -> Program:
         specs = [*self.specs(batch), *([tf.TensorSpec(())] if live else [])]
-        # Without a trained weight, recurrent layers keep nothing for a way back.
+        # Without a trained weight, recurrent layers keep nothing for the backward pass.
         return Program(function, self._variables, specs, self._trained if batch else ())
 
     def _train(self, *feeds: Tensor) -> list[Tensor]:
@@ -88,7 +88,7 @@ class Programs:
         parts = keras.tree.flatten(output)
         if len(parts) == 1:
             return parts[0]
-        # Such a model is rejected; joined, its outputs let all other problems be found too.
+        # Such a model is rejected. Joining its outputs lets the other problems be found too.
         return tf.concat([tf.reshape(part, [tf.shape(part)[0], -1]) for part in parts], 1)
 
 
@@ -106,7 +106,7 @@ def trace_model(model: Any, *, batch: int, loss: Any = None, task: str = "") -> 
     """Trace a model with its loss.
 
     Args:
-        model: to be built.
+        model: the model to build.
         batch: examples in one training step.
         loss, task: as in `objective.choose_objective`.
 
@@ -120,7 +120,7 @@ def trace_model(model: Any, *, batch: int, loss: Any = None, task: str = "") -> 
         with _gathered(problems):
             objective = _objective(interface, infer, loss, task)
         if problems:
-            # The loss is not known. The rest of the model is looked at with one that fits any output.
+            # The loss is unknown, so the rest of the model is checked with one that fits any output.
             objective = _any_objective()
         if any(operation.type in RANDOM for operation in infer.operations):
             what = "the model draws random numbers during inference"

@@ -87,7 +87,7 @@ Step = Callable[[Sequence[Tensor], Sequence[Tensor]], tuple[Tensor, list[Tensor]
 
 
 def _masked(step: Step) -> Step:
-    """Let a step that the mask leaves out give the last output again and keep the states."""
+    """Make a masked step repeat the last output and keep the states."""
 
     def masked(parts: Sequence[Tensor], states: Sequence[Tensor]) -> tuple[Tensor, list[Tensor]]:
         *parts, mask = parts
@@ -113,9 +113,9 @@ def _zeros(shape: Sequence[int | None], batch: Tensor) -> Tensor:
 
 
 def _steps_per_turn(length: int, states: Sequence[Tensor]) -> int:
-    """Return how many steps a turn has: up to eight, so that few steps are left over.
+    """Return how many steps a loop iteration has: up to eight, so that few steps are left over.
 
-    One where states are images: a turn costs nothing beside its convolutions, and each is dozens of operations.
+    It is one if states are images. An iteration's overhead is negligible next to convolutions of dozens of operations.
     """
     if any(len(state.shape) > 2 for state in states):
         return 1
@@ -132,7 +132,7 @@ def _scan(
     states: Sequence[Tensor],
     all_outputs: bool,
 ) -> tuple[Tensor, list[Tensor]]:
-    """Leave a call in the graph for all whole chunks; steps that are left over are unrolled behind it.
+    """Leave a call in the graph for all whole chunks; steps that are left over are unrolled after it.
 
     Returns:
         Outputs, the steps first (only the last one unless all are asked for), and the states after the last step.
@@ -181,7 +181,7 @@ class Scan:
     Attributes:
         program: a chunk of steps.
         slots: indices of the weights that it reads.
-        steps: in one chunk.
+        steps: number of steps in one chunk.
         turns: number of chunks.
         sequences: number of sequences.
         states: number of states.

@@ -32,7 +32,7 @@ def gradients(
     """Loss and gradients of a training batch.
 
     Args:
-        interface, objective: of the model. Its moving statistics are moved.
+        interface, objective: the model's interface and objective. Its moving statistics are updated.
         feeds: inputs, then targets if there are any.
         w: weight of each example.
         step: number of the step, which decides what dropout drops.

@@ -60,9 +60,9 @@ class Replay:
 
         Args:
             program: what to replay.
-            read: gives the present value of a variable by its index.
+            read: returns the current value of a variable by its index.
             write: assigns a variable (moving statistics) and returns the operation; None leaves them alone.
-            mask: (1, batch) float32, one over the number of real examples for each of them and 0 for what fills up a
+            mask: (1, batch) float32, one over the number of real examples for each of them and 0 for the padding of a
                 short batch; None if all count.
             noise: draws the numbers of dropout; None in a program that needs none.
             split: gives the parts that a variable is kept in, or none.
@@ -83,7 +83,7 @@ class Replay:
 
     @property
     def noise(self) -> UniformNoise:
-        """What draws the numbers of dropout."""
+        """The random number source for dropout."""
         if self._noise is None:
             raise AssertionError("a program with random numbers needs `noise`")
         return self._noise
@@ -128,7 +128,7 @@ class Replay:
             seeds: gradient of each output; None for one that does not count.
             consume: called as ``consume(variable, gradient)`` once per trained variable that the outputs depend on, or
                 as ``consume(variable, gradient, part)`` once for each of its parts, after the last use of its value, so
-                that it may be changed at once. Returns the operation that what follows has to wait for.
+                that it may be changed at once. Returns the operation that later ones must wait for.
 
         Returns:
             The gradient of each input; None where none was asked for (`Program.activate`).
@@ -155,7 +155,7 @@ class Replay:
         return [flows.get(name) for name in program.inputs]
 
     def _in_order(self) -> AbstractContextManager[Any]:
-        """Whatever is emitted now comes after all that was emitted before."""
+        """Order everything that is emitted now after everything emitted before."""
         context: AbstractContextManager[Any] = tf.control_dependencies([] if self._last is None else [self._last])
         return context
 
@@ -219,7 +219,7 @@ class Replay:
             if gradient is None or not self.program.is_active([tensor]):
                 continue
             if isinstance(gradient, list):
-                # A weight in parts: each is done with before the next begins.
+                # For a split weight, each part is finished before the next begins.
                 for part, make in enumerate(gradient):
                     with self._in_order():
                         self._last = consume(self.program.slot(tensor.op), make(), part) or self._last
@@ -235,7 +235,7 @@ class Replay:
         readers: dict[Any, tuple[list[str], set[Operation]]],
         consume: Callable[..., Operation | None],
     ) -> None:
-        """Give away the gradients of the variables that no other operation reads before this one."""
+        """Emit the gradients of the variables that no other operation reads before this one."""
         for slot in dict.fromkeys(self.program.slot(t.op) for t in operation.inputs if t.op.type == READ):
             names, users = readers.get(slot, ([], set()))
             users.discard(operation)
@@ -289,7 +289,7 @@ def _zeros(tensor: Tensor) -> Tensor:
 
 
 def missing_rules(program: Program) -> list[UnsupportedOperationError]:
-    """Find all that keeps a program from being trained, in one go and without a conversion.
+    """Find everything that prevents training a program, in one pass and without a conversion.
 
     Args:
         program: one that was traced for training, with a fixed batch as the first axis of its first input.

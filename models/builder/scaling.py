@@ -66,7 +66,7 @@ def _run(front: Any, values: list[Any]) -> Any:
 
 
 def _judge(at_zero: Any, at_one: Any, *, normalizes: bool) -> Scaling:
-    # Layer normalization makes the same of any constant input, but for rounding.
+    # Layer normalization gives the same output for any constant input, up to rounding.
     changed = np.isfinite(at_zero + at_one) & (np.abs(at_one - at_zero) > (1e-4 if normalizes else 0))
     if not changed.any():
         return Scaling.OTHER

@@ -42,9 +42,9 @@ class Signatures:
     """Variables of one file, and its functions over them.
 
     Args:
-        programs: of the model.
+        programs: the model's traced programs.
         values: first values of the variables, one array per piece.
-        clip: whether the training signatures can shorten gradients.
+        clip: whether the training signatures can clip gradients.
     """
 
     def __init__(self, programs: Programs, values: Sequence[NDArray[np.float32]], *, clip: bool) -> None:
@@ -120,7 +120,7 @@ class Signatures:
     def _train(self, *feeds: Tensor, **numbers: Tensor) -> dict[str, Tensor]:
         *examples, w = feeds
         numbers = {name: tf.reshape(value, []) for name, value in numbers.items()}
-        # 1 for a real example, 0 for what fills up a short batch, by arithmetic that every runtime vectorizes.
+        # 1 for a real example, 0 for padding, by arithmetic that every runtime vectorizes.
         real = tf.nn.relu6(w * 1e30) * (1 / 6)
         mask = tf.reshape(real / tf.maximum(tf.reduce_sum(real), 1.0), [1, -1])
         share = w / tf.maximum(tf.reduce_sum(w), 1e-12)
@@ -143,8 +143,8 @@ class Signatures:
 
     def _update(self, place: int, gradient: Tensor, numbers: dict[str, Tensor]) -> Any:
         """Take the optimizer's step of one tensor; see `fleetfed.shared.model.optimizers` for the rule."""
-        # What the step needs is read when the gradient is there and not before: the interpreter plans its memory by
-        # first and last use, and it would otherwise lie in it from the first operation on.
+        # Read the step's inputs only once the gradient exists. The interpreter plans memory by first and last use, so
+        # they would otherwise occupy it from the first operation on.
         with tf.control_dependencies([gradient]):
             value = self._theta[place].read_value()
             g = tf.reshape(gradient, value.shape) + numbers["mu"] * (value - self._anchor[place].read_value())

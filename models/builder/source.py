@@ -54,7 +54,7 @@ def load(source: str, *, compiled: bool = True) -> Any:
 
 
 def name_of(source: str, model: Any) -> str:
-    """Name the model after its file or function, unless its author gave it a name of its own."""
+    """Name the model after its file or function, unless its author gave it a name."""
     own = str(model.name)
     if _KERAS_DEFAULT.fullmatch(own) is None:
         return own
@@ -95,7 +95,7 @@ def _function_of_file(path: Path, name: str) -> Any:
     try:
         specification.loader.exec_module(module)
         function = getattr(module, name)
-    # The file is the user's own; whatever it raises, the person who named it must hear of it.
+    # The file is the user's own, so any exception must be reported to the user.
     except Exception as error:
         raise ConfigError(f"{path}:{name} cannot be imported: {type(error).__name__}: {error}") from error
     finally:

@@ -37,7 +37,7 @@ def switched(live: Tensor) -> Iterator[None]:
 
 @contextlib.contextmanager
 def steady(model: keras.Model) -> Iterator[None]:
-    """Give moving statistics the momentum that devices reckon with (`optimizers.MOMENTUM`) while a file is built."""
+    """Give moving statistics the momentum that devices assume (`optimizers.MOMENTUM`) while a file is built."""
     layers = [each for each in layers_of(model) if isinstance(each, keras.layers.BatchNormalization)]
     original = [each.momentum for each in layers]
     for layer in layers:

@@ -24,13 +24,13 @@ _VARIANCE: Final = re.compile(r"(^|[./])(running|moving)_var(iance)?$")
 def build_from_tensors(
     tensors: Mapping[str, Any], *, name: str, classes: int = 0, class_names: Sequence[str] = ()
 ) -> tuple[bytes, ModelCard]:
-    """Make a model file of weights that a trainer of one's own will train.
+    """Make a model file of weights that a custom trainer will train.
 
     Args:
         tensors: arrays by name, such as a PyTorch ``state_dict``; those that hold no floating-point numbers (counters)
             are left out, all others become float32.
-        name: of the model.
-        classes: number of classes where the model tells classes apart; 0 where it estimates numbers.
+        name: the model's name.
+        classes: number of classes for classification, or 0 for regression.
         class_names: one per class, or none.
 
     Returns:
@@ -45,7 +45,7 @@ def build_from_tensors(
     arrays = {key: np.asarray(value) for key, value in tensors.items()}
     # What is too large becomes infinity, which is rejected below.
     with np.errstate(over="ignore"):
-        # Scalars become vectors: a weight table has no word for them.
+        # Scalars become vectors, because a weight table cannot represent them.
         weights = {
             key: np.ascontiguousarray(np.atleast_1d(value), dtype=np.float32)
             for key, value in arrays.items()

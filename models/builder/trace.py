@@ -29,14 +29,14 @@ class Program:
     """The operations between inputs, weights and outputs of a function, in order.
 
     Attributes:
-        operations: those that the outputs and the assignments need. Seeds of random numbers fall out here.
+        operations: those that the outputs and the assignments need. Seeds of random numbers are dropped here.
         inputs: names of the inputs, then of what is captured.
         captured: tensors of an outer graph that the function takes without an argument.
         constants: by name, what the function takes from outside of any graph.
         variables: those that it may read or assign.
         outputs: tensors of the traced graph.
         uses: by a tensor's name, the operations that it goes into.
-        data: names of the tensors that depend on more than trained weights: on inputs, say, or random numbers.
+        data: names of the tensors that depend on more than trained weights: for example on inputs or random numbers.
         active: names of the tensors that a gradient flows through.
         trainable: indices of the variables to be trained.
         specs: `tf.TensorSpec` of each input that is not captured.
@@ -106,7 +106,7 @@ class Program:
         self.trainable = trainable
         self.operations = self._needed(graph)
         assigned = {self.slot(op) for op in self.operations if op.type.startswith("Assign")}
-        # A moving statistic is another one on the way back, so its reading is kept like what depends on data.
+        # A moving statistic has changed by the backward pass, so its value is kept like data-dependent ones.
         self.data = {op.outputs[0].name for op in self.operations if op.type == READ and self.slot(op) in assigned}
         self.data.update(self.inputs)
         self.uses: dict[str, list[Operation]] = {}

@@ -96,7 +96,7 @@ class _Verification:
         self._file = bytes(patched)
 
     def _shake(self) -> list[Array]:
-        """Move all weights of the table a little: zeros and ones would hide a missing term."""
+        """Perturb all weights of the table slightly, because zeros and ones would hide a missing term."""
         rng = np.random.default_rng(0xF1EE7)
         values: list[Array] = self._model.get_weights()
         for index in {piece.weight for piece in self._programs.pieces}:
@@ -133,7 +133,7 @@ class _Verification:
             self._check("the metric", found.score_sum, scores.sum())
 
     def _compare_gradients(self, built: Model, count: int) -> None:
-        """Compare loss, gradients and moving statistics for a batch with so many real examples."""
+        """Compare loss, gradients and moving statistics for a batch with this many real examples."""
         what, errors, limit = "", np.inf, TOLERANCE
         for draw in range(_DRAWS):
             feeds = self._examples(draw)
@@ -173,7 +173,7 @@ class _Verification:
         """Return what `_reference` returns, computed in float64; None where a layer cannot."""
         try:
             return self._reference(feeds, w, count, precise=True)
-        # Layers of the user's own may insist on float32, each in its own way.
+        # Custom layers may insist on float32, each in its own way.
         except Exception:  # noqa: BLE001
             return None
 
@@ -185,7 +185,7 @@ class _Verification:
         x, y = self._stack(feeds)
         real = np.flatnonzero(w)
         if len(real) < self._card.batch:
-            # Only the first examples are real: what fills up the batch is a copy then, not rubbish.
+            # Only the first examples are real. Here the padding is a copy of them, not garbage.
             x, y = x[real], y[real]
         built.set_weights(self._flat)
         built.train_epoch(x, y, optimizer=Sgd(lr=0.0), order=np.arange(len(x)))

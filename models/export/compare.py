@@ -20,11 +20,11 @@ _MOST_EXAMPLES: Final = 2000
 
 
 class Comparison:
-    """Measures one file after the other on the same examples.
+    """Evaluates several files on the same examples.
 
     Args:
-        path: usual examples, in any form that devices read.
-        card: of the trained model.
+        path: typical examples, in any form that devices read.
+        card: the trained model's card.
 
     Attributes:
         x: the examples that are used, as `Dataset.batch` gives them.

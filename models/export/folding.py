@@ -19,7 +19,7 @@ def fold(graph: Graph, *, unpack: bool) -> bool:
 
     Args:
         graph: without variables, and with the shapes of one example; changed in place.
-        unpack: whether constants that are stored small, as a frozen base may be, become float32.
+        unpack: whether constants that are stored packed, as a frozen base may be, become float32.
 
     Returns:
         Whether the number of examples is still free; else it is 1.
@@ -44,7 +44,7 @@ def variables_of(model: Any) -> dict[bytes, NDArray[Any]]:
 
 
 def open_loops(graph: Graph) -> None:
-    """Take out of every loop's state what stays the same constant in all turns, such as weights."""
+    """Hoist constants that are the same in all iterations, such as weights, out of every loop's state."""
     for loop in graph.operators(Operator.WHILE):
         options = loop.builtinOptions
         body, condition = (Graph(graph.model, i) for i in (options.bodySubgraphIndex, options.condSubgraphIndex))
@@ -86,7 +86,7 @@ def read_variables(graph: Graph, variables: dict[bytes, NDArray[Any]]) -> None:
 def settle_shapes(model: Any) -> None:
     """Write the shape that every tensor has for one example; the converter leaves those out that depend on an input.
 
-    Microcontrollers plan their memory by what the file says.
+    Microcontrollers plan their memory from the shapes in the file.
     """
     interpreter = interpreter_of(encode(model))
     interpreter.allocate_tensors()
@@ -94,7 +94,7 @@ def settle_shapes(model: Any) -> None:
         interpreter.set_tensor(detail["index"], np.zeros(detail["shape"], detail["dtype"]))
     interpreter.invoke()
     for index, body in enumerate(model.subgraphs):
-        # Behind the file's own tensors come those that the kernels work with.
+        # The kernels' temporary tensors follow the file's own.
         for tensor, detail in zip(body.tensors, interpreter.get_tensor_details(index), strict=False):
             if model.buffers[tensor.buffer].data is None and detail["shape"].size:
                 tensor.shape = detail["shape"].astype(np.int32)
@@ -142,7 +142,7 @@ def _compute(graph: Graph, *, unpack: bool) -> None:
 
 
 def _run(graph: Graph, operators: list[Any], outputs: list[int]) -> list[NDArray[Any]]:
-    """Let the runtime itself compute operators that need no input: so none has to be known here."""
+    """Let the runtime compute the operators that need no input, so that none has to be implemented here."""
     model, body = copy.copy(graph.model), copy.copy(graph.body)
     body.operators, body.inputs, body.outputs = operators, [], outputs
     model.subgraphs, model.signatureDefs, model.metadata = [body], None, None

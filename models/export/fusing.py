@@ -19,7 +19,7 @@ _PRODUCTS: Final = {Operator.CONV_2D: 0, Operator.DEPTHWISE_CONV_2D: 3, Operator
 
 
 def fuse(graph: Graph) -> None:
-    """Make dense layers of products with constant matrices, and let each product do what follows it."""
+    """Convert products with constant matrices to dense layers, and fuse the following operators into them."""
     turned: dict[int, int] = {}
     for each in graph.operators(Operator.BATCH_MATMUL):
         _make_dense(graph, each, turned)
@@ -46,7 +46,7 @@ def _make_dense(graph: Graph, operator: Any, turned: dict[int, int]) -> None:
 
 
 def _make_convolution(graph: Graph, dense: Any) -> None:
-    """Make the 1x1 convolution again that the builder writes as a product between two reshapes."""
+    """Restore the 1x1 convolution that the builder writes as a product between two reshapes."""
     before = next((each for each in graph.operators(Operator.RESHAPE) if dense.inputs[0] in each.outputs), None)
     after = graph.reader(int(dense.outputs[0]))
     kernel = graph.constant(int(dense.inputs[1]))
@@ -71,7 +71,7 @@ def _make_convolution(graph: Graph, dense: Any) -> None:
 
 
 def _take_next(graph: Graph, product: Any) -> bool:
-    """Take over the next operator's work, if it is of a kind that a product can do; return whether it was."""
+    """Fuse the next operator into a product if its kind allows that. Return whether it was fused."""
     output = int(product.outputs[0])
     following = graph.reader(output)
     if following is None or product.builtinOptions.fusedActivationFunction != _NONE:

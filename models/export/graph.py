@@ -41,7 +41,7 @@ class Graph:
         self.body = model.subgraphs[index]
 
     def kind(self, operator: Any) -> int:
-        """Return the builtin that an operator is, one of `Operator`."""
+        """Return an operator's builtin code, one of `Operator`."""
         found = self.model.operatorCodes[operator.opcodeIndex]
         return int(max(found.builtinCode, found.deprecatedBuiltinCode))
 
@@ -87,7 +87,7 @@ class Graph:
         return reads + int(np.count_nonzero(np.asarray(self.body.outputs) == tensor))
 
     def remove(self, operators: Sequence[Any]) -> None:
-        """Take operators out."""
+        """Remove operators."""
         gone = {id(each) for each in operators}
         self.body.operators = [each for each in self.body.operators if id(each) not in gone]
 
@@ -115,7 +115,7 @@ def parse(data: bytes) -> Any:
 
 
 def write(model: Any) -> bytes:
-    """Encode a file, without whatever nothing refers to; the model is used up."""
+    """Encode a file without its unreferenced parts. The model is consumed."""
     _drop_unused(model)
     model.buffers = [_AlignedBuffer(buffer.data) for buffer in model.buffers]
     return encode(model)
@@ -129,7 +129,7 @@ def encode(model: Any) -> bytes:
 
 
 def interpreter_of(data: bytes) -> Any:
-    """Load a file into the runtime's own kernels, which keep every tensor where it can be looked at."""
+    """Load a file into the runtime's own kernels, which keep every tensor where it can be inspected."""
     from ai_edge_litert.interpreter import Interpreter, OpResolverType
 
     kind = OpResolverType.BUILTIN_WITHOUT_DEFAULT_DELEGATES
@@ -137,7 +137,7 @@ def interpreter_of(data: bytes) -> Any:
 
 
 def constants(data: bytes) -> tuple[TensorSlot, ...]:
-    """Find the float32 constants of a file, in the order in which they stand there."""
+    """Find the float32 constants of a file, in the order of their offsets."""
     root, start = schema.Model.GetRootAsModel(data, 0), _address(np.frombuffer(data, np.uint8))
     found: dict[int, tuple[int, ...]] = {}
     for graph in (root.Subgraphs(index) for index in range(root.SubgraphsLength())):
@@ -198,7 +198,7 @@ def _drop_unused(model: Any) -> None:
             if content is not None and len(content) > _LARGE and np.ptp(content):
                 tensor.buffer = first.setdefault(np.asarray(content).tobytes(), tensor.buffer)
             tensor.buffer = buffers.setdefault(tensor.buffer, len(buffers))
-    # What the converter noted of its own file, such as the oldest runtime, is not true of another one.
+    # The converter's metadata, such as the minimum runtime version, does not apply to a rewritten file.
     model.metadata = model.metadataBuffer = None
     model.operatorCodes = [model.operatorCodes[old] for old in codes]
     model.buffers = [model.buffers[old] for old in buffers]

@@ -24,7 +24,7 @@ def make_inference_file(data: bytes, *, unpack: bool = False) -> bytes:
 
     Args:
         data: a .tflite that infers and trains.
-        unpack: whether constants that are stored small, as a frozen base may be, become float32.
+        unpack: whether constants that are stored packed, as a frozen base may be, become float32.
 
     Returns:
         A .tflite with one signature, ``infer``. It takes any number of examples unless the model has recurrent
@@ -61,7 +61,7 @@ def inference_card(data: bytes, card: ModelCard) -> ModelCard:
 
     Args:
         data: that file.
-        card: of the file that it was made from.
+        card: the card of the file that it was made from.
     """
     return replace(card, kinds=(), clips=False, signatures=INFERENCE, **file_fields(data, constants(data)))
 
@@ -69,7 +69,7 @@ def inference_card(data: bytes, card: ModelCard) -> ModelCard:
 def _keep(model: Any, signature: Any) -> None:
     """Drop all signatures but one, whose subgraph becomes the first, and all subgraphs that it does not run.
 
-    Each loop and branch gets subgraphs of its own: loops with different weights may share one in the trained file.
+    Each loop and branch gets its own subgraphs: loops with different weights may share one in the trained file.
     """
     kept = [copy.deepcopy(model.subgraphs[signature.subgraphIndex])]
     for graph in kept:

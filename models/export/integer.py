@@ -18,15 +18,15 @@ MOST_EXAMPLES: Final = 500
 
 
 def make_integer_file(data: bytes, examples: Array) -> bytes:
-    """Turn a model file into one that computes with integers alone, from its inputs to its outputs.
+    """Turn a model file into one that computes with integers only, from its inputs to its outputs.
 
     Args:
         data: a .tflite that infers and trains.
-        examples: of the kind that the model will meet, as `Dataset.batch` gives them; the ranges of all values follow
-            from the first `MOST_EXAMPLES`.
+        examples: representative examples, as `Dataset.batch` returns them. The ranges of all values follow from the
+            first `MOST_EXAMPLES`.
 
     Raises:
-        ConfigError: TensorFlow is not installed, or the model holds what has no integer form.
+        ConfigError: TensorFlow is not installed, or the model has an operation without an integer form.
     """
     extras.require("model", "tensorflow", purpose="exporting an int8 model")
     plain = make_inference_file(data, unpack=True)

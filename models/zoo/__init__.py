@@ -46,7 +46,7 @@ def load(name: str, seed: int = 0) -> ZooModel:
 
     Args:
         name: one of `NAMES`.
-        seed: of the first weights, not negative; equal seeds give equal files on every machine.
+        seed: the seed of the initial weights, not negative. Equal seeds give equal files on every machine.
 
     Raises:
         ConfigError: there is no such model.
@@ -61,12 +61,12 @@ def load(name: str, seed: int = 0) -> ZooModel:
 
 
 def initial_weights(card: ModelCard, seed: int) -> NDArray[np.float32]:
-    """Return first weights by Keras's default rules: biases are 0, kernels Glorot uniform.
+    """Return initial weights by Keras's default rules: biases are 0, kernels Glorot uniform.
 
     The values come from the raw output of PCG64, which NumPy keeps stable, and not from `Generator`, which it does not.
 
     Args:
-        card: of the model.
+        card: the model's card.
         seed: not negative.
 
     Returns:

@@ -1,4 +1,4 @@
-"""The directory ``authority/``: public files from the offline authority and the owners.
+"""The enrollment service's ``authority/`` directory: public files from the offline authority and the owners.
 
 `fleetfed-enroll import` copies it from the key directory.
 """
@@ -37,7 +37,7 @@ def import_authority(keyring: Keyring, directory: Path) -> list[Path]:
     """Copy the public files of the key directory for the service; return their paths.
 
     Raises:
-        ConfigError: the register has no coordinator or gateway yet.
+        ConfigError: the registry has no coordinator or gateway yet.
     """
     tls = keyring.directory / "tls"
     found = {

@@ -85,7 +85,7 @@ class EnrollConfig:
 
 
 def load(directory: Path) -> EnrollConfig:
-    """Read ``enroll.toml`` in the service's directory; relative paths begin there.
+    """Read ``enroll.toml`` in the service's directory; relative paths are resolved from it.
 
     Raises:
         ConfigError: there is none, or a setting is invalid; the message has the file, the key and the remedy.

@@ -1,7 +1,7 @@
-"""Decide which devices get a certificate in exchange for a token. No sockets; the caller supplies the time.
+"""Issue certificates to devices in exchange for one-time tokens. No sockets; the caller supplies the time.
 
-A request is signed by the key that it is for, and verified before it is parsed. Whatever is done is in the audit log;
-rejections are only counted, because anybody can cause them.
+A request is signed by the key that it is for, and verified before it is parsed. Every action is in the audit log.
+Rejections are only counted, because anybody can cause them.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ _RENEWABLE: Final = 4
 
 @dataclass(frozen=True, slots=True)
 class NewToken:
-    """A new token: the secret text for the device, and its entry in the register."""
+    """A new token: the secret text for the device, and its entry in the registry."""
 
     text: str
     token: Token
@@ -78,7 +78,7 @@ class Enroller:
 
     Raises:
         ConfigError: a file is missing or invalid.
-        StorageError: the register is corrupt.
+        StorageError: the registry is corrupt.
     """
 
     def __init__(self, settings: EnrollConfig) -> None:
@@ -105,7 +105,7 @@ class Enroller:
         self._store = EnrollmentStore(register)
 
     def close(self) -> None:
-        """Close the register."""
+        """Close the registry."""
         with self._lock:
             self._store.close()
 
@@ -119,7 +119,7 @@ class Enroller:
         Args:
             owner: person or organization responsible for the device.
             site: site that the device belongs to.
-            lifetime: milliseconds until the token is void.
+            lifetime: milliseconds until the token expires.
             now: unix milliseconds.
             device: id of the device; if empty, the id is derived from the device's key.
             spent: participations that the device's ledger begins with; None for all of them if the hardware is known.
@@ -185,7 +185,7 @@ class Enroller:
 
         Raises:
             RemoteProtocolError: the request is rejected and counted; nothing has changed.
-            StorageError: the register cannot be written.
+            StorageError: the registry cannot be written.
         """
         try:
             request = REQUEST.open(data)
@@ -288,7 +288,7 @@ class Enroller:
     ) -> bytes:
         """Issue a certificate, log it and return the answer; needs an open transaction."""
         days = self.settings.days
-        # Serials of an earlier identity of this service lie below those of the present one.
+        # Serials of an earlier identity of this service lie below those of the current one.
         base = self.identity.certificate.serial * SERIALS
         logged = self._logged_serial if base < self._logged_serial < base + SERIALS - 1 else 0
         certificate = Certificate(
@@ -363,7 +363,7 @@ class Enroller:
         with self._writing():
             chosen = {}
             for name in names:
-                # A longer number is no serial, and more than SQLite's integers hold.
+                # A longer number is not a serial, and would overflow SQLite's integers.
                 id_ = self._store.device_of(int(name)) if name.isdecimal() and len(name) < 19 else name
                 device = self._store.device(id=id_) if id_ is not None else None
                 if device is None:
@@ -455,7 +455,7 @@ class Enroller:
             self._store.forget_answers(now)
 
     def check_audit_log(self, *, now: int) -> None:
-        """Note in the audit log if it was cut since the last call; other processes append to it too."""
+        """Note in the audit log if it was truncated since the last call; other processes append to it too."""
         with self._writing():
             self._audit.append(now=now)
 
@@ -468,7 +468,7 @@ class Enroller:
             yield
 
     def _deed(self, what: str, **about: str) -> AuditEntry:
-        """Return an entry for the audit log about whoever runs this program, or called `sudo` to do so."""
+        """Return an entry for the audit log about whoever runs this command, or called `sudo` to do so."""
         try:
             who = os.environ.get("SUDO_USER") or getpass.getuser()
         except (KeyError, OSError):
@@ -477,7 +477,7 @@ class Enroller:
 
 
 def _last_logged_serial(log: Path) -> int:
-    """Return the last serial number in the audit log, 0 for none: a restored register does not know the latest ones."""
+    """Return the last serial number in the audit log, 0 for none: a restored registry does not know the latest ones."""
     text = log.read_bytes() if log.exists() else b""
     found = re.match(rb"\d+", text.rpartition(b'"serial":')[2])
     return int(found[0]) if found else 0

@@ -30,8 +30,8 @@ class Listener:
 
     Args:
         host, port: the address; port 0 chooses a free one.
-        context: for TLS.
-        limits: on the number and the duration of connections.
+        context: the TLS context.
+        limits: the limits on the number and the duration of connections.
 
     Attributes:
         port: the port that it listens on.

@@ -1,4 +1,4 @@
-"""The running enrollment service: HTTPS in front of an `Enroller`, and daily maintenance.
+"""The enrollment service's runtime: an HTTPS API in front of an `Enroller`, and daily maintenance.
 
 ::
 
@@ -158,11 +158,11 @@ class EnrollService(Service):
             await self._server.shutdown(self._settings.limits.seconds)
 
     def not_ready_reason(self) -> str:
-        """Return an empty text: a service that listens can work."""
+        """Return an empty string, because a service that listens is ready."""
         return ""
 
     def status(self) -> dict[str, object]:
-        """Return what ``status.json`` says of this service."""
+        """Return this service's part of ``status.json``."""
         return {"enrollments": self.enroller.issued, "rejected": self._rejected()}
 
     def collect(self) -> Samples:
@@ -230,7 +230,7 @@ def server_context(settings: EnrollConfig) -> ssl.SSLContext:
 
 
 def _is_our_fault(record: logging.LogRecord) -> bool:
-    """Keep the tracebacks of malformed and broken requests out of the log, which strangers could fill."""
+    """Keep the tracebacks of malformed and broken requests out of the log, which anyone could fill."""
     return not (record.exc_info and isinstance(record.exc_info[1], HttpProcessingError | ConnectionError))
 
 

@@ -1,7 +1,7 @@
 """The device registry in SQLite: tokens, devices, certificates and responses, updated in one transaction.
 
 One transaction spends a token and stores certificate and answer: after a crash either none of it exists, or the same
-request gets the stored answer. Several processes may use one register; each write sees all earlier ones.
+request gets the stored answer. Several processes may use one registry; each write sees all earlier ones.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ _TABLES: Final = {Token: "token", Device: "device", IssuedCertificate: "certific
 
 
 def register_error(error: Exception, path: Path) -> StorageError:
-    """Return the error for a register that cannot be used; with the remedy, if its content is at fault."""
+    """Return the error for a registry that cannot be used; with the remedy, if its content is at fault."""
     found = error if isinstance(error, CorruptStateError) else database_error(error, path)
     if isinstance(found, CorruptStateError):
         return StorageError(
@@ -113,7 +113,7 @@ def register_error(error: Exception, path: Path) -> StorageError:
 
 
 class EnrollmentStore:
-    """An open register; use it from one thread at a time.
+    """An open registry; use it from one thread at a time.
 
     Args:
         path: database file; created if it is missing.

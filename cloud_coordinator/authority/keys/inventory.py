@@ -16,7 +16,7 @@ def inventory_of(keyring: Keyring, *, sites: Collection[str] | None = None, list
     """Return the inventory of a broker. Revoked members and those of other brokers are its denied ids.
 
     Args:
-        keyring: register of issued identities.
+        keyring: registry of issued identities.
         sites: sites on this broker; None for all.
         list_devices: whether to list the devices; otherwise any certified device may publish.
 

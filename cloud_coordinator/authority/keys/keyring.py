@@ -13,7 +13,7 @@
       tls/              the TLS authorities, see `fleetfed.cloud_coordinator.authority.keys.pki`
       identities/ID/    one directory per member, as `fleetfed.shared.trust.identity` reads it
 
-The register is written before an identity directory: a directory without an entry could never be revoked, an entry
+The registry is written before an identity directory: a directory without an entry could never be revoked, an entry
 without a directory is harmless.
 """
 
@@ -107,10 +107,10 @@ class NewMember:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class IssuedIdentity:
-    """An issued identity, as the register stores it.
+    """An issued identity, as the registry stores it.
 
     Attributes:
-        serial: of the fleet certificate; a broker or a bridge, which has none, only has the number here.
+        serial: the serial of the fleet certificate. A broker or a bridge has none, so its number exists only here.
         not_before, not_after: unix milliseconds.
         revoked: unix milliseconds; 0 for not revoked.
 
@@ -231,7 +231,7 @@ class Keyring:
         """Return all identities ever issued, in the order of their serial numbers.
 
         Raises:
-            StorageError: the register is corrupt.
+            StorageError: the registry is corrupt.
         """
         path = self.directory / "members.json"
         try:
@@ -260,7 +260,7 @@ class Keyring:
 
         Raises:
             ConfigError: an id or site is taken, a directory exists already, or a request is invalid.
-            StorageError: the register is corrupt.
+            StorageError: the registry is corrupt.
         """
         with self._locked():
             members = self.members
@@ -299,7 +299,7 @@ class Keyring:
         """Return the authorities for trust metadata: this one, and for devices the enrollment services.
 
         Raises:
-            StorageError: the register, or a certificate of a service, is corrupt.
+            StorageError: the registry, or a certificate of a service, is corrupt.
         """
         enrollers = (enrollment.enrollment_authority(each.public_key) for each in self.online(MemberRole.ENROLLER))
         return (Authority(self._authority.public, frozenset(Role)), *enrollers)
@@ -308,7 +308,7 @@ class Keyring:
         """Return the valid certificates of the coordinators or of the enrollment services.
 
         Raises:
-            StorageError: the register, or one of them, is corrupt.
+            StorageError: the registry, or one of them, is corrupt.
         """
         return self._online(role, self.members)
 
@@ -320,7 +320,7 @@ class Keyring:
                 try:
                     found.append(certificates.verify(path.read_bytes(), self._authority.public))
                 except FileNotFoundError:
-                    # A crash between register and directory left this entry; its key was never written.
+                    # A crash between registry and directory left this entry; its key was never written.
                     continue
                 except (OSError, RemoteProtocolError) as error:
                     raise StorageError(f"{path}: {error}; restore it from a backup") from error
@@ -329,7 +329,7 @@ class Keyring:
     def revoke(
         self, names: Sequence[str], *, now: int, active: Revocations | None = None
     ) -> tuple[IssuedIdentity, ...]:
-        """Revoke certificates in the register, the signed list (`revocations`) and the TLS revocation lists.
+        """Revoke certificates in the registry, the signed list (`revocations`) and the TLS revocation lists.
 
         Args:
             names: ids, for all certificates of a member, or serial numbers; empty to only take over the entries of
@@ -339,11 +339,11 @@ class Keyring:
 
         Raises:
             ConfigError: a name is unknown, or all of its certificates are revoked already.
-            StorageError: the register is corrupt.
+            StorageError: the registry is corrupt.
         """
         with self._locked():
             members = self.members
-            # A crash between register and lists may have left the lists outdated.
+            # A crash between registry and lists may have left the lists outdated.
             self._revocation_lists(members, now=now, active=active)
             chosen: set[int] = set()
             for name in names:
@@ -379,7 +379,7 @@ class Keyring:
             ) from error
 
     def _revocation_lists(self, members: Sequence[IssuedIdentity], *, now: int, active: Revocations | None) -> None:
-        """Bring both lists in line with the register; a new list is signed only if its content changes."""
+        """Bring both lists in line with the registry; a new list is signed only if its content changes."""
         void = [member for member in members if member.revoked]
         authorities = Pki.open(self.directory / "tls")
         for member in void:
@@ -390,12 +390,12 @@ class Keyring:
             authorities.write_crl(now=now)
         known = [each for each in (self._listed(), active) if each is not None]
         # An expired certificate needs no entry, and a broker has no fleet certificate to revoke. Other entries of the
-        # list are kept: a device of an enrollment service, or a member that this register has lost.
+        # list are kept: a device of an enrollment service, or a member that this registry has lost.
         own = {m.serial for m in void if m.role.certified is not None and m.not_after > now}
         expired = {m.serial for m in members if m.not_after <= now}
         listed = {serial for each in known for serial in each.serials} - expired
         serials = tuple(sorted(own | listed))
-        # Enrollment services certify devices alone. A serial number that this register has lost may be a gateway's.
+        # Enrollment services certify devices alone. A serial number that this registry has lost may be a gateway's.
         devices = {m.serial for m in members if m.role is MemberRole.DEVICE}
         needed = tuple(serial for serial in serials if serial < SERIALS and serial not in devices)
         latest = max(known, key=lambda each: each.version, default=Revocations(version=1))

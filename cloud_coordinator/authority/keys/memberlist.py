@@ -21,8 +21,8 @@ def read_members(path: Path, defaults: dict[str, Any]) -> list[NewMember]:
         defaults: values for missing columns and empty cells.
 
     Raises:
-        ConfigError: it cannot be read, or a line is a duplicate or invalid; the message has the line and what to
-            do. A list is taken as a whole or not at all.
+        ConfigError: it cannot be read, or a line is a duplicate or invalid; the message has the line and what to do. A
+            list is accepted in full or not at all.
     """
     try:
         with path.open("rb") as file, open_text(file) as text:

@@ -275,7 +275,7 @@ def _read_ledger(path: Path) -> dict[int, LedgerEntry]:
     ledger: dict[int, LedgerEntry] = {}
     lines = path.read_bytes().split(b"\n") if path.exists() else [b""]
     if lines[-1]:
-        # A crash tore this line before its certificate was written anywhere; the next line must not continue it.
+        # A crash truncated this line before its certificate was written anywhere; the next line must not continue it.
         os.truncate(path, path.stat().st_size - len(lines[-1]))
     for number, line in enumerate(lines[:-1], start=1):
         try:

@@ -28,7 +28,7 @@ def first_policy(
 
     Args:
         model: the .tflite whose architecture is pinned; with None, each member keeps the first one that it gets.
-        minimum_cohort: fewest devices in a masked sum.
+        minimum_cohort: minimum number of devices in a masked sum.
         allow_plain: whether rounds without secure aggregation are allowed.
 
     Raises:

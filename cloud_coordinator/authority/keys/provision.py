@@ -30,7 +30,7 @@ def owners_of(keyring: Keyring) -> Owners | None:
 
 
 def online_of(keyring: Keyring) -> OnlineServices:
-    """Return the online services that the register lists."""
+    """Return the online services that the registry lists."""
     coordinators = {each.id: each.public_key for each in keyring.online(MemberRole.COORDINATOR)}
     enrollers = {each.id: each.public_key for each in keyring.online(MemberRole.ENROLLER)}
     offline, *services = keyring.authorities()

@@ -57,8 +57,8 @@ class TlsAuthority:
             name: name of the authority within the fleet.
             now: current time.
             days: validity.
-            devices: the authority can only issue certificates for the fleet's devices, and its own certificate says so
-                (extended key usage, name constraint).
+            devices: the authority can only issue certificates for the fleet's devices, and its own certificate states
+                that (extended key usage, name constraint).
         """
         private = new_key()
         at, subject = _datetime(now), _name(fleet, "authority", f"{fleet} {name} CA")
@@ -83,7 +83,7 @@ class TlsAuthority:
 
         Raises:
             ConfigError: a file is missing.
-            StorageError: a file is corrupt, or they do not belong together.
+            StorageError: a file is corrupt, or they do not match.
         """
         try:
             private = serialization.load_pem_private_key(key.read_bytes(), password=None)
@@ -159,7 +159,8 @@ def read_request(der: bytes) -> tuple[ClientKey, bytes]:
     """Return the public key of a PKCS#10 request, and its DER (SubjectPublicKeyInfo); names are ignored.
 
     Raises:
-        RemoteProtocolError: `MALFORMED`: it is none, or for another kind of key; `BAD_SIGNATURE`: not its own key's.
+        RemoteProtocolError: `MALFORMED`: not a request, or for another key type; `BAD_SIGNATURE`: not signed by its own
+            key.
     """
     try:
         request = x509.load_der_x509_csr(der)

@@ -46,7 +46,7 @@ def list_status(owners: Owners, keyring: Keyring, live: dict[str, Any] | None, *
 
     Args:
         owners: owners' part of the trust metadata.
-        keyring: the register of members.
+        keyring: the registry of members.
         live: status from the coordinator; None if it was not asked.
         now: unix milliseconds.
 

@@ -22,7 +22,7 @@ def unbroadcast(flow: Tensor, shape: Sequence[int]) -> Tensor:
 
 
 def multiply(a: Tensor, b: Tensor) -> Tensor:
-    """Return a product of at most four axes: with more, and broadcasting, tflite-runtime 2.14 ends the process.
+    """Return a product of at most four axes: with more, and broadcasting, tflite-runtime 2.14 crashes.
 
     Neighboring axes that are repeated in the same way are merged for it.
     """
@@ -61,7 +61,7 @@ def subtract(a: Tensor, b: Tensor) -> Tensor:
 
 
 def positive(x: Tensor) -> Tensor:
-    """1 where x is above 0, else 0. Comparisons and casts go value by value; this is vector work everywhere."""
+    """Return 1 where x is above 0, else 0. Unlike comparisons and casts, this is vectorized on every runtime."""
     return tf.nn.relu6(x * 1e30) * (1 / 6)
 
 
@@ -85,7 +85,7 @@ def spread(flow: Tensor, kept: Sequence[int], shape: Sequence[int]) -> Tensor:
 def reduce(operation: Callable[..., Tensor], x: Tensor, axes: Sequence[int], *, keepdims: bool = True) -> Tensor:
     """Sum over axes, or take their mean.
 
-    Of more than four axes, neighbors are reduced together, the first ones first: what lies behind them is vector work.
+    With more than four axes, neighbors are reduced together, leading axes first, so that the rest is vectorized.
     """
     shape = [-1 if size is None else size for size in x.shape]
     if len(shape) <= 4 or (0 in axes and shape[0] == -1):

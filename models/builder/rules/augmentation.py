@@ -37,7 +37,7 @@ _INSIDE: dict[str, Callable[[Tensor, int], Tensor]] = {
 
 @forward("ImageProjectiveTransformV3")
 def project(node: Node) -> Tensor:
-    """Turn, shift or zoom images: look up where each pixel comes from, and mix the four pixels around that place."""
+    """Rotate, shift or zoom images: look up where each pixel comes from, and mix the four pixels around that place."""
     batch, *size, channels = node.shapes[0]
     pixels = np.mgrid[tuple(slice(int(length)) for length in node.constant(2))].astype(np.float32)
     down, right = pixels.reshape(2, 1, -1)
@@ -59,7 +59,7 @@ def project(node: Node) -> Tensor:
         for place, corner, step, length in zip(places, corners, (row, column), size, strict=True):
             neighbor = corner + float(step)
             inside = tf.clip_by_value(neighbor, 0.0, length - 1.0)
-            # Pixels beside the image count as the fill, which was subtracted.
+            # Pixels outside the image count as the fill, which was subtracted.
             share *= 1.0 - tf.minimum(tf.abs(neighbor - inside), 1.0)
             share *= 1.0 if nearest else 1.0 - tf.abs(place - neighbor)
             index = index * length + inside

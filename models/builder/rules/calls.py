@@ -31,7 +31,7 @@ def call_gradient(node: Node, *flows: Tensor | None) -> list[Gradient]:
 
 @forward("If", "StatelessIf")
 def if_(node: Node) -> list[Tensor]:
-    """Compute both branches, then choose: a branch of its own would be another subgraph, and keep nothing for later."""
+    """Compute both branches, then select. A real branch would be another subgraph, and keep nothing for later."""
     _, *inputs = node.inputs
     return _choose(node, *(run(node, program, inputs) for program in _branches(node)))
 
@@ -44,7 +44,7 @@ def if_gradient(node: Node, *flows: Tensor | None) -> list[Gradient]:
 
 @forward("While", "StatelessWhile")
 def while_(node: Node) -> list[Tensor]:
-    """Run a loop of the model's own; no gradient passes it."""
+    """Run one of the model's own loops. No gradient flows through it."""
     condition, body = _called(node, "cond"), _called(node, "body")
     found: list[Tensor] = tf.while_loop(
         lambda *values: run(node, condition, values)[0], lambda *values: run(node, body, values), node.inputs

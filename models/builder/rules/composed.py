@@ -24,7 +24,7 @@ Composition = Callable[..., Any]
 
 
 def composed(*operations: str) -> Callable[[Composition], Composition]:
-    """Enter a function as an operation's replacement, and its gradient as the operation's."""
+    """Register a function as an operation's replacement, and its gradient as the operation's."""
 
     def enter(function: Composition) -> Composition:
         def program(node: Node) -> Program:
@@ -77,7 +77,7 @@ def acos(_: Node, x: Tensor) -> Tensor:
 
 @composed("Asinh")
 def asinh(_: Node, x: Tensor) -> Tensor:
-    """Of the absolute value, with the sign put back: for large negative numbers the logarithm would lose all digits."""
+    """Compute it on the absolute value and restore the sign, since large negative numbers would lose all digits."""
     size = tf.abs(x)
     return tf.sign(x) * tf.math.log(size + tf.sqrt(size * size + 1.0))
 

@@ -21,7 +21,7 @@ _MOST_CHANNELS = 4832
 
 
 def _is_pointwise(node: Node) -> bool:
-    """Return whether it is a product per pixel: XNNPACK takes products with weights that change, no convolutions."""
+    """Return whether it is a per-pixel product. XNNPACK supports trainable weights in products, not convolutions."""
     image, kernel = node.shapes
     return kernel[:2] == (1, 1) and kernel[2] == image[3]
 
@@ -43,7 +43,8 @@ def _joined(parts: Sequence[Tensor]) -> Tensor:
 def _is_learned(node: Node) -> bool:
     """Return whether the kernel changes.
 
-    XNNPACK takes convolutions with a constant one only. A frozen one is: the converter folds what follows into it.
+    XNNPACK supports only convolutions with a constant kernel. A frozen kernel is constant, and the converter folds
+    later operations into it.
     """
     return node.operation.inputs[1].name not in node.replay.program.data and tf.get_static_value(node[1]) is None
 
@@ -141,9 +142,9 @@ def depthwise_conv2d_gradient(node: Node, flow: Tensor) -> list[Gradient]:
     axes = down, right = windows(node, (height, width), (rows, columns))
 
     def of_image() -> Tensor:
-        """Convolve the spread-out flow with the turned kernel.
+        """Convolve the dilated gradient with the flipped kernel.
 
-        It is turned as one axis: tflite-runtime 2.14 reverses only the first of several, without a word.
+        It is flipped as one axis, because tflite-runtime 2.14 silently reverses only the first of several.
         """
         turned = tf.reverse(tf.reshape(node[1], [rows * columns, -1]), [0])
         turned = tf.reshape(turned, [rows, columns, channels * multiple, 1])

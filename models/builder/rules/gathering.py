@@ -112,7 +112,7 @@ def _back(axes: Sequence[Axis]) -> list[Axis]:
 
 
 def _turned(kernel: Tensor) -> Tensor:
-    """Return the kernel that leads back, its pixels in reverse as one axis: tflite-runtime 2.14 takes no more."""
+    """Return the flipped kernel for the backward pass, reversed as one axis, the most that tflite-runtime 2.14 can."""
     rows, columns, channels, filters = kernel.shape
     kernel = tf.transpose(tf.reverse(tf.reshape(kernel, [-1, channels, filters]), [0]), (0, 2, 1))
     return tf.reshape(kernel, [rows, columns, filters, channels])
@@ -132,7 +132,7 @@ def _windows(x: Tensor, axes: Sequence[Axis]) -> Tensor:
 
 
 def _gathered(x: Tensor, places: Sequence[int]) -> Tensor:
-    """Join each pixel's channels with those of its neighbors, so many pixels to the right, in that order.
+    """Join each pixel's channels with those of its neighbors, this many pixels to the right, in that order.
 
     Returns:
         (batch * height, width, places * channels)
@@ -153,7 +153,7 @@ def _folded_image(x: Tensor, axes: Sequence[Axis]) -> Tensor:
 
 
 def _folded_kernel(kernel: Tensor, axes: Sequence[Axis]) -> Tensor:
-    """Return the kernel for a folded image, filled up with zeros to whole blocks."""
+    """Return the kernel for a folded image, padded with zeros to whole blocks."""
     if all(axis.stride == 1 for axis in axes):
         return kernel
     *_, channels, filters = kernel.shape

@@ -30,7 +30,7 @@ def avg_pool_gradient(node: Node, flow: Tensor) -> Tensor:
 
 
 def _shares(down: Axis, right: Axis) -> Tensor:
-    """Return what each pixel of a window has in its mean: padding does not count."""
+    """Return each pixel's weight in its window's mean. Padding does not count."""
 
     def pixels(axis: Axis) -> list[int]:
         starts = [index * axis.stride - axis.before for index in range(axis.count)]
@@ -45,8 +45,8 @@ def _shares(down: Axis, right: Axis) -> Tensor:
 def max_pool_gradient(node: Node, flow: Tensor) -> Tensor:
     """Give each window's gradient to its first maximum, as TensorFlow does.
 
-    Windows are taken apart by the place within them. Strides become axes of their own, so that each place is a plain
-    slice, copied in runs, and all places of one stride are joined to a whole image.
+    Windows are taken apart by the place within them. Strides become separate axes, so that each place is a plain slice,
+    copied in runs, and all places of one stride are joined to a whole image.
     """
     batch, height, width, channels = node.shapes[0]
     axes = down, right = windows(node, (height, width), node.attribute("ksize")[1:3])

@@ -18,7 +18,7 @@ def transposed(x: Tensor) -> Tensor:
     """Transpose a matrix that changes, for the right side of a product.
 
     It happens in two halves: of a product with a plain `transpose` the converter makes a FULLY_CONNECTED, which no
-    delegate takes with weights that change, and which takes two to seven times as long.
+    delegate supports with weights that change, and which takes two to seven times as long.
     """
     half = x.shape[1] // 2
     return tf.concat([tf.transpose(x[:, :half]), tf.transpose(x[:, half:])], 0) if half else tf.reshape(x, [1, -1])
@@ -26,7 +26,7 @@ def transposed(x: Tensor) -> Tensor:
 
 @forward("MatMul")
 def matmul(node: Node) -> Tensor:
-    """Multiply by the parts of a large kernel one after another, so that only one of them lies in memory."""
+    """Multiply by the parts of a large kernel one after another, so that only one of them is in memory."""
     parts = node.parts(1)
     if not parts:
         options = {name: node.attribute(name) for name in ("transpose_a", "transpose_b")}

@@ -55,7 +55,7 @@ def _examples_mask(node: Node, axes: list[int]) -> Tensor | None:
 
 @forward("Mean")
 def mean(node: Node) -> Tensor:
-    """Take the mean over the real examples only: what fills up a short batch has no part in it."""
+    """Take the mean over the real examples only, excluding the padding of a short batch."""
     axes, _ = _axes(node)
     mask = _examples_mask(node, axes)
     if mask is None:
@@ -108,5 +108,5 @@ def cross_entropy_gradient(node: Node, flow: Tensor, _: Tensor | None) -> list[G
 def _targets(node: Node) -> Tensor:
     if not node.type.startswith("Sparse"):
         return node[1]
-    # TensorFlow loses sight of the number of classes where an image has a class per pixel and the batch is free.
+    # TensorFlow loses track of the number of classes where an image has a class per pixel and the batch is free.
     return tf.one_hot(node[1], node.shapes[0][-1] or tf.shape(node[0])[-1])

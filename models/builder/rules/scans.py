@@ -19,7 +19,7 @@ Tensor = Any
 
 
 def forward(scan: Scan, node: Node) -> list[Tensor]:
-    """Run the layer; where a way back follows, the states before each chunk are kept."""
+    """Run the layer. If a backward pass follows, the states before each chunk are kept."""
     program: Program = scan.program
     sequences, states, captured, weights = _inputs(scan, node)
     keep = node.replay.program.is_active(node.operation.outputs)
@@ -45,7 +45,7 @@ def forward(scan: Scan, node: Node) -> list[Tensor]:
 
 
 def backward(scan: Scan, node: Node, flows: Sequence[Tensor | None]) -> list[Tensor | None]:
-    """Walk the chunks backwards, each computed again from the states before it; returns a gradient per input."""
+    """Walk the chunks backwards, each recomputed from the states before it; returns a gradient per input."""
     program: Program = scan.program
     sequences, _, captured, weights = _inputs(scan, node)
     active = [node.replay.program.is_active([tensor]) for tensor in node.operation.inputs]
@@ -140,7 +140,7 @@ def _blank(sequence: Tensor) -> Callable[[Sequence[int | None]], Tensor]:
 
 
 def _append(buffer: Tensor, part: Tensor) -> Tensor:
-    """Append to a buffer of fixed length: what is oldest falls out in front."""
+    """Append to a fixed-length buffer, and drop the oldest entries."""
     return part if part.shape[0] == buffer.shape[0] else tf.concat([buffer[part.shape[0] :], part], 0)
 
 

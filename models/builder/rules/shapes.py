@@ -73,7 +73,7 @@ def unpack_gradient(node: Node, *flows: Tensor | None) -> Tensor:
 
 
 def _filled(node: Node, flows: Sequence[Tensor | None]) -> list[Tensor]:
-    """Return the outputs' gradients, with zeros for those that nothing came back from."""
+    """Return the outputs' gradients, with zeros for those that have none."""
     return [
         tf.zeros(tensor.shape) if flow is None else flow
         for flow, tensor in zip(flows, node.operation.outputs, strict=True)
@@ -168,7 +168,7 @@ def broadcast_to_gradient(node: Node, flow: Tensor) -> list[Gradient]:
 
 @forward("ReverseV2")
 def reverse(node: Node) -> Tensor:
-    """Reverse one axis at a time: of several, tflite-runtime 2.14 reverses only the first, without a word."""
+    """Reverse one axis at a time, because tflite-runtime 2.14 silently reverses only the first of several."""
     x = node[0]
     for axis in node.constant(1):
         x = tf.reverse(x, [axis])

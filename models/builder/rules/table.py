@@ -21,7 +21,7 @@ FORWARD: dict[str, Forward] = {}
 
 
 def backward(*operations: str) -> Callable[[_Rule], _Rule]:
-    """Enter a gradient rule for operations of these types."""
+    """Register a gradient rule for operations of these types."""
 
     def enter(rule: _Rule) -> _Rule:
         BACKWARD.update(dict.fromkeys(operations, rule))
@@ -31,7 +31,7 @@ def backward(*operations: str) -> Callable[[_Rule], _Rule]:
 
 
 def forward(*operations: str) -> Callable[[_Rule], _Rule]:
-    """Enter a replacement for operations of these types on the way forward."""
+    """Register a forward replacement for operations of these types."""
 
     def enter(rule: _Rule) -> _Rule:
         FORWARD.update(dict.fromkeys(operations, rule))

@@ -21,7 +21,7 @@ class Axis:
     Attributes:
         length: pixels of the image.
         size: pixels of a window.
-        stride: from one window to the next.
+        stride: distance from one window to the next.
         count: number of windows.
         before: pixels of padding before the image; what follows it comes from the others.
     """
@@ -39,7 +39,7 @@ class Axis:
 
 
 def windows(node: Node, image: Sequence[int], size: Sequence[int]) -> tuple[Axis, Axis]:
-    """Read strides and padding of an operation; TensorFlow puts the odd pixel of padding behind."""
+    """Read strides and padding of an operation; TensorFlow puts the odd pixel of padding at the end."""
     strides, same = node.attribute("strides")[1:3], node.attribute("padding") == "SAME"
 
     def axis(length: int, size: int, stride: int) -> Axis:
