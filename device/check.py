@@ -38,7 +38,7 @@ def check(config: DeviceConfig, identity: Identity) -> Iterator[str]:
     """Test everything that a round needs; yield a line for each part that works.
 
     Raises:
-        ConfigError: a part does not work; its message says what to do.
+        ConfigError: a part does not work. The message gives the fix.
         StorageError: the state directory is corrupt.
     """
     certificate = identity.certificate
@@ -100,7 +100,7 @@ def check_model(config: DeviceConfig, path: Path) -> Iterator[str]:
         path: the .tflite file with its card next to it, or only the card.
 
     Raises:
-        ConfigError: the files cannot be read, or the data does not fit; its message says what to do.
+        ConfigError: the files cannot be read, or the data does not fit. The message gives the fix.
     """
     card_file, model_file = path.with_suffix(".card"), path.with_suffix(".tflite")
     try:

@@ -58,7 +58,7 @@ A running device renews its certificate automatically."""
 
 @console.exit_quietly
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run the program; return its exit code."""
+    """Run the command line; return its exit code."""
     options = _parser().parse_args(arguments)
     command: Command = options.command
     try:

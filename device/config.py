@@ -269,7 +269,7 @@ def load(path: Path, *, for_data: bool = False) -> DeviceConfig:
             missing.
 
     Raises:
-        ConfigError: a setting is wrong; the message names file and key, and says what to do.
+        ConfigError: a setting is wrong. The message names the file, the key and the fix.
     """
     unused = {"identity": "identity", "state": "state", "broker": {"host": "localhost"}}
     return config.load(DeviceConfig, path, defaults=unused if for_data else None)

@@ -17,7 +17,7 @@ class Cosignatures:
     """
 
     def __init__(self) -> None:
-        # None stands for a round in which they contradict each other.
+        # None marks a round in which they contradict each other.
         self._rounds: dict[int, CosignArrived | None] = {}
 
     def add(self, cosign: CosignArrived, *, current: int) -> bool:

@@ -81,7 +81,7 @@ def redact(message: _Message, allowed: Disclosure) -> _Message:
 
 
 def _is_harmless(message: object, name: str) -> bool:
-    """Return whether a field's present value was made without the device's examples."""
+    """Return whether a field's current value was made without the device's examples."""
     if isinstance(message, Decline):
         return name == "detail" and message.reason not in DATA_REASONS
     if isinstance(message, Presence):

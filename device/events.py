@@ -32,7 +32,7 @@ class PlanVerdict:
         reason: why the device must not make an update for the plan; None if it may.
         detail: the rule that the plan breaks.
         helper_key: X25519 key of the helper, which the plan carries signed; empty without a helper.
-        floor: the policy's least differential privacy; None if it has none.
+        floor: the policy's minimum differential privacy; None if it has none.
         undecided: whether trust metadata that allows the plan may still arrive.
     """
 
@@ -172,7 +172,7 @@ class Connected:
 
 @dataclass(frozen=True, slots=True)
 class Disconnected:
-    """The connection is lost; messages that were not confirmed may be lost as well."""
+    """The connection is lost; messages that were not acknowledged may be lost as well."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,7 +193,7 @@ class NodeReady:
 
 @dataclass(frozen=True, slots=True)
 class ReadinessChanged:
-    """The device became ready by its own conditions, or stopped being so."""
+    """The device's ``[ready]`` conditions became met, or stopped being met."""
 
     ready: bool
 
@@ -238,7 +238,7 @@ class Train:
 
 @dataclass(frozen=True, slots=True)
 class FinishTraining:
-    """End the training as if its time was up: what is done will be sent."""
+    """End the training as if its time was up, and send the partial work."""
 
 
 @dataclass(frozen=True, slots=True)

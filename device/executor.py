@@ -37,7 +37,7 @@ class InstructionExecutor:
         identity: The device's identity.
         store: The open state directory.
         trust: Has the policy and the fleet's time.
-        worker: Trains.
+        worker: Runs the training.
         answers: Signs, stores and sends answers.
         announcer: Publishes the presence.
         recorder: Records outcomes.
@@ -79,7 +79,7 @@ class InstructionExecutor:
 
     @property
     def disclosure(self) -> Disclosure:
-        """The most that the device's messages may reveal at present."""
+        """The most that the device's messages may reveal now."""
         return allowed_disclosure(self._trust.verifier.policy, self.machine.spending)
 
     def handle(self, event: events.Event) -> None:
@@ -116,7 +116,7 @@ class InstructionExecutor:
         self._announcer.report_failure(str(lost.reason), lost.round)
 
     def on_readiness(self, readiness: Readiness) -> None:
-        """Tell the machine that the device became ready, or started to rest."""
+        """Notify the machine that the device became ready, or started to rest."""
         _log.info("%s", str(readiness) or "ready for rounds")
         self._readiness.current = readiness
         self._recorder.mark_changed()

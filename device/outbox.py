@@ -77,7 +77,7 @@ class _File:
         return self.header.answer.outcome is not AnswerOutcome.PENDING
 
     def now(self, known: dict[bytes, Answer]) -> Answer:
-        """Return the file's answer with its present outcome; that of a sum does not change any more."""
+        """Return the file's answer with its current outcome; that of a sum does not change any more."""
         answer = self.header.answer
         return answer if self.is_sum else known.get(answer.plan, answer)
 
@@ -101,12 +101,12 @@ class Outbox:
     """The directory of signed answers, and of quantization errors that error feedback carries to the next round.
 
     The file of an update holds its message and its quantization error. Error feedback carries the sum of these errors
-    over all updates that are counted. While the outcome of an update is not known, its error stays in a file of its
-    own, so that it can join or leave the sum later.
+    over all updates that are counted. While the outcome of an update is not known, its error stays in its own file, so
+    that it can join or leave the sum later.
 
     Once the outcome of the oldest update is final, its file becomes the sum: it is written again with the whole sum and
-    without the message. The rename is the commit. The header then has the final outcome, which tells a sum from an
-    answer.
+    without the message. The rename is the commit. The header then has the final outcome, which distinguishes a sum from
+    an answer.
 
     Any thread may call `residual`.
 

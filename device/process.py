@@ -73,7 +73,7 @@ class DeviceProcess:
             FleetFedError, OSError: as `DeviceRuntime.run`.
         """
         if config.trainer:
-            # A wrong factory is a wrong setting, and ends the program. The running device reports a crash or a hang.
+            # A wrong factory is a wrong setting, and ends the process. The running device reports a crash or a hang.
             with suppress(ProcessFailedError):
                 run_on(trainer, CheckData(None), Signals(self._stopping.is_set))
         with single_error(config.state):

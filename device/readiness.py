@@ -104,7 +104,7 @@ class Hardware:
         return sum(charges) / len(charges) if charges else None
 
     def load(self) -> float:
-        """Return the part of the processor time that other programs took since the last call, 0 to 1.
+        """Return the fraction of CPU time that other processes used since the last call, 0 to 1.
 
         Raises:
             OSError, ValueError: it cannot be read.
@@ -117,7 +117,7 @@ class Hardware:
         return min(max((busy - own) / whole, 0.0), 1.0) if whole > 0 else 0.0
 
     def _processor_time(self) -> tuple[float, float, float]:
-        """Return the seconds that all processors were busy, that they ran, and that they ran this program."""
+        """Return the seconds that all processors were busy, that they ran, and that they ran this process."""
         first = (self._proc / "stat").read_text().partition("\n")[0].split()
         # proc_stat(5): user, nice, system, idle, iowait, irq, softirq, steal; guests are in user and nice.
         times = [int(field) / os.sysconf("SC_CLK_TCK") for field in first[1:9]]
@@ -171,7 +171,7 @@ class Conditions:
         data: the ``[data]`` table, whose examples are counted.
         state: the state directory, which holds the fingerprints of the examples at the last accepted update.
         clock: the wall clock, in unix milliseconds.
-        hardware: the machine to look at.
+        hardware: the machine to inspect.
     """
 
     def __init__(
@@ -278,7 +278,7 @@ class Conditions:
             )
 
     def _check_command(self) -> None:
-        import subprocess  # only this needs it, and a device holds as little in memory as possible
+        import subprocess  # Imported late, to keep a device's memory use low.
 
         words = self._config.words
         try:

@@ -88,7 +88,7 @@ class Answer:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DurableState:
-    """The durable state at the start of the program.
+    """The durable state at startup.
 
     Attributes:
         models: the models on disk, latest first.

@@ -54,7 +54,7 @@ class Recorder:
         return self._status.usage.report(self._status.total_traffic(self._traffic()))
 
     def mark_changed(self) -> None:
-        """Have the status file written soon."""
+        """Schedule a write of the status file."""
         self._status.mark_changed()
 
     def on_training_started(self, plan: Plan) -> None:

@@ -376,7 +376,8 @@ class DeviceRuntime:
                 self._executor.handle(events.LinkBusy())
             self._on_model(self._sync.on_timer(now))
             self._executor.handle(TimerFired())
-            # If this sent an update again, its gateway is away, perhaps for long: nothing else waits for the receipt.
+            # If this sent an update again, its gateway is offline, perhaps for long: nothing else waits for the
+            # receipt.
             self._worker.resume_idle_work()
 
     def _on_connected(self) -> None:
@@ -438,7 +439,7 @@ class DeviceRuntime:
     def _on_model(self, event: events.ModelInstalled | events.ModelUnavailable | None) -> None:
         if event is None:
             return
-        # A plan may have waited for this model: training comes before all that idle time is for.
+        # A plan may have waited for this model, and training takes priority over idle work.
         self._executor.handle(event)
         if isinstance(event, events.ModelInstalled):
             self._status.mark_changed()

@@ -21,15 +21,15 @@ class Sender:
     """Publishes the device's messages: small ones at once, updates in chunks, a window of them at a time.
 
     It also subscribes to chunks of the model's files. Nothing here is durable or repeated: a disconnect discards
-    everything that is unconfirmed, and the machine asks for what still matters. No chunk is sent while an earlier copy
-    of it may be on its way.
+    everything that is unacknowledged, and the machine asks for what still matters. No chunk is sent while an earlier
+    copy of it may be in flight.
 
     Args:
         session: the MQTT session, which the caller starts.
         topics: the topics of the device's site.
         device: this device's id.
         clock: milliseconds of a monotonic clock.
-        on_progress: called while an upload takes long, or is likely to; with None at its end.
+        on_progress: called during an upload that is or may be long, and with None at its end.
         chunk: bytes of an update in one message.
 
     Attributes:
@@ -55,7 +55,7 @@ class Sender:
         self._device = device
         self._waiting_chunks: deque[bytes] = deque()
         self._message_id = b""
-        # Bytes of the update in each frame that the broker has not confirmed, by token.
+        # Bytes of the update in each frame that the broker has not acknowledged, by token.
         self._unconfirmed: dict[int, int] = {}
         self._progress: Progress | None = None
         self._may_be_slow = True
@@ -84,7 +84,7 @@ class Sender:
         self._fill_window()
 
     def ask(self, message_id: bytes, message: bytes, *, pending: bool) -> None:
-        """Ask the gateway what became of an update.
+        """Ask the gateway for the status of an update.
 
         Args:
             message_id, message: the update.
@@ -131,7 +131,7 @@ class Sender:
         self._progress = None
 
     def on_publish_done(self, event: PublishDone) -> None:
-        """Continue after the broker confirmed or rejected a message."""
+        """Continue after the broker acknowledged or rejected a message."""
         if event.rejected_code is not None:
             self.rejected += 1
         size, progress = self._unconfirmed.pop(event.token, None), self._progress

@@ -52,7 +52,7 @@ class ConnectionOpened:
 
 @dataclass(frozen=True, slots=True)
 class ConnectionLost:
-    """The connection is lost, and with it every message that was not confirmed."""
+    """The connection is lost, and with it every message that was not acknowledged."""
 
     reason: str
 
@@ -64,7 +64,7 @@ class ConnectFailed:
 
 @dataclass(frozen=True, slots=True)
 class PublishDone:
-    """The broker confirmed the message of ``token``, or rejected it with a reason code of 0x80 or above."""
+    """The broker acknowledged the message of ``token``, or rejected it with a reason code of 0x80 or above."""
 
     token: int
     rejected_code: int | None = None
@@ -94,11 +94,11 @@ Event = ConnectionOpened | ConnectionLost | ConnectFailed | ReceivedMessage | Pu
 
 
 class DeviceSession:
-    """A connection to the broker that is made again whenever it is lost. Any thread may call its methods.
+    """A broker connection that reconnects automatically. Any thread may call its methods.
 
     Args:
         config: the broker's address, the client's id and its credentials.
-        events: queue without a bound for everything that happens.
+        events: an unbounded queue that receives all events.
         will: message that the broker publishes if the connection is lost; `close` publishes another one on its topic.
         subscriptions: filters, subscribed at QoS 1 on every connect.
         state: directory in which to remember the subscriptions to chunks for the next process.
@@ -148,7 +148,7 @@ class DeviceSession:
         """Publish a message and return its token, which a `PublishDone` or a `ConnectionLost` ends.
 
         Raises:
-            LocalProtocolError: the topic is not one to publish on.
+            LocalProtocolError: the topic is not valid for publishing.
         """
         check_topic(topic)
         token = next(self._tokens)
@@ -160,7 +160,7 @@ class DeviceSession:
         self._submit(self._subscribe(filters))
 
     def unsubscribe(self, *filters: str) -> None:
-        """Unsubscribe from filters for good."""
+        """Unsubscribe from filters permanently."""
         self._submit(self._unsubscribe(filters))
 
     def probe(self, sent: int) -> None:
@@ -168,7 +168,7 @@ class DeviceSession:
         self._submit(self._probe(sent))
 
     def ack(self) -> None:
-        """Confirm the last `ReceivedMessage`, which was handled."""
+        """Acknowledge the last `ReceivedMessage`, which was handled."""
         self._loop.call_soon_threadsafe(self._handled.set)
 
     def close(self, last_message: bytes | None = None, *, timeout: float = 5.0) -> None:
@@ -176,7 +176,7 @@ class DeviceSession:
 
         Args:
             last_message: None, after an error, lets the broker publish the will.
-            timeout: seconds until the broker must have confirmed the last message; else it publishes the will.
+            timeout: seconds until the broker must have acknowledged the last message; else it publishes the will.
         """
         if self._thread.is_alive():
             self._submit(self._stop(last_message, timeout))

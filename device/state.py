@@ -524,7 +524,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
 
     @property
     def _is_closed(self) -> bool:
-        """Whether the gateway has said that it takes no more updates for the current plan."""
+        """Whether the gateway has reported that it accepts no more updates for the current plan."""
         return self._plan is not None and self._results.closed == short_id(self._plan.hash)
 
     def _ask_for_results(self) -> list[Instruction]:
@@ -572,7 +572,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
             return plan.deadline
         if self._verdict.undecided:
             return min(self._trust_deadline, plan.deadline)
-        # The arrival of model or cosignature is an event of its own.
+        # The arrival of model or cosignature is a separate event.
         begins = plan.opened - SLOW_CLOCK
         complete = self._find_model(plan) is not None and self._gateway_key(self._plan, begins) is not None
         return begins if complete else plan.deadline

@@ -125,7 +125,7 @@ class StatusFile:
             self.record_result(answer)
 
     def record_result(self, answer: Answer) -> str:
-        """Record whether a version counts an accepted update; return that in words."""
+        """Record whether a version counts an accepted update; return that as text."""
         if answer.version:
             what = "the evaluation of version" if self._row(answer.round).get("evaluation") else "version"
             text = f"counted in {what} {answer.version}"
@@ -142,7 +142,7 @@ class StatusFile:
         self.dirty = True
 
     def mark_changed(self) -> None:
-        """Have the file written soon: something else changed."""
+        """Schedule a write of the file, because something else changed."""
         self.dirty = True
 
     def total_traffic(self, wire: ByteCount) -> ByteCount:
@@ -158,12 +158,12 @@ class StatusFile:
         return self._touched_at + round(TOUCH_INTERVAL * 1000)
 
     def write(self, now: int, wire: ByteCount, facts: Mapping[str, Any]) -> None:
-        """Replace the file; it is always whole.
+        """Replace the file atomically.
 
         Args:
             now: unix milliseconds.
             wire: bytes on the connections of this run.
-            facts: the state of the program. ``not_ready_reason`` is a problem with the connection, with trust, or with
+            facts: the state of the process. ``not_ready_reason`` is a problem with the connection, with trust, or with
                 a training process that keeps failing: the device counts as unhealthy. A problem with the data is in
                 ``not_ready`` only: such a device counts as healthy, so that it does not stop an upgrade.
         """

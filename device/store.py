@@ -423,7 +423,7 @@ class DeviceStore:
         return self._read_if_present("revoked")
 
     def save_own_revocation(self, receipt: bytes) -> None:
-        """Store the gateway's verified receipt that says that this device is revoked, as it was signed."""
+        """Store the gateway's verified receipt that this device is revoked, as it was signed."""
         self._replace(self.directory / "revoked-own", receipt)
 
     def own_revocation(self) -> bytes | None:
@@ -453,7 +453,7 @@ class DeviceStore:
         except FileNotFoundError:
             return _Record()
         if raw is None:
-            # The privacy ledger is a file of its own, so nothing that was spent is forgotten.
+            # The privacy ledger is a separate file, so nothing that was spent is forgotten.
             _log.warning("%s is corrupt. The device starts without it and downloads the model again", path)
             return None
         try:

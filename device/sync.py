@@ -70,7 +70,7 @@ class ModelSync:
         largest: bytes of the largest model file that this device accepts.
         policy: returns the current policy.
         on_rejection: counts a message or an object that cannot be used.
-        on_progress: called while a download takes long; with None at its end.
+        on_progress: called during a long download, and with None at its end.
 
     Attributes:
         releases: those of the last valid manifest; None before the first.
@@ -317,11 +317,11 @@ class ModelSync:
     def _on_unusable(
         self, manifest: Manifest, error: RemoteProtocolError, now: int
     ) -> ModelInstalled | ModelUnavailable | None:
-        """Count an object that cannot be used, and try another way to the version, or the same one later."""
+        """Count an object that cannot be used, and try another path to the version, or the same one later."""
         self._on_rejection(error.reason, error.detail)
         self._end_download()
         if error.reason is RejectReason.LARGE_STEP:
-            # Every way leads to the same file. The objects are kept for a retry: the owners may change the policy.
+            # Every path leads to the same file. The objects are kept for a retry: the owners may change the policy.
             _log.error("%s", _LARGE_STEP)
         else:
             self._fetched.clear()
@@ -354,7 +354,7 @@ class ModelSync:
         return self._resume(now)
 
     def on_probed(self, sent: int, now: int) -> None:
-        """Take the answer to a probe of the link."""
+        """Handle the answer to a probe of the link."""
         if self._download is not None and self._online:
             self._download.probed(sent, now)
 
@@ -379,7 +379,7 @@ def _chain(manifest: Manifest, start: bytes) -> tuple[PatchRef, ...]:
     if start == manifest.sha256:
         return ()
     patches = manifest.patches
-    # The shortest way: after a rollback the same file is in the chain twice.
+    # Use the shortest path, since after a rollback the same file is in the chain twice.
     for first in reversed(range(len(patches))):
         if patches[first].base_sha256 != start:
             continue

@@ -19,10 +19,10 @@ class TelemetryReporter:
     It reports changes at most once a minute, and otherwise once an hour, which costs about 300 bytes an hour.
 
     Args:
-        started: start of the program, in unix milliseconds.
+        started: start of the process, in unix milliseconds.
         enabled: whether to report at all.
-        shortest: least milliseconds between two reports.
-        longest: most milliseconds between two reports.
+        shortest: minimum milliseconds between two reports.
+        longest: maximum milliseconds between two reports.
     """
 
     def __init__(self, *, started: int, enabled: bool = True, shortest: int = MINUTE, longest: int = HOUR) -> None:
@@ -104,7 +104,7 @@ class TelemetryReporter:
             released_version: the version that applications use.
             spending: privacy spending in the fleet.
             cpu: milliseconds of CPU time.
-            memory, peak: bytes held, and most ever held.
+            memory, peak: current and peak memory use, in bytes.
         """
         self._last = now
         self._changed = False

@@ -40,7 +40,7 @@ class UsageMeter:
             self._training_since = None
 
     def report(self, traffic: ByteCount) -> Usage:
-        """Return the usage for the next update; ``traffic`` is that of all runs of the program."""
+        """Return the usage for the next update; ``traffic`` is that of all runs of the process."""
         self._offered = Usage(traffic.sent, traffic.received, self._earlier_processor + processor_ms(), self._training)
         return Usage(*(max(total - known, 0) for total, known in zip(self._offered, self._reported, strict=True)))
 

@@ -490,7 +490,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
     def _abort(
         self, commit: ev.CommitArrived, reason: RejectReason, detail: str, *, alarm: bool = False
     ) -> list[ev.Instruction]:
-        """Reject a commit: reveal no sum in this round, not even one over another set, and tell the tier above why."""
+        """Reject a commit: reveal no sum in this round, even over another set, and report the reason upstream."""
         self.record.commit = commit
         self.record.aborted = str(reason)
         consequence = f"{detail}; this gateway aborts round {self.record.plan.round} and reveals no sum"

@@ -53,7 +53,7 @@ _LEAF_MAY_ADMIT: Final = frozenset(
 
 
 class BadSeedsError(RemoteProtocolError):
-    """Seeds that the devices themselves corrupt: nobody else can sign a header with a box that does not open.
+    """Seeds that the devices themselves corrupted. Nobody else can sign a header with a box that does not open.
 
     Attributes:
         devices: Ids of these devices; at most `MAX_NAMED` of them.

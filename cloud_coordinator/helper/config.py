@@ -59,7 +59,7 @@ class HelperConfig:
 
 
 def load(path: Path) -> HelperConfig:
-    """Read ``helper.toml``; relative paths begin at its directory.
+    """Read ``helper.toml``; relative paths are resolved from its directory.
 
     Raises:
         ConfigError: a setting is invalid; the message has the file, the key and the remedy.

@@ -105,8 +105,8 @@ class Helper(Service):
         self.topics = SiteTopics(certificate.fleet, CLOUD_SITE)
         self.counters = Counters()
         self.clock = clock
-        # The fleet's time is only compared: keys expire by this machine's own clock, so that the coordinator cannot
-        # prolong them.
+        # The fleet's time is only compared. Keys expire by this machine's own clock, so that the coordinator cannot
+        # extend them.
         self._fleet_clock = FleetClock(certificate, own=clock)
         self._presence = OwnPresence(certificate, self._fleet_clock, software=self.software)
         self._verifier = identity.verifier()
@@ -171,7 +171,7 @@ class Helper(Service):
         return [self._session.run(), self._tick()]
 
     async def say_goodbye(self) -> None:
-        """Tell the coordinator that this helper stops."""
+        """Notify the coordinator that this helper is stopping."""
         try:
             async with asyncio.timeout(_GOODBYE):
                 await self._session.say_goodbye(self._presence.say(self.last_state))
@@ -179,18 +179,18 @@ class Helper(Service):
             _log.warning("stopping while disconnected: the coordinator will see this helper as lost")
 
     async def close(self) -> None:
-        """Finish what the thread has begun, and close the store."""
+        """Wait for the thread's pending work, and close the store."""
         await asyncio.to_thread(self._thread.shutdown)
         self.store.close()
 
     def workload(self, watch: IdleWatch) -> Workload:
-        """Return whether the coordinator may ask for masks; a helper sees no plans, so it stays while that runs."""
+        """Return whether the coordinator may ask for masks. A helper sees no plans, so it runs as long as that does."""
         if self._session.connected and self._coordinator is not None and self._coordinator.state is MemberState.READY:
             return Workload.BUSY
         return watch.expected_from(self._coordinator, now=steady_ms(), fleet_time=self.clock())
 
     def status(self) -> dict[str, object]:
-        """Return what ``status.json`` says of this helper."""
+        """Return this helper's part of ``status.json``."""
         current, answered = self.machine.current, self.machine.claims
         return {
             "connected": self._session.connected,
@@ -338,7 +338,7 @@ class Helper(Service):
     # --- Instructions --------------------------------------------------------------------------------------------
 
     async def _process(self, event: ev.Event) -> None:
-        """Pass an event to the machine and carry out all instructions that follow, before the next event.
+        """Pass an event to the machine and execute all instructions that follow, before the next event.
 
         Raises:
             RemoteProtocolError: The request is rejected.

@@ -34,7 +34,7 @@ class HelperState(StrEnum):
 
 
 class HelperMachine(Machine[HelperState, ev.Event, ev.Instruction]):
-    """The helper's state machine, which keeps the rules of this module.
+    """The helper's state machine, which enforces the rules of this module.
 
     Args:
         period: Milliseconds between two keys.

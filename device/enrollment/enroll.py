@@ -181,7 +181,7 @@ def send(
         purpose: enrollment or renewal.
         request: the signed request.
         ca: file of the only authority that is trusted to certify the service.
-        via: names a proxy.
+        via: the settings that name a proxy.
         timeout: seconds for each network operation.
 
     Raises:
@@ -312,7 +312,7 @@ def renew(
     Args:
         directory: the identity directory.
         now: unix milliseconds.
-        via: names a proxy.
+        via: the settings that name a proxy.
         ask: sends a request to a URL and returns the answer; HTTPS by default.
 
     Raises:

@@ -45,7 +45,7 @@ class TrainingFunction:
     """Answers the calls of devices that have a ``[faas]`` table. It keeps no state between calls.
 
     Args:
-        data: a ``[data]`` table; ``{device}`` in a path stands for the id of the device that calls.
+        data: a ``[data]`` table; ``{device}`` in a path is replaced by the id of the device that calls.
         secret: the content of the devices' ``faas.secret``. Anyone who has it can read the unmasked updates.
         trainer: ``module:factory`` of a custom trainer to use instead of TFLite.
 
@@ -146,5 +146,5 @@ class TrainingFunction:
 
 
 def _plain(number: Any) -> Any:
-    """Return Python's number for one of NumPy's, which msgpack does not take."""
+    """Convert a NumPy number to a Python one, because msgpack does not accept it."""
     return number.item() if hasattr(number, "item") else number

@@ -47,7 +47,7 @@ class Action(StrEnum):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Call:
-    """All that the function needs, so that any instance can answer, and gives the same answer again.
+    """A self-contained request, so that any instance of the function can answer it, always with the same result.
 
     Attributes:
         action: what to do; `Action.PREPARE` needs only ``device`` and ``card``.
@@ -55,7 +55,7 @@ class Call:
         card, model: the content of these files.
         training, eligibility, since, projection: as in `TrainingTask`.
         rng: the state of its generator, as `pack_rng` returns it.
-        seconds: after which to stop training and return what is done.
+        seconds: the time after which to stop training and return the partial work.
     """
 
     action: Action

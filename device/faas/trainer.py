@@ -123,7 +123,7 @@ class FunctionTrainer:
     def _call(
         self, call: Callable[[], Call], card: ModelCard, cancelled: Callable[[], bool], *, attempts: int
     ) -> Reply:
-        """Call the function until it answers; ``call`` is made anew for each attempt, which has less time left.
+        """Call the function until it answers; ``call`` is rebuilt for each attempt, which has less time left.
 
         Raises:
             ConfigError: every attempt failed, or one failed permanently.
@@ -145,7 +145,7 @@ class FunctionTrainer:
                     failed = f"the function failed {attempts} times" if attempts > 1 else "the function failed"
                     raise ConfigError(f"{failed}: {error}. Check faas.url and the function's log") from error
                 _log.warning("the function failed and will be called again: %s", error)
-            # The pauses differ, so that the devices of a platform that is overloaded do not return all at once.
+            # The pauses have jitter, so that the devices of an overloaded platform do not all retry at once.
             _wait(Future(), pause * random.uniform(0.5, 1.5), cancelled)  # noqa: S311
             pause = min(2 * pause, _LONGEST_PAUSE)
         raise AssertionError("the function was never called")

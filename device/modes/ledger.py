@@ -118,7 +118,7 @@ class Ledger:
         return True
 
     def forget_plans(self) -> None:
-        """Forget which plans were debited, because an answer may be lost: a second one would have to be paid for."""
+        """Forget which plans were debited, because an answer may be lost: a second one would have to be charged."""
         if self._accounts:
             self._write({fleet: replace(each, last_plan=b"") for fleet, each in self._accounts.items()})
 

@@ -56,7 +56,7 @@ class DifferentialPrivacy(NoPrivacy):
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, str(error)) from error
 
     def _bounds(self, floor: PrivacyFloor | None) -> tuple[int, int]:
-        """Return the most participations and the least separation in rounds that both plan and policy allow."""
+        """Return the maximum participations and minimum separation in rounds that both plan and policy allow."""
         most, apart = self._privacy.max_participations, self._privacy.min_separation
         if floor is None:
             return most, apart

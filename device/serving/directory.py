@@ -99,7 +99,7 @@ class ReleaseDirectory:
 
     Args:
         directory: created if it is missing.
-        group: name or number of the group that may read it; empty for this program's user alone.
+        group: name or number of the group that may read it; empty for only this process's user.
 
     Raises:
         ConfigError: there is no such group, or the device's user is not a member of it.
@@ -178,7 +178,8 @@ class ReleaseDirectory:
         for name in names:
             if not (self._directory / name).is_symlink():
                 (self._directory / name).symlink_to(f"current/{name}")
-        # The link is made in another directory, so that a program that watches this one sees one change: the release.
+        # The link is made in another directory, so that an application that watches this one sees one change: the
+        # release.
         link = self._versions / "current"
         link.unlink(missing_ok=True)
         link.symlink_to(f"versions/{directory.name}")
@@ -205,13 +206,13 @@ class ReleaseDirectory:
             if status.st_gid != self._group:
                 os.chown(path, -1, self._group)
             mode = 0o750 if stat.S_ISDIR(status.st_mode) else 0o640
-            # A change of the mode would wake programs that watch the directory.
+            # A change of the mode would wake applications that watch the directory.
             if stat.S_IMODE(status.st_mode) != mode:
                 path.chmod(mode)
 
 
 def _is_card(data: bytes) -> bool:
-    """Return whether this program can read a card; one of another format was left by an earlier version."""
+    """Return whether this software can read a card; one of another format was left by an earlier version."""
     try:
         ModelCard.decode(data)
     except RemoteProtocolError:

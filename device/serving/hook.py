@@ -74,7 +74,7 @@ class ModelCommand:
         reading, writing = os.pipe()
         try:
             try:
-                # `subprocess` cannot unblock signals: the command would inherit those that this program blocks, and
+                # `subprocess` cannot unblock signals: the command would inherit those that this process blocks, and
                 # could not be stopped with them.
                 child = os.posix_spawnp(
                     self._words[0],

@@ -132,7 +132,7 @@ class Releases:
         version = before.version if before else 0
         if before is None or (version, before.fleet_sha256) != (model.version, model.sha256.hex()):
             try:
-                # The fleet goes back to an older version because the one in use is not good, whatever it scores here.
+                # The fleet rolls back to an older version because the one in use is not good, whatever it scores here.
                 compared = None if model.version < version and not canary else before
                 scores = self._check(card, path, compared, interrupted)
                 about = describe(model, card, scores) | ({"decided": decided} if decided else {})
@@ -163,7 +163,7 @@ class Releases:
         return done
 
     def _personalize(self, current: Released, card: ModelCard, interrupted: Callable[[], bool]) -> tuple[Released, str]:
-        """Tune a release once for these settings; return what applications use then, and the result in words."""
+        """Tune a release once for these settings; return what applications use then, and the result as text."""
         config = self._personal
         with suppress(FileNotFoundError):
             tried, _, result = (current.directory / _TUNED).read_text(errors="replace").partition("\n")
@@ -309,7 +309,7 @@ def describe(model: HeldModel, card: ModelCard, scores: Scores) -> dict[str, Any
 
 
 def _describe_tuned(about: Mapping[str, Any], tuned: Tuned, card: ModelCard) -> dict[str, Any]:
-    """Return ``model.json`` for a file with personal layers; what it said of the fleet's file moves below ``fleet``."""
+    """Return ``model.json`` for a file with personal layers. The entries for the fleet's file move below ``fleet``."""
     assert tuned.file is not None
     metric = {"name": str(card.metric), "value": round(tuned.after.score, 6), "examples": tuned.after.examples}
     own = {"metric": metric, "sha256": hashlib.sha256(tuned.file).hexdigest()}

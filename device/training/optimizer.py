@@ -57,7 +57,7 @@ def rule_of(training: Training, *, noise: int) -> Rule:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _OptimizerHeader:
-    """The header of the file, which says what the state belongs to.
+    """The header of the file, which records what the state belongs to.
 
     Attributes:
         since: `Plan.since`.

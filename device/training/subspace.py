@@ -23,7 +23,7 @@ Floats = NDArray[np.float32]
 
 
 class SubspaceTraining:
-    """Trains a model within the subspace of a projection, from its present weights.
+    """Trains a model within the subspace of a projection, from its current weights.
 
     Args:
         model: the model to train; nothing else may change its weights meanwhile.
@@ -51,7 +51,7 @@ class SubspaceTraining:
         weights = np.zeros(self._model.card.batch, dtype=np.float32)
         weights[: len(y)] = 1.0
         if len(y) < len(weights):
-            # The batch is filled up with examples of weight 0, which have no effect.
+            # The batch is padded with examples of weight 0, which have no effect.
             chosen = np.minimum(np.arange(len(weights)), len(y) - 1)
             x, y = x[chosen], y[chosen]
         optimizer = self._optimizer
@@ -71,7 +71,7 @@ class SubspaceTraining:
         return loss
 
     def get_weights(self) -> Floats:
-        """Return the present weights, float32 of shape (parameters,)."""
+        """Return the current weights, float32 of shape (parameters,)."""
         weights = self._subspace.expand(self._z).astype(np.float32, copy=False)
         weights += self._base
         return weights

@@ -132,7 +132,7 @@ class TrainerProcess:
         return result
 
     def close(self) -> None:
-        """End the process and any work in progress, for good. Any thread may call this."""
+        """End the process and any work in progress, permanently. Any thread may call this."""
         self._closed.set()
         with self._lock:
             if self._idle is not None:
@@ -266,7 +266,7 @@ class _Watch:
 
 
 class _Child:
-    """One child process, which leads a process group of its own.
+    """One child process, which leads its own process group.
 
     Attributes:
         channel: the socket for messages.

@@ -308,7 +308,7 @@ def measure(
         return np.empty(0)
     scores = np.empty(0)
     try:
-        # Applications call `infer`, so it is always tried. Each signature allocates memory of its own.
+        # Applications call `infer`, so it is always tried. Each signature allocates its own memory.
         with Model(model, card, num_threads=threads) as runtime:
             memory.release_clean_pages(card.parameters)
             output: NDArray[Any] = runtime.infer(random_examples(card, _RANDOM_EXAMPLES), chunk=1)

@@ -45,7 +45,7 @@ def weigh(trained: Trained, plan: Plan, training: Training, card: ModelCard) -> 
         weight *= compensation / scale
     weight = plan.weight_of(round(weight))
     parts = {index: part for index, part in enumerate(card.table.splits()) if index not in card.statistics}
-    # An unusual amount of work may reduce an update by that factor. Any other long update stays an outlier.
+    # An unusual amount of work may reduce an update by that factor. Any other large update stays an outlier.
     if (extra := _extra_work(weight, trained.seen, plan.quantization)) > 1:
         with np.errstate(over="ignore", invalid="ignore"):
             squares = {index: float(np.dot(trained.delta[part], trained.delta[part])) for index, part in parts.items()}
@@ -63,7 +63,7 @@ def weigh(trained: Trained, plan: Plan, training: Training, card: ModelCard) -> 
 
 
 def _extra_work(weight: int, examples: int, quantization: Quantization) -> float:
-    """Return how many times the usual work a device did; 0 if the plan does not say what is usual."""
+    """Return how many times the usual work a device did; 0 if the plan does not specify the usual work."""
     usual = quantization.usual_work
     return weight / quantization.weight_cap * examples / usual if usual else 0.0
 

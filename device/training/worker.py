@@ -184,7 +184,7 @@ class TrainingWorker:
         self._cancel.set()
 
     def close(self) -> None:
-        """Cancel all work and end the training process, for good; `join` waits for the thread."""
+        """Cancel all work and end the training process, permanently; `join` waits for the thread."""
         self._stopping = True
         self.cancel()
         self._wake.set()

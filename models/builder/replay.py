@@ -97,7 +97,7 @@ class Replay:
         return Replay(self.program, _no_variable)
 
     def value(self, tensor: Tensor) -> Tensor:
-        """Return the replayed tensor. What depends on weights alone is made again: a copy would stay in memory."""
+        """Return the replayed tensor. Values that depend only on weights are recomputed, to save memory."""
         if tensor.name in self._values:
             return self._values[tensor.name]
         if tensor.name in self.program.constants:

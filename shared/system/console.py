@@ -37,7 +37,7 @@ def printable(text: object) -> str:
 
 
 def printable_block(text: object) -> str:
-    """Return `printable` text that keeps its lines; all but the first are indented, so none passes for another line."""
+    """Return `printable` text that keeps its lines. Later lines are indented, so none can forge a line."""
     return "\n  ".join(printable(line) for line in str(text).split("\n"))
 
 

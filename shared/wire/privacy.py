@@ -12,7 +12,7 @@ from fleetfed.shared.wire.fields import Count
 
 
 class Mechanism(StrEnum):
-    """Place where the noise is added, which decides against whom it protects."""
+    """Where the noise is added, which determines against whom it protects."""
 
     CENTRAL = "central"
     """The coordinator, to the decoded sum: protects against everybody who sees models."""

@@ -1,4 +1,4 @@
-"""A plan's projection: updates travel as a few numbers for each large tensor."""
+"""A plan's projection, which reduces each large tensor of an update to a few numbers."""
 
 from __future__ import annotations
 
@@ -41,5 +41,5 @@ class Projection:
 
     @property
     def dimension(self) -> int:
-        """Numbers that travel in all."""
+        """The total number of values that are sent."""
         return sum(self.sizes)

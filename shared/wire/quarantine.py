@@ -1,6 +1,6 @@
 """The list of quarantined devices, which gateways, coordinator and helper need and devices do not.
 
-A plan names the list by its digest, so the list needs no signature of its own, and the plan does not grow with it.
+A plan names the list by its digest, so the list needs no separate signature, and the plan does not grow with it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ def encode_quarantine(devices: Collection[str]) -> bytes:
 
 
 def quarantine_digest(encoded: bytes) -> bytes:
-    """Return what a plan names this list by; empty for the empty list."""
+    """Return the digest by which a plan names this list, or an empty one for the empty list."""
     return digest(encoded) if encoded else b""
 
 

@@ -1,9 +1,9 @@
 """The results of the last rounds, which the node of a site publishes for its members (`Broadcast.RESULTS`).
 
-A receipt says that a message is durable; these results say whether a model version holds it. Nearly always all that was
-accepted counts, so only what does not is listed. Every tier says it in its own words: the coordinator to its gateways,
-each gateway to its devices and to the gateways below it. A gateway lists at most `MOST_LISTED` of its own devices'
-updates per round. Beyond that each device asks about its own, so that what it receives does not grow with its site.
+A receipt confirms that a message is durable. These results report whether a model version includes it. Almost all
+accepted updates count, so only the exceptions are listed. Each tier publishes its own results: the coordinator to its
+gateways, and each gateway to its devices and the gateways below it. A gateway lists at most `MOST_LISTED` of its
+devices' updates per round. Beyond that, each device asks about its own, so its traffic does not grow with its site.
 
 >>> result = RoundResult(round=7, plan=bytes(8), version=8, left_out={"outlier": name(b"d" * 16)})
 >>> result.reason_against(b"d" * 16), result.reason_against(b"e" * 16)

@@ -1,4 +1,4 @@
-"""Selection of devices, drawn from the plan itself, so that every tier computes the same answer.
+"""Client selection, derived from the plan itself so that every tier computes the same result.
 
 A gateway with more devices than one sum holds *narrows* the selection for its subtree: it puts a lower fraction in
 front of the signed plan. That needs no signature, because it can only keep devices from training, as anybody can who
@@ -65,7 +65,7 @@ def fraction_with_room(plan: Plan, plan_hash: Digest, *, devices: Iterable[str],
 
 
 def narrow(plan: Plan, fraction: float) -> Plan:
-    """Return the plan as it holds where at most ``fraction`` of the devices is selected."""
+    """Return the plan, narrowed to select at most ``fraction`` of the devices."""
     before = plan.eligibility.fraction
     if fraction >= before:
         return plan
@@ -98,7 +98,7 @@ def is_invited(plan: Digest, device: str, eligibility: Eligibility, quarantined:
     Args:
         plan: header hash of the plan.
         device: the device's id.
-        eligibility: the plan's.
+        eligibility: the plan's eligibility rules.
         quarantined: the devices on the plan's quarantine list.
     """
     return device not in quarantined and is_selected(plan, device, eligibility.fraction)

@@ -1,6 +1,6 @@
 """The fleet's trust metadata on the wire: one retained message whose parts are signed separately.
 
-`fleetfed.shared.trust.metadata` verifies it; nothing here is to be believed before that.
+`fleetfed.shared.trust.metadata` verifies it. Nothing here may be trusted before that.
 """
 
 from __future__ import annotations

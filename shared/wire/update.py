@@ -1,7 +1,7 @@
 """The signed extension of an update's header: the model it was computed from and its quantization scale.
 
-It stands in the header, not in the body, because a gateway checks all of it against the plan before it reserves a
-byte for the body, and because the coordinator verifies headers whose bodies it never sees.
+It is in the header, not in the body, because a gateway checks all of it against the plan before it reserves a byte for
+the body, and because the coordinator verifies headers whose bodies it never sees.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def box_size(suite: int) -> int:
 
 
 class Usage(NamedTuple):
-    """What a device has used since its last accepted update, by its own word.
+    """What a device has used since its last accepted update, as it reports it.
 
     Attributes:
         sent, received: bytes on its connection, without that update and this one.

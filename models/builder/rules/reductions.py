@@ -96,7 +96,7 @@ def log_softmax_gradient(node: Node, flow: Tensor) -> Tensor:
 
 @forward("SparseSoftmaxCrossEntropyWithLogits", "SoftmaxCrossEntropyWithLogits")
 def cross_entropy(node: Node) -> list[Tensor | None]:
-    """Return the loss of each example. TensorFlow's second output, its gradient, is made on the way back instead."""
+    """Return each example's loss. TensorFlow's second output, its gradient, is computed in the backward pass."""
     return [-tf.reduce_sum(_targets(node) * tf.nn.log_softmax(node[0]), -1), None]
 
 
