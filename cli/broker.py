@@ -30,13 +30,14 @@ def broker() -> None:
 @click.option(
     "--config",
     "-c",
+    "config_path",
     type=click.Path(path_type=Path, dir_okay=False),
     default=Path("broker.toml"),
     show_default=True,
     help="Configuration file of the broker.",
 )
 @click.option("--log-format", type=click.Choice(FORMATS), default=FORMATS[0], show_default=True, help="Log format.")
-def run(config: Path, log_format: str) -> int:
+def run(config_path: Path, log_format: str) -> int:
     """Run the embedded broker.
 
     Stop it with SIGTERM or Ctrl-C. SIGHUP reloads its files.
@@ -47,8 +48,8 @@ def run(config: Path, log_format: str) -> int:
     from fleetfed.shared.system.service import run_program
 
     configure_logging("broker", log_format=log_format)
-    settings = load_config(config)
-    run_program(settings.persistence_dir, lambda: BrokerProgram(settings), replaceable=REPLACEABLE)
+    config = load_config(config_path)
+    run_program(config.persistence_dir, lambda: BrokerProgram(config), replaceable=REPLACEABLE)
     return 0
 
 
@@ -90,6 +91,7 @@ def run(config: Path, log_format: str) -> int:
 @click.option(
     "--config",
     "-c",
+    "config_path",
     type=click.Path(path_type=Path, dir_okay=False),
     help="Path of a broker.toml with the address, the limits and the [bridge] table.",
 )
@@ -123,7 +125,7 @@ def render_(
     exact: bool,
     topic_prefix: str | None,
     client_id_prefix: str | None,
-    config: Path | None,
+    config_path: Path | None,
     identity: Path | None,
     host: str,
     port: int,
@@ -140,9 +142,9 @@ def render_(
     """
     if (keys is None) == (inventory is None):
         raise click.UsageError("specify either --keys or --inventory")
-    if config and identity:
+    if config_path and identity:
         raise click.UsageError("specify either --config or --identity")
-    if Engine(engine) is not Engine.MOSQUITTO and (config or identity or at):
+    if Engine(engine) is not Engine.MOSQUITTO and (config_path or identity or at):
         raise click.UsageError(
             "--config, --identity and --at apply only to Mosquitto. For other brokers, see deploy/brokers."
         )
@@ -171,11 +173,11 @@ def render_(
             for path in files:
                 print(path)
         return
-    settings = None if config is None else load_config(config)
+    config = None if config_path is None else load_config(config_path)
     if identity is not None:
-        settings = BrokerConfig(host=host, port=port, tls=broker_tls(identity))
+        config = BrokerConfig(host=host, port=port, tls=broker_tls(identity))
     version = probe() if find_mosquitto() is not None else None
-    files = render(members, settings, out, at=at, exact=exact, **({"version": version} if version else {}))
+    files = render(members, config, out, at=at, exact=exact, **({"version": version} if version else {}))
     warnings = acl_warnings(members, exact=exact)
     if as_json:
         output.print_json({"files": files, "mosquitto": version, "members": len(members.members), "warnings": warnings})
@@ -195,6 +197,7 @@ def render_(
 @click.option(
     "--config",
     "-c",
+    "config_path",
     type=click.Path(path_type=Path, dir_okay=False),
     required=True,
     envvar="FLEETFED_CONFIG",
@@ -211,7 +214,7 @@ def render_(
     help="Seconds to wait for each response from the broker.",
 )
 @output.json_option
-def check(config: Path, take_over: bool, timeout: float, as_json: bool) -> int:
+def check(config_path: Path, take_over: bool, timeout: float, as_json: bool) -> int:
     """Check that a broker supports everything a fleet needs.
 
     For each failed check, the command prints the setting that fixes it. The exit code is 1 if any check fails.
@@ -227,7 +230,7 @@ def check(config: Path, take_over: bool, timeout: float, as_json: bool) -> int:
     from fleetfed.sdk.client.locks import own_client_id
 
     brokers = {}
-    with open_targets(config, take_over=take_over) as targets:
+    with open_targets(config_path, take_over=take_over) as targets:
         for target in targets:
             is_operator = target.kind is MemberKind.OPERATOR
             with own_client_id(target.connection) if is_operator else nullcontext(target.connection) as connection:

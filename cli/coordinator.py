@@ -96,7 +96,7 @@ for _command in (backup, restore, catch_up):
 @click.option("--model", default="models/digits.tflite", show_default=True, help="Initial model.")
 @output.json_option
 def init(
-    config: Path,
+    config_path: Path,
     identity: str,
     host: str,
     port: int,
@@ -109,19 +109,19 @@ def init(
     from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
     from fleetfed.shared.mqtt.config import check_prefix
 
-    operator = config.with_name("operator.toml")
-    if config.exists():
-        raise CommandFailedError(f"{config} already exists and will not be overwritten")
-    cohort, prefixes = _minimum_cohort(config.parent / identity), ""
+    operator = config_path.with_name("operator.toml")
+    if config_path.exists():
+        raise CommandFailedError(f"{config_path} already exists and will not be overwritten")
+    cohort, prefixes = _minimum_cohort(config_path.parent / identity), ""
     for setting, prefix in (("topic_prefix", topic_prefix), ("client_id_prefix", client_id_prefix)):
         check_prefix(prefix, setting)
         prefixes += f'{setting} = "{prefix}"\n' if prefix else ""
-    config.parent.mkdir(parents=True, exist_ok=True)
-    config.write_text(
+    config_path.parent.mkdir(parents=True, exist_ok=True)
+    config_path.write_text(
         TEMPLATE.format(identity=identity, host=host, port=port, prefixes=prefixes, model=model, cohort=cohort)
     )
-    CoordinatorConfig.load(config)
-    files = [config]
+    CoordinatorConfig.load(config_path)
+    files = [config_path]
     if not operator.exists():
         member = Path(identity).with_name("operator")
         operator.write_text(
@@ -134,7 +134,7 @@ def init(
         return
     for path in files:
         print(path)
-    print(f"\nNext: edit {config}, then: fleetfed coordinator run --config {config}")
+    print(f"\nNext: edit {config_path}, then: fleetfed coordinator run --config {config_path}")
 
 
 def _minimum_cohort(identity: Path) -> int:
@@ -158,7 +158,7 @@ def _minimum_cohort(identity: Path) -> int:
     "--once", is_flag=True, help="Run the rounds that are due, then exit. Intended for timers and batch jobs."
 )
 @click.option("--wait", default=WAIT, show_default=True, metavar="SECONDS", help=f"With --once: {WAIT_HELP}.")
-def run(config: Path, log_level: str | None, log_format: str | None, once: bool, wait: float) -> int:
+def run(config_path: Path, log_level: str | None, log_format: str | None, once: bool, wait: float) -> int:
     """Run the coordinator.
 
     Stop it with SIGTERM or Ctrl-C. On the next start, it resumes where it left off.
@@ -169,10 +169,10 @@ def run(config: Path, log_level: str | None, log_format: str | None, once: bool,
     from fleetfed.shared.system.logs import configure_logging
 
     # Functions named in the settings may be in files in the same directory.
-    plugins.search_in(config.parent)
-    settings = CoordinatorConfig.load(config)
-    configure_logging("coordinator", log_level or settings.log_level, log_format=log_format or settings.log_format)
-    run_coordinator(settings, lambda: Runtime(settings).once(wait if once else None))
+    plugins.search_in(config_path.parent)
+    config = CoordinatorConfig.load(config_path)
+    configure_logging("coordinator", log_level or config.log_level, log_format=log_format or config.log_format)
+    run_coordinator(config, lambda: Runtime(config).once(wait if once else None))
     return 0
 
 
@@ -186,7 +186,7 @@ def run(config: Path, log_level: str | None, log_format: str | None, once: bool,
     help="Exit with 0 if the coordinator is running and connected. Otherwise, print the reason and exit with 1.",
 )
 @output.json_option
-def status(config: Path, healthy: bool, as_json: bool) -> int:
+def status(config_path: Path, healthy: bool, as_json: bool) -> int:
     """Show the coordinator's status file.
 
     To query a running coordinator, use `fleetfed round status`.
@@ -195,7 +195,7 @@ def status(config: Path, healthy: bool, as_json: bool) -> int:
     from fleetfed.shared.clock import unix_ms
     from fleetfed.shared.system import console, health
 
-    path = CoordinatorConfig.load(config).state / "status.json"
+    path = CoordinatorConfig.load(config_path).state / "status.json"
     if healthy:
         return health.report(lambda: health.read(path), now=unix_ms())
     table = health.read(path)

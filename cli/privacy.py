@@ -133,7 +133,7 @@ def plan(
     width = (band or 8) if chosen is Mechanism.MATRIX else (band or 1)
     apart = separation or width
     most = participations or min(fleet.usual_participations(), -(-rounds // apart))
-    settings = PrivacyConfig(
+    config = PrivacyConfig(
         mechanism=chosen,
         epsilon=epsilon,
         delta=delta,
@@ -145,7 +145,7 @@ def plan(
         clip=clip,
         resolution=resolution,
     )
-    found = planner.plan(settings, fleet) | {"budgets": planner.compare(settings, fleet)}
+    found = planner.plan(config, fleet) | {"budgets": planner.compare(config, fleet)}
     if as_json:
         output.print_json(found)
     else:

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 config_option = click.option(
     "--config",
     "-c",
+    "config_path",
     type=click.Path(path_type=Path, dir_okay=False),
     default=Path("coordinator.toml"),
     show_default=True,
@@ -28,19 +29,19 @@ config_option = click.option(
 )
 
 
-def _load(config: Path) -> CoordinatorConfig:
+def _load(config_path: Path) -> CoordinatorConfig:
     from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
     from fleetfed.shared.system import plugins
 
-    plugins.search_in(config.parent)
-    return CoordinatorConfig.load(config)
+    plugins.search_in(config_path.parent)
+    return CoordinatorConfig.load(config_path)
 
 
 @click.command(epilog=output.example("fleetfed coordinator backup fleet.tar"))
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
 @config_option
 @output.json_option
-def backup(file: Path, config: Path, as_json: bool) -> None:
+def backup(file: Path, config_path: Path, as_json: bool) -> None:
     """Back up the database, the models and the audit log to FILE.
 
     The coordinator can keep running. An existing FILE is replaced only after the new backup is complete.
@@ -48,9 +49,9 @@ def backup(file: Path, config: Path, as_json: bool) -> None:
     from fleetfed.cloud_coordinator.coordinator.recovery.backup import write_backup
     from fleetfed.cloud_coordinator.coordinator.runtime import naming_remedy
 
-    settings = _load(config)
-    with naming_remedy(settings):
-        about = write_backup(settings, file, now=unix_ms())
+    config = _load(config_path)
+    with naming_remedy(config):
+        about = write_backup(config, file, now=unix_ms())
     if as_json:
         output.print_json({"file": file, **asdict(about)})
     else:
@@ -61,7 +62,7 @@ def backup(file: Path, config: Path, as_json: bool) -> None:
 @click.argument("file", type=click.Path(path_type=Path, dir_okay=False, exists=True))
 @config_option
 @output.json_option
-def restore(file: Path, config: Path, as_json: bool) -> None:
+def restore(file: Path, config_path: Path, as_json: bool) -> None:
     """Restore the backup in FILE.
 
     Stop the coordinator first. On its next start, it catches up with the fleet and then waits for `fleetfed round
@@ -69,14 +70,14 @@ def restore(file: Path, config: Path, as_json: bool) -> None:
     """
     from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup
 
-    about, replaced = restore_backup(_load(config), file, now=unix_ms())
+    about, replaced = restore_backup(_load(config_path), file, now=unix_ms())
     if as_json:
         output.print_json({"replaced": replaced, **asdict(about)})
         return
     console.print_lines(
         f"Restored the backup of {format_time(about.created)}: version {about.version}, round {about.round}.",
         *([f"The previous database is in {replaced}. Delete it once the fleet is training again."] if replaced else []),
-        f"Next: fleetfed coordinator run --config {config}",
+        f"Next: fleetfed coordinator run --config {config_path}",
     )
 
 
@@ -110,7 +111,7 @@ def restore(file: Path, config: Path, as_json: bool) -> None:
 )
 @output.json_option
 def catch_up(
-    config: Path, version: int | None, last: int | None, model: Path | None, wait: float, as_json: bool
+    config_path: Path, version: int | None, last: int | None, model: Path | None, wait: float, as_json: bool
 ) -> None:
     """Catch up with the fleet's latest model and round after a restore.
 
@@ -125,14 +126,14 @@ def catch_up(
 
     if model and not version:
         raise click.UsageError("--model needs --version, set to the fleet's latest version")
-    settings = _load(config)
+    config = _load(config_path)
     try:
-        run_coordinator(settings, lambda: CatchUpOnce(settings, version=version, last=last, model=model, wait=wait))
+        run_coordinator(config, lambda: CatchUpOnce(config, version=version, last=last, model=model, wait=wait))
         wait = 0
     except DirectoryInUseError:
         if version or last:
             raise
-    status = _await_status(settings.state / "status.json", wait)
+    status = _await_status(config.state / "status.json", wait)
     result = status["catch_up"] | {"version": status["model_version"], "round": status["round"]}
     if result["waiting_for"]:
         raise CommandFailedError(f"the catch-up is not complete: it is still waiting for {result['waiting_for']}")

@@ -170,10 +170,10 @@ def run(directory: Path, log_format: str | None) -> None:
     from fleetfed.shared.system.logs import configure_logging
     from fleetfed.shared.system.service import run_program
 
-    settings = load(directory)
-    configure_logging("enroll", log_format=log_format or settings.log_format)
-    with contextlib.closing(Enroller(settings)) as enroller:
-        run_program(settings.state, lambda: EnrollService(enroller, settings))
+    config = load(directory)
+    configure_logging("enroll", log_format=log_format or config.log_format)
+    with contextlib.closing(Enroller(config)) as enroller:
+        run_program(config.state, lambda: EnrollService(enroller, config))
 
 
 @cli.command(epilog=output.example("fleetfed-enroll sign d-07.request --out d-07.answer"))
@@ -227,7 +227,7 @@ def revoke(names: tuple[str, ...], operator: Path | None, directory: Path, as_js
 
     now = unix_ms()
     with open_enroller(directory) as enroller:
-        settings = enroller.settings
+        config = enroller.settings
         known = [imported_revocations(enroller, now=now)]
         if operator is not None:
             known.append(fetch_list(operator))
@@ -235,9 +235,9 @@ def revoke(names: tuple[str, ...], operator: Path | None, directory: Path, as_js
         revoked, signed = enroller.revoke(list(names), now=now, others=others)
         if signed is None:
             raise ConfigError("no revocation list exists yet. Specify an ID or a serial number to revoke.")
-        write_atomic(settings.state / REVOCATIONS, signed)
+        write_atomic(config.state / REVOCATIONS, signed)
         try:
-            files = None if settings.broker is None else write_broker_files(enroller, settings.broker, now=now)
+            files = None if config.broker is None else write_broker_files(enroller, config.broker, now=now)
         finally:
             # Rounds must reject these devices even if something is wrong with the brokers' files.
             delivered, detail = deliver_list(operator, signed, again="fleetfed-enroll revoke --config operator.toml")
@@ -247,7 +247,7 @@ def revoke(names: tuple[str, ...], operator: Path | None, directory: Path, as_js
                 "revoked": [device.id for device in revoked],
                 "delivered": delivered,
                 "detail": detail,
-                "list": settings.state / REVOCATIONS,
+                "list": config.state / REVOCATIONS,
                 "files": files,
             }
         )

@@ -30,7 +30,7 @@ def fingerprint(arguments: object, sources: Iterable[DataSource] = ()) -> bytes:
     """Return a hash of arguments as JSON, and of data: their arrays, or the names of their files."""
     digest = hashlib.sha256(json.dumps(arguments, sort_keys=True, default=str).encode())
     for source in sources:
-        digest.update(repr(source.settings).encode())
+        digest.update(repr(source.config).encode())
         for array in map(np.asarray, source.arrays if isinstance(source.arrays, tuple) else [source.arrays]):
             # An array of objects holds their addresses, which differ from process to process.
             digest.update((array.astype(str) if array.dtype == object else array).tobytes())

@@ -13,7 +13,7 @@ from numpy.typing import ArrayLike
 
 from fleetfed.sdk.settings import as_toml
 from fleetfed.sdk.simulation import datasets, schemes
-from fleetfed.shared import config
+from fleetfed.shared.config import build
 from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
@@ -28,7 +28,7 @@ FleetData = Sequence[Data] | Mapping[str, Data] | str | Path
 class DataSource:
     """A worker's examples: either arrays, or settings that specify where to read them."""
 
-    settings: DataConfig
+    config: DataConfig
     arrays: object = None
 
     @classmethod
@@ -44,7 +44,7 @@ class DataSource:
         table = {key: os.fspath(each) if isinstance(each, Path) else each for key, each in given.items()}
         table = as_toml({"holdout": defaults.holdout} | table)
         # Workers may have another working directory.
-        return cls(config.build(DataConfig, table, where=f"data of {name}", base=Path.cwd()))
+        return cls(build(DataConfig, table, where=f"data of {name}", base=Path.cwd()))
 
 
 def by_device(data: FleetData) -> dict[str, Data]:

@@ -49,7 +49,7 @@ class SimulatedRounds:
     """
 
     server: SimulatedServer
-    settings: RoundConfig
+    config: RoundConfig
     devices: Sequence[SimulatedDevice]
     executors: Mapping[str, Executor]
     tasks: int
@@ -63,7 +63,7 @@ class SimulatedRounds:
 
     def run(self, signed: SignedPlan, only: Collection[str] | None = None) -> dict[str, Any]:
         """Run the round of a plan, with all devices that it selects or ``only`` these, and return its row."""
-        began, settings, masked = time.perf_counter(), self.settings, self.settings.mode is Mode.SECURE
+        began, config, masked = time.perf_counter(), self.config, self.config.mode is Mode.SECURE
         ring = ring_of(signed.plan, self.server.run.card)
         chosen, missing = self._choose(signed, only)
         results = self._train(signed, chosen)
@@ -73,7 +73,7 @@ class SimulatedRounds:
         missing.update(reason for each in results for reason in each.declined.values())
         seconds = {name: took for each in results for name, took in each.seconds.items()}
         self.server.run = replace(self.server.run, times=tuple(seconds.values()))
-        longest = settings.deadline if missing[RejectReason.LATE] else max(seconds.values(), default=0.0)
+        longest = config.deadline if missing[RejectReason.LATE] else max(seconds.values(), default=0.0)
         row: dict[str, Any] = {
             "round": signed.plan.round,
             "missing": dict(missing),
@@ -81,9 +81,9 @@ class SimulatedRounds:
             "epsilon": self.server.epsilon,
             "fleet_seconds": longest if self.pace else None,
         }
-        needed = max(settings.quorum_minimum, settings.minimum_cohort * masked)
+        needed = max(config.quorum_minimum, config.minimum_cohort * masked)
         if len(seconds) < needed:
-            setting = "quorum_minimum" if needed == settings.quorum_minimum else "minimum_cohort"
+            setting = "quorum_minimum" if needed == config.quorum_minimum else "minimum_cohort"
             shortage = f"only {len(seconds)} of {needed} required contributors ({setting})"
             reason = "; ".join(filter(None, (shortage, tally(missing))))
             row |= {"outcome": Outcome.ABORTED.value, "reason": reason, "contributors": 0, "bytes_down": 0}
@@ -136,9 +136,9 @@ class SimulatedRounds:
             trainer=self.trainer,
             single=self.combine is not None or signed.plan.defense is not None,
         )
-        if self.settings.robust is not Robust.NONE:
+        if self.config.robust is not Robust.NONE:
             chosen.sort(key=lambda device: digest(signed.hash + device.id.encode()))
-            tasks = max(1, len(chosen) // self.settings.bucket)
+            tasks = max(1, len(chosen) // self.config.bucket)
         places: defaultdict[Executor, list[SimulatedDevice]] = defaultdict(list)
         for device in chosen:
             places[self.executors[device.id]].append(device)
@@ -155,14 +155,14 @@ class SimulatedRounds:
 
     def _step(self, signed: SignedPlan, ring: Ring, results: Sequence[TaskResult]) -> dict[str, Any]:
         """Make and evaluate the next version; return its part of the row."""
-        settings, robust = self.settings, self.settings.robust is not Robust.NONE
+        config, robust = self.config, self.config.robust is not Robust.NONE
         summed = RoundSum(ring, capacity=signed.plan.quorum.cohort_cap)
         for each in (each for each in results if each.seconds):
             summed.add(min(each.seconds), (decode_words(each.words, ring, count=len(each.seconds)),), apart=robust)
         total, parts = summed.report()
         rule: MeanRule | None = None
         if robust:
-            rule = RobustRule(rule=settings.robust, parts=parts)
+            rule = RobustRule(rule=config.robust, parts=parts)
         elif self.combine is not None:
             rule = _OwnRule(self.combine, ring, {name: body for each in results for name, body in each.bodies.items()})
         step, run = self.server.step(signed, total, rule), self.server.run

@@ -52,15 +52,15 @@ def own_variate(task: TrainingTask, trained: Trained) -> Floats | None:
     return trained.delta / np.float32(-max(trained.steps, 1) * task.training.learning_rate) - task.correction
 
 
-def check_scaffold(settings: RoundConfig) -> None:
+def check_scaffold(config: RoundConfig) -> None:
     """Check that SCAFFOLD is compatible with the settings.
 
     Raises:
         ConfigError: it is not.
     """
-    if settings.training.optimizer is not Optimizer.SGD or settings.training.momentum:
+    if config.training.optimizer is not Optimizer.SGD or config.training.momentum:
         raise ConfigError("scaffold requires plain SGD. Pass optimizer='sgd', momentum=0")
-    if settings.privacy or settings.update_bytes or settings.defense:
+    if config.privacy or config.update_bytes or config.defense:
         raise ConfigError(
             "scaffold sends full control variates, so it cannot be used with privacy, update_bytes or defense"
         )

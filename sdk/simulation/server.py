@@ -85,13 +85,13 @@ class SimulatedServer:
             ConfigError: the settings do not fit the model, or the policy forbids them.
             PrivacyBudgetError: one more round would exceed the budget.
         """
-        settings, history, times = self._config.rounds, self.run.history, self.run.times
+        config, history, times = self._config.rounds, self.run.history, self.run.times
         number = history[-1]["round"] + 1 if history else 1
         made = sum(row["outcome"] == Outcome.COMMITTED for row in history)
-        adapts = any(times) and settings.time_budget_factor and not settings.training.seconds
+        adapts = any(times) and config.time_budget_factor and not config.training.seconds
         drawn = digest(f"simulation {seed} {number}".encode())
         plan = make_plan(
-            settings,
+            config,
             number=number,
             base=_Base(made + 1, hashlib.sha256(self.run.model).digest(), self._clips),
             card=self.run.card,
@@ -99,15 +99,15 @@ class SimulatedServer:
             tiers=1,
             now=0,
             nonce=drawn[:16],
-            seconds=default_training_time(settings, [round(1000 * each) for each in times]) if adapts else 0.0,
+            seconds=default_training_time(config, [round(1000 * each) for each in times]) if adapts else 0.0,
         )
-        if settings.privacy is not None:
-            plan = self._budget.make_private(plan, settings.privacy, self._clips)
+        if config.privacy is not None:
+            plan = self._budget.make_private(plan, config.privacy, self._clips)
             assert plan.privacy is not None
             self.epsilon = self._budget.spend(plan, plan.privacy)["epsilon"]
-        secure = secure_aggregation_of(settings, seal_key=b"", helper=b"\0") if settings.mode is Mode.SECURE else None
+        secure = secure_aggregation_of(config, seal_key=b"", helper=b"\0") if config.mode is Mode.SECURE else None
         try:
-            check_plan(replace(plan, mode=settings.mode, secure=secure, policy=self._policy.version), self._policy)
+            check_plan(replace(plan, mode=config.mode, secure=secure, policy=self._policy.version), self._policy)
         except RemoteProtocolError as error:
             raise ConfigError(f"{error.detail}. Pass that setting in the argument `policy`") from None
         return SignedPlan(plan, drawn)
@@ -127,10 +127,10 @@ class SimulatedServer:
         Raises:
             StepError: the sum cannot produce a version.
         """
-        run, settings, sums = self.run, self._config.rounds, ExactSums()
-        if settings.privacy is not None:
+        run, config, sums = self.run, self._config.rounds, ExactSums()
+        if config.privacy is not None:
             # The noise does not come from the seed: anyone who knew that could remove it.
-            sums = self._budget.sums(signed.plan, signed.hash, SealSecret.from_bytes(os.urandom(32)), settings)
+            sums = self._budget.sums(signed.plan, signed.hash, SealSecret.from_bytes(os.urandom(32)), config)
         step = take_step(
             total,
             plan=signed.plan,

@@ -29,8 +29,8 @@ from fleetfed.sdk.simulation.rounds import Combine, Pace, SimulatedRounds
 from fleetfed.sdk.simulation.scaffold import check_scaffold
 from fleetfed.sdk.simulation.server import SimulatedServer, recorded_rounds
 from fleetfed.sdk.simulation.worker import SimulatedDevice, TrainerFactory
-from fleetfed.shared import config
 from fleetfed.shared.aggregate.robust import Robust
+from fleetfed.shared.config import build
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import name_columns
 from fleetfed.shared.errors import ConfigError
@@ -127,7 +127,7 @@ def simulate(
         raise ConfigError("combine, trainer, pace and stop must be functions, so they require the Python API")
     if not isinstance(scaffold, bool):
         raise ConfigError("scaffold must be True or False")
-    defaults = config.build(DataConfig, as_toml({"holdout": holdout}), where="simulate")
+    defaults = build(DataConfig, as_toml({"holdout": holdout}), where="simulate")
     devices = _devices(data, device_labels or {}, defaults)
     if isinstance(server, str):
         if server in ("adam", "yogi", "adagrad"):
@@ -143,7 +143,7 @@ def simulate(
     table = {"cohort_cap": max(RoundConfig().cohort_cap, len(devices))} | rounds_table(rounds, settings)
     tables = as_toml({"rounds": table, "optimizer": optimizer, "clips": clips, "patch": patch})
     unused = {"identity": ".", "state": ".", "broker": {"host": "none"}}
-    configured = config.build(CoordinatorConfig, unused | tables, where="simulate")
+    configured = build(CoordinatorConfig, unused | tables, where="simulate")
     if "minimum_cohort" not in table:
         cohort = max(cohort_for(len(devices), configured.rounds.fraction), configured.rounds.minimum_owners)
         configured = replace(configured, rounds=replace(configured.rounds, minimum_cohort=cohort))
@@ -151,7 +151,7 @@ def simulate(
     limits = build_policy(chosen | as_toml(policy or {}), where="simulate: policy")
     start, evaluator, sources = as_run(model, seed=seed), None, [device.data for device in devices]
     # All tables are read in the order of the first one.
-    start = replace(start, card=name_columns(start.card, sources[0].settings, arrays=sources[0].arrays))
+    start = replace(start, card=name_columns(start.card, sources[0].config, arrays=sources[0].arrays))
     _check_possible(configured.rounds, start, combines=combine is not None)
     if scaffold:
         check_scaffold(configured.rounds)
@@ -165,7 +165,7 @@ def simulate(
         configured = replace(configured, rounds=fitted)
     if validation is not None:
         sources.append(source := DataSource.of(validation, defaults, name="validation"))
-        evaluator = Evaluator(source.settings, arrays=source.arrays)
+        evaluator = Evaluator(source.config, arrays=source.arrays)
         evaluator.evaluate(start.model, start.card)
     run, kept = start, None
     if checkpoint is not None:
@@ -192,7 +192,7 @@ def simulate(
             executor = dict.fromkeys((device.id for device in devices), executor)
         simulated = SimulatedRounds(
             server=SimulatedServer(run, configured, store, blobs, strategy, limits),
-            settings=configured.rounds,
+            config=configured.rounds,
             devices=devices,
             executors=executor,
             tasks=_TASKS_PER_WORKER * workers,
@@ -227,17 +227,17 @@ def _devices(data: FleetData, labels: Mapping[str, Mapping[str, str]], defaults:
     ]
 
 
-def _check_possible(settings: RoundConfig, start: Run, *, combines: bool) -> None:
+def _check_possible(config: RoundConfig, start: Run, *, combines: bool) -> None:
     """Reject what a simulation would otherwise ignore, although it changes the model or its guarantee."""
-    privacy = settings.privacy
+    privacy = config.privacy
     for given, what in (
-        (settings.error_feedback, "error_feedback"),
-        (settings.training.keep_state, "keep_state"),
+        (config.error_feedback, "error_feedback"),
+        (config.training.keep_state, "keep_state"),
         (privacy and privacy.mechanism not in (Mechanism.CENTRAL, Mechanism.MATRIX), "gateway or device noise"),
     ):
         if given:
             raise ConfigError(f"{what} cannot be simulated. Use `fleetfed quickstart` to run a real fleet locally")
-    if combines and (privacy or settings.defense or settings.robust is not Robust.NONE):
+    if combines and (privacy or config.defense or config.robust is not Robust.NONE):
         raise ConfigError("combine replaces the mean, so it cannot be used with privacy, defense or robust")
     if privacy and any(row["epsilon"] for row in start.history):
         raise ConfigError(
@@ -245,21 +245,21 @@ def _check_possible(settings: RoundConfig, start: Run, *, combines: bool) -> Non
         )
 
 
-def _check_enough(settings: RoundConfig, devices: int) -> None:
+def _check_enough(config: RoundConfig, devices: int) -> None:
     """Reject settings with which every round would be aborted, or a defense would do nothing."""
-    if devices == 1 and settings.mode is Mode.SECURE:
+    if devices == 1 and config.mode is Mode.SECURE:
         raise ConfigError("secure aggregation needs at least two devices. Add devices, or set mode to plain")
     for name, needed in (
-        ("quorum_minimum", settings.quorum_minimum),
-        ("minimum_cohort", settings.minimum_cohort if settings.mode is Mode.SECURE else 0),
-        ("defense.minimum", settings.defense.minimum if settings.defense else 0),
+        ("quorum_minimum", config.quorum_minimum),
+        ("minimum_cohort", config.minimum_cohort if config.mode is Mode.SECURE else 0),
+        ("defense.minimum", config.defense.minimum if config.defense else 0),
     ):
         if devices < needed:
             raise ConfigError(f"{name} is {needed}, but there are only {devices} devices. Lower it, or add devices")
 
 
 def _check_executors(
-    given: Executor | Mapping[str, Executor] | None, devices: list[SimulatedDevice], settings: RoundConfig
+    given: Executor | Mapping[str, Executor] | None, devices: list[SimulatedDevice], config: RoundConfig
 ) -> None:
     for each in given.values() if isinstance(given, Mapping) else filter(None, [given]):
         if not hasattr(each, "submit"):
@@ -269,7 +269,7 @@ def _check_executors(
         return
     if without := {device.id for device in devices} - given.keys():
         raise ConfigError(f"executor: no executor was given for device {min(without)}")
-    if settings.robust is not Robust.NONE:
+    if config.robust is not Robust.NONE:
         raise ConfigError("robust needs one executor for all devices, because each bucket is summed in a single task")
 
 
@@ -281,7 +281,7 @@ def _rows(simulated: SimulatedRounds, plans: _Plans, *, made: int) -> Iterator[d
             yield row
             made, aborts = (made, aborts + 1) if row["reason"] else (made + 1, 0)
             score = Score.of(row)
-            if made == simulated.settings.rounds or (score and score.reaches(simulated.settings.target)):
+            if made == simulated.config.rounds or (score and score.reaches(simulated.config.target)):
                 return
             if aborts == _MOST_ABORTS:
                 warnings.warn(f"the run stopped after {aborts} aborted rounds in a row: {row['reason']}", stacklevel=3)

@@ -139,14 +139,14 @@ class _Workspace:
     def __init__(self, work: RoundWork, directory: Path) -> None:
         self._work = work
         self._plan = SignedPlan(work.plan, Digest(bytes(32)))
-        self._settings = DeviceConfig(identity=directory, state=directory, broker=DeviceEndpoint(host="none"))
+        self._config = DeviceConfig(identity=directory, state=directory, broker=DeviceEndpoint(host="none"))
         self._file = directory / f"model{work.card.suffix}"
         self._file.write_bytes(work.model)
 
     def train(self, device: SimulatedDevice, on_note: Callable[[str], object]) -> tuple[PreparedUpdate, Floats | None]:
         """Return a device's update, and its new control variate if it has a correction."""
-        work, data = self._work, TrainingData(device.data.settings, arrays=device.data.arrays, on_note=on_note)
-        trainer: Trainer = TfliteTrainer(self._settings, data=data, open_model=self._reset_model)
+        work, data = self._work, TrainingData(device.data.config, arrays=device.data.arrays, on_note=on_note)
+        trainer: Trainer = TfliteTrainer(self._config, data=data, open_model=self._reset_model)
         if work.trainer is not None:
             trainer = work.trainer(device.id, data)
         job = TrainingJob(

@@ -63,6 +63,6 @@ def test_a_path_is_fixed_before_a_worker_gets_it_and_keeps_its_own_holdout(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     defaults = DataConfig(holdout=0.3)
-    plain = DataSource.of(Path("a.npz"), defaults, name="a").settings
-    own = DataSource.of({"path": "b.npz", "holdout": 0.1}, defaults, name="b").settings
+    plain = DataSource.of(Path("a.npz"), defaults, name="a").config
+    own = DataSource.of({"path": "b.npz", "holdout": 0.1}, defaults, name="b").config
     assert (plain.path, plain.holdout, own.holdout) == (Path.cwd() / "a.npz", 0.3, 0.1)
