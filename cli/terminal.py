@@ -121,7 +121,7 @@ def _rounds(view: View, width: int, room: int) -> list[RenderableType]:
         course = _course([score.value for score in scores], width - len(said))
         lines.append(_line(said + course, "cyan"))
     table = output.grid(*round_rows(view.rounds[-(room - len(lines) - 1) :]), width=width, spare=SPARE)
-    # What a wider window would show is no news here.
+    # Omit the hint about what a wider window would show.
     table.caption = None
     return [*lines, table]
 

@@ -106,7 +106,7 @@ class ModelInstalled:
 
 @dataclass(frozen=True, slots=True)
 class ModelUnavailable:
-    """This device cannot get a version for now; ``detail`` says why."""
+    """This device cannot get a version for now; ``detail`` gives the reason."""
 
     version: int
     detail: str

@@ -69,7 +69,7 @@ class Readiness:
 
 
 class _UnmetError(Exception):
-    """Raised if a condition does not hold, or if it cannot be read; the text says what was found."""
+    """Raised if a condition does not hold, or if it cannot be read. The message has the details."""
 
 
 class Hardware:

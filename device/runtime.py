@@ -376,8 +376,7 @@ class DeviceRuntime:
                 self._executor.handle(events.LinkBusy())
             self._on_model(self._sync.on_timer(now))
             self._executor.handle(TimerFired())
-            # If this sent an update again, its gateway is offline, perhaps for long: nothing else waits for the
-            # receipt.
+            # If this resent an update, its gateway is offline, perhaps for long. Nothing else waits for the receipt.
             self._worker.resume_idle_work()
 
     def _on_connected(self) -> None:

@@ -155,8 +155,7 @@ class Relay:
         """Accept a verified manifest.
 
         Raises:
-            RemoteProtocolError: `REPLAYED` for an older version, `CONFLICT` for a different manifest of the same
-                version, `MALFORMED`.
+            RemoteProtocolError: `REPLAYED` (older version), `CONFLICT` (same version, other manifest), `MALFORMED`.
         """
         latest = self._target or self._current
         if latest is not None and self._is_coordinator(parse_header(latest.raw).fields.sender):

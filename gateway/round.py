@@ -429,8 +429,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             return []
         outliers = {self._device_of[each]: score for each, score in event.outliers.items() if each in self._device_of}
         drop = self._withdraw(set(outliers), RejectReason.OUTLIER)
-        # The proposal is stored first: after a restart in between, outliers would be detected again among fewer
-        # updates.
+        # Store the proposal first, or a restart in between would detect outliers again among fewer updates.
         return [self._propose(outliers), *drop]
 
     def _propose(self, outliers: dict[str, float]) -> ev.MakeProposal:

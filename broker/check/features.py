@@ -67,8 +67,7 @@ class Features:
             self._retains = rejection is None
             return self._judge(check, rejection, "delivered to a later subscriber", _RETAIN)
         async with client.connected():
-            # This clears a topic that holds nothing. A broker without retained messages reports that before it denies
-            # access.
+            # This clears an empty topic. A broker without retained messages reports that before it denies access.
             rejection = await client.publish(self._target.scratch(_RETAINED), b"", retain=True)
         if rejection is not None and rejection.code == ReasonCode.RETAIN_NOT_SUPPORTED:
             return self._judge(check, rejection, "", _RETAIN)

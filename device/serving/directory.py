@@ -178,8 +178,7 @@ class ReleaseDirectory:
         for name in names:
             if not (self._directory / name).is_symlink():
                 (self._directory / name).symlink_to(f"current/{name}")
-        # The link is made in another directory, so that an application that watches this one sees one change: the
-        # release.
+        # The link is made elsewhere, so that an application that watches this directory sees only the release.
         link = self._versions / "current"
         link.unlink(missing_ok=True)
         link.symlink_to(f"versions/{directory.name}")

@@ -30,8 +30,7 @@ class UniformNoise:
         """Begin a pass over the model.
 
         Args:
-            step: number of the training step, an integer-valued float32 scalar below 4096; the same step gives the same
-                numbers.
+            step: training step number, an integral float32 scalar below 4096. Equal steps give equal numbers.
             key: another such number, for a second source of difference.
         """
         self._step = step

@@ -65,7 +65,7 @@ class DemoPrivacy:
         }
 
     def who_learned_what(self) -> str:
-        """Return one line for the summary that says who could read what."""
+        """Return one line for the summary that explains who could read what."""
         match self.level:
             case Level.PLAIN:
                 return "Privacy: plain. Every gateway could read its devices' updates. The coordinator saw only sums."

@@ -135,8 +135,7 @@ def quantize(
         grid: the plan's grid.
         weight: w, 1..weight_cap; a device with more examples counts as weight_cap.
         rng: the device's private generator.
-        residual: the total quantization error of the counted updates, float32 of shape (dimension,); zeros to start
-            error feedback.
+        residual: the counted updates' total error, float32 of shape (dimension,); zeros to start error feedback.
         stochastic: whether to round without bias. False rounds to nearest, which may be better with error feedback.
 
     Raises:

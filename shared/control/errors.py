@@ -41,7 +41,7 @@ class CommandFailedError(FleetFedError):
 
 
 class NoAnswerError(FleetFedError):
-    """The broker or the coordinator did not answer; the message says what to check."""
+    """The broker or the coordinator did not answer. The message suggests what to check."""
 
 
 class RejectedError(FleetFedError):

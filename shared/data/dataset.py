@@ -152,8 +152,7 @@ def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = 
         arrays: examples in memory, as a sensor's function returns them, in place of the source; None for none.
 
     Raises:
-        DataError: the data is missing, corrupt or too large, or does not fit. The message gives the location and the
-            fix.
+        DataError: the data is missing, corrupt, too large or does not fit. The message gives location and fix.
         ConfigError: a setting is wrong.
     """
     targets = Targets(card)

@@ -49,7 +49,7 @@ class Targets:
         Without a model it may be any other number too, which is returned as it is.
 
         Raises:
-            ValueError: the model has no such class; the message says which it has.
+            ValueError: the model has no such class. The message lists its classes.
         """
         text = str(label).strip()
         try:

@@ -20,7 +20,7 @@ from fleetfed.shared.version import VERSION
 
 
 def add_identity(samples: Samples, certificate: Certificate, *, ready: str) -> None:
-    """Add id, readiness (``ready`` says why it is not ready) and the certificate's expiry."""
+    """Add id, readiness (``ready`` is the reason if it is not ready) and the certificate's expiry."""
     samples.set("fleetfed_build_info", 1, samples.role, certificate.id, certificate.fleet, certificate.site, VERSION)
     samples.set("fleetfed_ready", not ready)
     samples.set("fleetfed_certificate_expiry_timestamp_seconds", certificate.not_after / 1000, "identity")

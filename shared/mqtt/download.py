@@ -96,8 +96,7 @@ class Download:
         if self._progress is None:
             missing = sum(part_size(self.ref, index) for index in self._missing)
             self._progress = Progress(self.ref.size, done=self.ref.size - missing, now=now)
-        # A broker that kept the session resends unacknowledged chunks automatically. A slow link must not get them
-        # twice.
+        # A broker that kept the session resends unacknowledged chunks. A slow link must not get them twice.
         slow = self._slow or self._probed is not None
         self._last_chunk = now
         self._wait(now)

@@ -151,9 +151,8 @@ def check_privacy(plan: Plan) -> None:
 def key_for(secret: bytes, *content: bytes | memoryview) -> bytes:
     """Return the key of the noise on one sum: 32 bytes.
 
-    The same sum always gets the same noise, even after a crash, a restore or a repeated request. Otherwise two noisy
-    copies could be averaged. A different sum gets independent noise, since two sums with the same noise reveal their
-    difference.
+    The same sum always gets the same noise, even after a crash, a restore or a repeated request. Otherwise copies could
+    be averaged. A different sum gets independent noise, since shared noise reveals the difference.
 
     Args:
         secret: the stored round secret. Only the party that adds the noise knows it, until the round ends.

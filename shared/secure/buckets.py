@@ -29,13 +29,11 @@ def assign_buckets(
 ) -> tuple[tuple[MessageId, ...], ...]:
     """Return the buckets, as equal as they can be: as many as have ``size`` members of ``minimum_owners`` owners each.
 
-    The coin toss may give one owner all but one device of a bucket, which would reveal that device's update. In that
-    case the same order is cut into fewer buckets, down to one. The commit has already checked that a single bucket is
-    large enough.
+    The coin toss may give one owner all but one device of a bucket, which would reveal that device's update. Then the
+    same order is cut into fewer buckets, down to one. The committer has checked that one is large enough.
 
     Args:
-        owners: the owners of one site's members, by message id, in any order. All members without an owner count as
-            one.
+        owners: the owners of one site's members, by message id, in any order. Ownerless members count as one.
         size: minimum number of members in a bucket. Fewer members than that make one bucket.
         minimum_owners: minimum number of owners in a bucket.
         gateway_nonce, coordinator_nonce: the two shares of the coin, 16 bytes each.

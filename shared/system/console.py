@@ -48,7 +48,7 @@ def print_lines(*lines: object, file: TextIO | None = None) -> None:
 
 
 def print_error(program: str, error: object) -> None:
-    """Print an error to stderr, after the program's name."""
+    """Print an error to stderr, after the command's name."""
     print(f"{program}: {printable_block(error)}", file=sys.stderr, flush=True)
 
 
@@ -58,7 +58,7 @@ def to_json(value: Any, **options: Any) -> str:
 
 
 def exit_quietly(main: Callable[P, int]) -> Callable[P, int]:
-    """Decorate a program's main function: end quietly on Ctrl-C, or if its output is closed (``| head``).
+    """Decorate a command's main function: end quietly on Ctrl-C, or if its output is closed (``| head``).
 
     The function must let `BrokenPipeError` pass. The exit code is then `INTERRUPTED` or `CLOSED_OUTPUT`.
     """

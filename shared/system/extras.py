@@ -36,8 +36,8 @@ def run_program(name: str, extra: str) -> Iterator[None]:
     """Run a console script; end the process with a message if a library of its extra is not installed.
 
     Args:
-        name: the program, for the message.
-        extra: the extra of the package that the program needs.
+        name: the command, for the message.
+        extra: the extra of the package that the command needs.
     """
     try:
         yield

@@ -44,7 +44,7 @@ def single_error(state: Path) -> Iterator[None]:
         state: the directory that the process writes to.
 
     Raises:
-        StorageError: ``state`` cannot be written; the message says why and what to do.
+        StorageError: ``state`` cannot be written. The message gives the cause and the fix.
     """
     try:
         yield

@@ -221,8 +221,7 @@ class Service(ABC):
             try:
                 await asyncio.to_thread(write_atomic, self._state / STATUS_FILE, self._status())
             except OSError as error:
-                # A full disk also stops the database, whose error ends the process. This file alone is not a reason to
-                # exit.
+                # A full disk also stops the database, whose error ends the process. This file alone must not.
                 _log.warning("cannot write %s: %s", self._state / STATUS_FILE, error)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(health.EVERY):

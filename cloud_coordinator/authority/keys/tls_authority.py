@@ -159,8 +159,7 @@ def read_request(der: bytes) -> tuple[ClientKey, bytes]:
     """Return the public key of a PKCS#10 request, and its DER (SubjectPublicKeyInfo); names are ignored.
 
     Raises:
-        RemoteProtocolError: `MALFORMED`: not a request, or for another key type; `BAD_SIGNATURE`: not signed by its own
-            key.
+        RemoteProtocolError: `MALFORMED`: not a request, or another key type; `BAD_SIGNATURE`: not self-signed.
     """
     try:
         request = x509.load_der_x509_csr(der)

@@ -28,8 +28,7 @@ class Noise:
 
     Attributes:
         key: 32 unpredictable bytes, stored with the round before it opens and destroyed when it is over. The noise is
-            derived from it and the sum (`mechanism.key_for`), so a step that is recomputed after a crash adds the same
-            noise.
+            derived from it and the sum (`mechanism.key_for`), so a step recomputed after a crash adds the same noise.
         round: Its number.
         state: The noise of the rounds before, with `Mechanism.MATRIX`.
         mechanism: Name of the mechanism's parameters and of the plans' signer. A state with another name is ignored.

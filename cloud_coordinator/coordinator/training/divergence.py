@@ -11,8 +11,7 @@ judged relative to the run's own history:
 - The model has diverged at a low version whose drop is 1.5 times the largest earlier drop, and at the `LOW`-th low
   version in a row.
 - A loss that is not finite, or ten times the largest seen before (or the loss of guessing), means immediate divergence.
-  One device with odd data or a false report can do that to the mean over held-out examples, so there the accuracy alone
-  counts.
+  One device with odd or false data can do that to the mean over held-out examples, so only accuracy counts there.
 
 *Chance* is the share of the most frequent class where the labels are known, as on a validation set, because always
 predicting it scores that much. For the devices' held-out examples, whose labels nobody else knows, it is one over the

@@ -91,7 +91,7 @@ def make_plan(
     Raises:
         ConfigError: An update cannot be as small as the settings ask for, the model cannot be trained like this, or it
             can never reach the target.
-        ValueError: No lane is wide enough for the sum of so many contributions of so many bits.
+        ValueError: No lane is wide enough for the sum of this many contributions at this bit width.
     """
     if card.signatures == INFERENCE:
         raise ConfigError(
