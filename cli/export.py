@@ -83,7 +83,7 @@ def export(
         if path.exists():
             raise CommandFailedError(f"{path} already exists. Choose a different name.")
     if source and out.suffix != ".keras":
-        raise click.UsageError(f"with --keras, --out must end in .keras (found {out.suffix or 'no suffix'})")
+        raise click.UsageError(f"with --keras, --out must end in .keras (got {out.name})")
     trained, encoded, facts = _read(file) if file else asyncio.run(_fetch(config, timeout, version, latest))
     out.parent.mkdir(parents=True, exist_ok=True)
     written = _write(trained, encoded, out, after=after, int8=int8, data=data, source=source, whole=trainable)

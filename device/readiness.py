@@ -238,7 +238,7 @@ class Conditions:
         load = self._hardware.load()
         if load > self._config.load:
             raise _UnmetError(
-                f"other processes use {load:.0%} of the processor, above the limit of {self._config.load:.0%}"
+                f"other processes are using {load:.0%} of the CPU, above the limit of {self._config.load:.0%}"
             )
 
     def _check_temperature(self) -> None:
@@ -274,7 +274,7 @@ class Conditions:
             new = self._new = count_new(self._examples, np.frombuffer(used, dtype=np.uint32, count=len(used) // 4))
         if new < self._config.new_examples:
             raise _UnmetError(
-                f"{new} new examples have arrived since the last update, but {self._config.new_examples} are required"
+                f"too few new examples have arrived since the last update ({new} of {self._config.new_examples})"
             )
 
     def _check_command(self) -> None:

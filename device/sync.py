@@ -177,7 +177,7 @@ class ModelSync:
         """
         version, floor = manifest.version, self._store.floor
         if version < floor:
-            raise RemoteProtocolError(RejectReason.REPLAYED, f"it is older than version {floor}")
+            raise RemoteProtocolError(RejectReason.REPLAYED, f"the manifest is older than version {floor}")
         for known in (*self._store.models[:1], self._manifest):
             if known is not None and known.version == version:
                 if known.sha256 != manifest.sha256:
@@ -188,10 +188,12 @@ class ModelSync:
         if max(manifest.size, manifest.full.raw_size) > self._largest:
             raise RemoteProtocolError(
                 RejectReason.TOO_LARGE,
-                f"the model has {manifest.size} bytes, but run.max_model_mib allows {self._largest}",
+                f"the model is {manifest.size} bytes, but run.max_model_mib allows only {self._largest} bytes",
             )
         if manifest.full.raw_size != manifest.size:
-            raise RemoteProtocolError(RejectReason.MALFORMED, "it declares two different sizes for the model file")
+            raise RemoteProtocolError(
+                RejectReason.MALFORMED, "the manifest declares two different sizes for the model file"
+            )
         if manifest.full_sha256 != manifest.sha256 and not _chain(manifest, manifest.full_sha256):
             raise RemoteProtocolError(
                 RejectReason.MALFORMED, "no chain of patches leads from the full file to this version"

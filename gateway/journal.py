@@ -373,7 +373,7 @@ class Journal:
     def _one(self, query: str, key: object) -> tuple[Any, ...]:
         found = self._rows(query, key)
         if not found:
-            raise CorruptStateError(f"this query found no row: {query}", self._path)
+            raise CorruptStateError(f"an expected row is missing: {query}", self._path)
         return found[0]
 
     def _rows(self, query: str, *values: object) -> list[tuple[Any, ...]]:

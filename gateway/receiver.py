@@ -229,7 +229,7 @@ class GatewayReceiver:
         kind, member = where.kind, where.member
         if kind not in (MemberKind.DEVICE, MemberKind.GATEWAY):
             raise RemoteProtocolError(
-                RejectReason.WRONG_SITE, f"a gateway's site has no members of kind {kind.name.lower()}"
+                RejectReason.WRONG_SITE, f"a gateway does not accept messages from members of kind {kind.name.lower()}"
             )
         self._check_member_limits(where, payload)
         match where.verb:

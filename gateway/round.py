@@ -236,7 +236,9 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             detail = f"the round already has {self.contributors} contributors"
             raise RemoteProtocolError(RejectReason.COHORT_FULL, detail)
         if self.state is not RoundState.OPEN or now >= close_time(self.record.plan, self.context.level):
-            raise RemoteProtocolError(RejectReason.LATE, f"this gateway no longer accepts updates ({self.state})")
+            raise RemoteProtocolError(
+                RejectReason.LATE, f"this gateway no longer accepts updates (round state: {self.state})"
+            )
         if device in self.record.accepted:
             raise RemoteProtocolError(RejectReason.DUPLICATE, "another update from this device was already accepted")
         # Senders choose their message ids, and journal and commit identify updates by these alone.

@@ -44,7 +44,9 @@ def build(source: str, *options: str) -> ZooModel:
         try:
             said = json.loads(done.stdout)
         except ValueError:
-            raise ConfigError(f"building {source} failed: {done.stderr[-2000:] or done.returncode}") from None
+            raise ConfigError(
+                f"building {source} failed: {done.stderr[-2000:] or f'exit code {done.returncode}'}"
+            ) from None
         if "error" in said:
             raise ConfigError(said["detail"])
         data, card = Path(said["model"]).read_bytes(), Path(said["card"]).read_bytes()

@@ -62,7 +62,7 @@ def federated_learning(
     if fleet is not None and devices is None:
         for given, instead in (
             (lists or None, "per-device epochs or num_samples. Label the devices, and use training_for"),
-            (validation, "validation. Set [validation] in coordinator.toml"),
+            (validation, "a validation set. Set [validation] in coordinator.toml"),
             (processing, "processing, because devices never run remote code. Set data.processing in device.toml"),
             (
                 aggregation,

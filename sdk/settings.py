@@ -19,7 +19,7 @@ _BUILT_IN: Final = "It is part of the model. Compile a Keras model with its loss
 _ELSEWHERE: Final = {
     "epsilon": "Pass privacy={'epsilon': …} for differential privacy, or training={'epsilon': …} for Adam",
     **dict.fromkeys(("loss", "batch", "batch_size", "class_names"), _BUILT_IN),
-    **dict.fromkeys(("combine", "scaffold"), "It needs individual updates, which only a simulation has"),
+    **dict.fromkeys(("combine", "scaffold"), "It needs individual updates, which are available only in a simulation"),
     "checkpoint": "A running fleet resumes automatically after a crash",
     **dict.fromkeys(("validation", "server", "clips", "patch"), "For a running fleet, set it in coordinator.toml"),
 }

@@ -225,7 +225,7 @@ class RoundConfig:
                 "drift needs data statistics that the privacy budget does not cover. Remove drift or privacy."
             )
         if self.minimum_sums == 2:
-            raise ConfigError("minimum_sums = 2 allows tied votes. Set it to 3 or more, or to 1 to trust everyone.")
+            raise ConfigError("minimum_sums = 2 allows tied votes. Set it to 3 or more, or to 1 to trust every sum.")
         self._check_secure_aggregation()
         self._check_privacy()
 
@@ -409,7 +409,7 @@ class PatchConfig:
 
     def __post_init__(self) -> None:
         if 8 < self.bits < 16:
-            raise ConfigError(f"bits must be 2 to 8 or 16, not {self.bits}")
+            raise ConfigError(f"bits must be 16 or between 2 and 8, not {self.bits}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -24,7 +24,7 @@ class QuarantineList:
 
     def __init__(self, store: CoordinatorStore) -> None:
         self._store = store
-        self.current = store.decoded_document(QUARANTINE, Quarantine, what="quarantine") or Quarantine()
+        self.current = store.decoded_document(QUARANTINE, Quarantine, what="quarantine list") or Quarantine()
 
     @property
     def devices(self) -> Mapping[str, QuarantinedDevice]:

@@ -40,7 +40,7 @@ class ModelRegistry:
     releases: ReleaseLog = field(init=False)
 
     def __post_init__(self) -> None:
-        self.releases = self.store.decoded_document(RELEASES, ReleaseLog, what="releases") or ReleaseLog()
+        self.releases = self.store.decoded_document(RELEASES, ReleaseLog, what="release log") or ReleaseLog()
 
     @property
     def released_version(self) -> int:

@@ -358,9 +358,11 @@ def naming_remedy(config: CoordinatorConfig) -> Iterator[None]:
     try:
         yield
     except CorruptStateError as error:
-        database = database_file(config.database_url) or "the PostgreSQL database"
+        file = database_file(config.database_url)
+        database = file or "the PostgreSQL database"
+        reset = f"rename {file}" if file else "create a new database and set storage.database to its URL"
         raise StorageError(
             f"{error if error.path else f'{database} is corrupt: {error}'}. Restore the latest backup with `fleetfed "
-            f"coordinator restore FILE`. Without a backup, move {database} away. Either way the coordinator then "
-            "catches up with the fleet"
+            f"coordinator restore FILE`. If you have no backup, start with an empty database: {reset}. In both "
+            "cases, the coordinator then catches up with the fleet"
         ) from error

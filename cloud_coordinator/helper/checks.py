@@ -143,13 +143,13 @@ def layout_of(plan: Plan) -> LaneLayout:
     if plan.projection is not None:
         if plan.projection.dimension > plan.dimension:
             raise _rejected(
-                RejectReason.WRONG_SHAPE, f"the plan's projection is larger than its {plan.dimension} values"
+                RejectReason.WRONG_SHAPE, f"the plan's projection has more values than the model ({plan.dimension})"
             )
         # The helper does not know the model, only the words that are sent, and the layout needs no more.
         plan = replace(plan, projection=None, dimension=plan.projection.dimension)
     if plan.dimension < tensors:
         raise _rejected(
-            RejectReason.WRONG_SHAPE, f"the plan's {plan.dimension} values do not fit its {tensors} tensors"
+            RejectReason.WRONG_SHAPE, f"the plan has fewer values ({plan.dimension}) than tensors ({tensors})"
         )
     return derive_scheme(plan, (plan.dimension - tensors + 1, *(1,) * (tensors - 1))).ring.layout
 
@@ -167,14 +167,15 @@ def _plan(
             f"the plan is for round {plan.round}, but its header names round {header.fields.round}",
         )
     if now > plan.expires + SKEW:
-        raise _rejected(RejectReason.LATE, f"round {plan.round} expired at {plan.expires}")
+        raise _rejected(RejectReason.LATE, f"round {plan.round} expired at {plan.expires} (Unix ms)")
     own = key(plan.secure.helper)
     if own is None:
         raise _rejected(RejectReason.WRONG_PLAN, "the plan names a key that this helper does not hold")
     check_key(plan.secure.suite, own.public)
     if plan.expires > own.expires:
         raise _rejected(
-            RejectReason.EXPIRED, f"the round ends at {plan.expires}, but the helper's key expires at {own.expires}"
+            RejectReason.EXPIRED,
+            f"the round ends at {plan.expires}, but the helper's key expires at {own.expires} (Unix ms)",
         )
     return plan, header.hash, own
 
@@ -207,7 +208,7 @@ def _members(proposal: Proposal, commit: Commit) -> tuple[dict[MessageId, list[S
         meant = header.hash.hex() not in commit.excluded
         (found[header.fields.message_id] if meant and header.fields.message_id in found else left_out).append(header)
     if missing := sum(not headers for headers in found.values()):
-        raise _rejected(RejectReason.NOT_PROPOSED, f"{missing} members of the commit are not in the proposal")
+        raise _rejected(RejectReason.NOT_PROPOSED, f"the proposal lacks {missing} of the commit's members")
     return found, left_out
 
 
@@ -224,7 +225,7 @@ def _verified(headers: Iterable[SignedHeader], check: Callable[[SignedHeader], C
         assert rejected is not None
         raise rejected
     if len({member.header.hash for member in good}) > 1:
-        raise _rejected(RejectReason.DUPLICATE, "two different headers have the same member's message ID")
+        raise _rejected(RejectReason.DUPLICATE, "two different headers have the same message ID")
     return good[0]
 
 
@@ -267,7 +268,9 @@ def _check_header(
     size = body_size(layout.n_words)
     if (*shape, *rest) != (*due, layout.meta_words, _BOXES, size, size, False):
         raise _rejected(
-            RejectReason.WRONG_SHAPE, f"the update of {certificate.id} does not match the plan: {shape}, {rest}"
+            RejectReason.WRONG_SHAPE,
+            f"the update of {certificate.id} does not match the plan (mode, suite, bits, lane bits and "
+            f"dimension: {shape}; layout: {rest})",
         )
     if not is_invited(plan_hash, certificate.id, plan.eligibility, quarantined):
         raise _rejected(RejectReason.NOT_SELECTED, f"{certificate.id} was not selected for this round")
@@ -294,14 +297,16 @@ def _check_sites(
     for site, members in sites.items():
         owners = {member.certificate.owner for member in members.values()}
         if len(members) < secure.minimum_cohort:
-            raise _rejected(RejectReason.BELOW_MINIMUM, f"a sum from {site} has only {len(members)} members")
+            raise _rejected(RejectReason.BELOW_MINIMUM, f"a sum from site {site} has too few members ({len(members)})")
         if len(owners) < secure.minimum_owners:
-            raise _rejected(RejectReason.BELOW_OWNERS, f"the members of {site} have only {len(owners)} owners")
+            raise _rejected(RejectReason.BELOW_OWNERS, f"a sum from site {site} has too few owners ({len(owners)})")
         if len(members) > plan.quorum.cohort_cap:
-            raise _rejected(RejectReason.COHORT_FULL, f"a sum from {site} has too many members ({len(members)})")
+            raise _rejected(RejectReason.COHORT_FULL, f"a sum from site {site} has too many members ({len(members)})")
         left_out = missing.get(site, 0)
         if left_out > max(2, (len(members) + left_out) // 20):
-            raise _rejected(RejectReason.TOO_MANY_EXCLUDED, f"the commit excludes {left_out} updates from {site}")
+            raise _rejected(
+                RejectReason.TOO_MANY_EXCLUDED, f"the commit excludes too many updates from site {site} ({left_out})"
+            )
 
 
 def _groups(
@@ -318,7 +323,8 @@ def _groups(
         return [tuple(name for members in sites.values() for name in members)]
     if nonces.keys() != sites.keys():
         raise _rejected(
-            RejectReason.BAD_NONCE, f"the request has nonces for {sorted(nonces)}, but members at {sorted(sites)}"
+            RejectReason.BAD_NONCE,
+            f"the request has nonces for sites {sorted(nonces)}, but its members belong to sites {sorted(sites)}",
         )
     hashes = Counter(each.site for each in proposal.nonces)
     committed = {each.site: each.hash for each in proposal.nonces if hashes[each.site] == 1}

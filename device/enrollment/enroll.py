@@ -128,7 +128,10 @@ def renewal_request(directory: Path, *, now: int) -> bytes:
     identity = Identity.load(directory, role=Role.DEVICE)
     certificate = identity.certificate
     if not identity.issuer_key:
-        raise ConfigError(f"{directory} was issued by the authority, not enrolled. Renew it with `fleetfed keys issue`")
+        raise ConfigError(
+            f"the identity in {directory} was issued by the authority, not enrolled. Renew it with `fleetfed "
+            "keys issue`"
+        )
     hardware = hardware_name(EnrollmentConfig.load(directory).hardware)
     _, tls_seed = _keys(directory)
     request = REQUEST.close(
@@ -211,9 +214,11 @@ def send(
         response = connection.getresponse()
         body = response.read(MAX_ANSWER + 1)
     except ssl.SSLCertVerificationError as error:
-        raise NotReachedError(f"the certificate of {url} was not issued by {ca} ({error.verify_message})") from error
+        raise NotReachedError(
+            f"the certificate of {url} could not be verified with {ca} ({error.verify_message})"
+        ) from error
     except (OSError, http.client.HTTPException) as error:
-        raise NotReachedError(f"cannot reach {url}: {error or type(error).__name__}") from error
+        raise NotReachedError(f"cannot reach {url}: {str(error) or type(error).__name__}") from error
     finally:
         connection.close()
     if response.status == http.client.OK:

@@ -45,7 +45,7 @@ _TEMPORARY: Final = frozenset({HTTPStatus.REQUEST_TIMEOUT, HTTPStatus.TOO_MANY_R
 _REMEDIES: Final[dict[int, str]] = {
     HTTPStatus.UNAUTHORIZED: "check faas.secret and faas.headers",
     HTTPStatus.FORBIDDEN: "check faas.secret and faas.headers",
-    HTTPStatus.REQUEST_ENTITY_TOO_LARGE: "raise the platform's limit on the size of requests",
+    HTTPStatus.REQUEST_ENTITY_TOO_LARGE: "raise the platform's limit on request size",
 }
 
 

@@ -98,7 +98,7 @@ class CurrentModel:
         """
         scores, about = self.predict(x), self.about
         if about["task"] != "classification":
-            raise ConfigError(f"{about['name']} is a model for {about['task']} and has no classes. Use predict()")
+            raise ConfigError(f"{about['name']} is a {about['task']} model and has no classes. Use predict()")
         if scores.shape[-1] > 1:
             numbers = scores.argmax(axis=-1)
         else:
@@ -206,8 +206,8 @@ def _batch(x: Any, inputs: list[dict[str, Any]]) -> tuple[dict[str, NDArray[Any]
     if len(inputs) == 1 and not isinstance(x, Mapping):
         x = {names[0]: x}
     if not isinstance(x, Mapping) or set(x) != set(names):
-        found = ", ".join(map(str, x)) if isinstance(x, Mapping) else type(x).__name__
-        raise ConfigError(f"x is {found}, but this model takes a dict with an array for each of: {', '.join(names)}")
+        found = f"the keys {list(x)}" if isinstance(x, Mapping) else f"type {type(x).__name__}"
+        raise ConfigError(f"x has {found}, but this model takes a dict with an array for each of: {', '.join(names)}")
     arrays = {each["name"]: _array(x[each["name"]], each) for each in inputs}
     without = [array.ndim == len(each["shape"]) for array, each in zip(arrays.values(), inputs, strict=True)]
     if all(without):
@@ -226,15 +226,15 @@ def _array(value: Any, wanted: Mapping[str, Any]) -> NDArray[Any]:
     array, shape, dtype = np.asarray(value), tuple(wanted["shape"]), np.dtype(wanted["dtype"])
     if array.shape[-len(shape) :] != shape or array.ndim > len(shape) + 1 or not array.size:
         raise ConfigError(
-            f"{wanted['name']} has the shape {array.shape}, but this model takes {shape}, or a batch of shape "
+            f"{wanted['name']} has shape {array.shape}, but this model takes {shape}, or a batch of shape "
             f"(n, {', '.join(map(str, shape))})"
         )
     if array.dtype.kind not in "biuf" or (dtype.kind == "i" and array.dtype.kind == "f"):
-        raise ConfigError(f"{wanted['name']} holds {array.dtype}, but this model takes {dtype}")
+        raise ConfigError(f"{wanted['name']} has dtype {array.dtype}, but this model takes {dtype}")
     takes_raw = wanted["range"][1] > 1 if wanted["range"] else wanted.get("scaling") == "raw"
     if array.dtype == np.uint8 and dtype.kind == "f" and not takes_raw:
         raise ConfigError(
-            f"{wanted['name']} holds bytes, but this model takes {dtype} on the scale of its training data. "
+            f"{wanted['name']} has dtype uint8, but this model takes {dtype} on the scale of its training data. "
             "For a range of 0 to 1, pass x.astype('float32') / 255"
         )
     return np.ascontiguousarray(array, dtype=dtype)

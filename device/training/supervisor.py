@@ -218,7 +218,7 @@ class TrainerProcess:
         return error
 
 
-_LESS_MEMORY: Final = "Give the device more memory, or less data"
+_LESS_MEMORY: Final = "Give the device more memory, or train on less data"
 
 
 class ProcessClosedError(FleetFedError):

@@ -86,7 +86,9 @@ class ModeRules(ABC):
         )
         for name, said, planned in wanted:
             if said != planned:
-                raise RemoteProtocolError(RejectReason.WRONG_SHAPE, f"{name} is {said}, expected {planned}")
+                raise RemoteProtocolError(
+                    RejectReason.WRONG_SHAPE, f"the update has {name} = {said}, expected {planned}"
+                )
 
     def compare(self, lengths: Mapping[str, UpdateLength]) -> SiteComparison:
         """Compare the norms of a site's updates, by device. Nothing is compared if the mode hides them."""

@@ -109,7 +109,9 @@ class PlainSum(Summation):
         if bound:
             length = norm(self._without_statistics(values))
             if length > bound:
-                raise RemoteProtocolError(RejectReason.OUTLIER, f"the norm {length:.0f} exceeds the bound {bound:.0f}")
+                raise RemoteProtocolError(
+                    RejectReason.OUTLIER, f"the update's norm ({length:.0f}) exceeds the bound of {bound:.0f}"
+                )
         return values, meta
 
     def length(self, opened: tuple[Values, Words]) -> UpdateLength | None:

@@ -76,7 +76,7 @@ class RoundSecrets:
             CorruptStateError: it is corrupt.
         """
         if len(stored) != KEY_SIZE + _NONCE_SIZE + 1:
-            raise CorruptStateError(f"the journal's round secrets are corrupt: they are {len(stored)} bytes long")
+            raise CorruptStateError(f"the journal's round secrets are corrupt: unexpected length ({len(stored)} bytes)")
         try:
             seal = SealSecret.from_bytes(stored[:KEY_SIZE], stored[-1])
         except RemoteProtocolError as error:
@@ -114,7 +114,7 @@ class MaskedRules(ModeRules):
     def summation(self, secrets: bytes, *, site: str) -> Summation:
         """Return an empty sum, or one with buckets if the plan asks for them."""
         if not secrets:
-            raise CorruptStateError("the journal holds a secure round without its key")
+            raise CorruptStateError("the journal contains a secure round without its key")
         decoded = RoundSecrets.decode(secrets)
         return BucketSums(self, decoded, site=site) if self.secure.bucket else MaskedSum(self, decoded)
 

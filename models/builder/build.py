@@ -88,7 +88,7 @@ def build(
     if not 1 <= batch <= 4096:
         raise ConfigError(f"batch must be between 1 and 4096, not {batch}")
     if frozen not in KINDS:
-        raise ConfigError(f"frozen {frozen!r} must be one of {', '.join(KINDS)}")
+        raise ConfigError(f"frozen must be one of {', '.join(KINDS)}, not {frozen!r}")
     with quiet(), uncollected(), computing_in(model, "float32"), steady(model):
         programs = trace_model(model, batch=batch, loss=loss, task=task)
         name = name or str(model.name)
@@ -119,13 +119,17 @@ def _with_weights(data: bytes, card: ModelCard, flat: NDArray[np.float32]) -> Bu
 
 def _check_names(name: str, class_names: Sequence[str], classes: int) -> None:
     if not 1 <= len(name) <= limits.MAX_ID or not set(name) <= set("abcdefghijklmnopqrstuvwxyz0123456789_-"):
-        raise ConfigError(f"model name {name!r} must be 1 to {limits.MAX_ID} characters of a-z, 0-9, _ and -")
+        raise ConfigError(
+            f"model name {name!r} must be 1 to {limits.MAX_ID} characters long and contain only a-z, 0-9, _ and -"
+        )
     if class_names and len(class_names) != classes:
         raise ConfigError(f"expected {classes} class names, got {len(class_names)}")
     for number, each in enumerate(class_names):
         # A device's label 1 means class 1, whatever a class is called.
         if each.strip().isdigit() and int(each) != number:
-            raise ConfigError(f"class {number} cannot be named {each!r}, which is the index of another class")
+            raise ConfigError(
+                f"class {number} cannot be named {each!r}, because a numeric name must equal the class index"
+            )
 
 
 def _card(

@@ -56,7 +56,7 @@ def read_interface(model: Any) -> Interface:
         CannotBuildError: it is not a built Keras model, or an input has no fixed shape or is not numeric.
     """
     if not isinstance(model, keras.Model):
-        what = f"the source is a {type(model).__name__}"
+        what = f"the source has type {type(model).__name__}"
         raise CannotBuildError("?", [Problem(what, "expected a Keras model, or a function that returns one")])
     specs = _specs(model)
     if not specs or not model.built or not model.weights:

@@ -88,7 +88,7 @@ def read_arrays(path: Path) -> dict[str, Any]:
     """
     try:
         if path.stat().st_size > 2 * limits.MAX_BLOB:
-            raise ConfigError(f"{path} is larger than the limit of {2 * limits.MAX_BLOB} bytes")
+            raise ConfigError(f"{path} exceeds the limit of {2 * limits.MAX_BLOB} bytes")
         if path.suffix == ".npz":
             with np.load(path, allow_pickle=False) as file:
                 return {name: file[name] for name in file.files}

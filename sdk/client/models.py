@@ -201,7 +201,7 @@ async def _assemble(
             version = patch.target_version
     if version != manifest.version or hashlib.sha256(data).digest() != manifest.sha256:
         raise CommandFailedError(
-            f"the downloaded model (version {version}) does not match the hash of version {manifest.version}. "
+            f"the downloaded model (version {version}) does not match the manifest of version {manifest.version}. "
             "Check the coordinator's log."
         )
     return FetchedModel(version=version, data=data, card=encoded_card)

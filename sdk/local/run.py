@@ -288,7 +288,8 @@ def read_model(options: Options) -> ZooModel:
         return ZooModel(data=source.read_bytes(), card=ModelCard.decode(source.with_suffix(".card").read_bytes()))
     except OSError as error:
         raise ConfigError(
-            f"{error.filename}: {error.strerror}. The model must be {', '.join(zoo.NAMES)}, a .keras file, "
+            f"{error.filename}: {error.strerror}. The model must be a built-in model "
+            f"({', '.join(zoo.NAMES)}), a .keras file, "
             "file.py:function, or a .tflite with its .card next to it"
         ) from error
 

@@ -98,7 +98,7 @@ class Checkpoint:
         stored = msgpack.unpackb(data[_DIGEST:], use_list=False)
         changed = [name for name, value in self._parts.items() if stored["call"].get(name) != value]
         if changed or self.rounds < stored["rounds"]:
-            what = f"differs in its {', '.join(changed)}" if changed else f"asked for {stored['rounds']} rounds"
+            what = f"differs in its {' and '.join(changed)}" if changed else f"asked for {stored['rounds']} rounds"
             raise ConfigError(
                 f"checkpoint: the call that wrote {self.path} {what}. Repeat that call, or use another path"
             )

@@ -185,7 +185,7 @@ def files(directory: Path) -> dict[str, Path]:
         if not name or name in _TAKEN or name.startswith("g-"):
             name = f"device-{name}"[: limits.MAX_ID]
         if name in found:
-            raise ConfigError(f"{path} and {found[name]} would both be the device {name!r}. Rename one of them")
+            raise ConfigError(f"{path} and {found[name]} both map to the device name {name!r}. Rename one of them")
         found[name] = path
     if not found:
         raise ConfigError(
@@ -207,7 +207,9 @@ def _directory(
     held = [rng.permutation(len(part)) < int(len(part) * _VALIDATION) for part in whole]
     held_out = [part.take(np.flatnonzero(chosen)) for part, chosen in zip(whole, held, strict=True)]
     if not any(map(len, held_out)):
-        raise ConfigError(f"{directory} has too few examples. Each device needs at least {round(1 / _VALIDATION)}")
+        raise ConfigError(
+            f"{directory} has too few examples. Each device needs at least {round(1 / _VALIDATION)} examples"
+        )
     validation = Examples(np.concatenate([part.x for part in held_out]), np.concatenate([part.y for part in held_out]))
     kept = tuple(part.take(np.flatnonzero(~chosen)) for part, chosen in zip(whole, held, strict=True))
     return Partition(directory.name, kept, validation, "one file per device")

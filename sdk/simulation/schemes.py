@@ -54,7 +54,7 @@ def dirichlet(
         ConfigError: ``alpha`` is not above 0, or there are not enough examples.
     """
     if not alpha > 0:
-        raise ConfigError(f"alpha must be above 0, got {alpha}. 0.5 is common, and 100 is nearly IID")
+        raise ConfigError(f"alpha must be above 0, got {alpha}. A common value is 0.5, and 100 is nearly IID")
     _enough(len(labels), devices, minimum)
     parts: list[list[Indices]] = [[] for _ in range(devices)]
     for label in np.unique(labels):

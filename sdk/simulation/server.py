@@ -166,7 +166,9 @@ def recorded_rounds(state: Path) -> list[tuple[SignedPlan, frozenset[str]]]:
     try:
         for record in (each for each in reversed(store.rounds(limit=1_000_000)) if each.version):
             if not record.plan or record.privacy_cost:
-                raise ConfigError(f"replay: round {record.number} was a DP round, or is older than storage.keep_rounds")
+                raise ConfigError(
+                    f"replay: round {record.number} was a DP round, or is no longer kept (see storage.keep_rounds)"
+                )
             plan, header = own_message(record.plan, Plan)
             members = (member for exchange in store.exchanges(record.number) for member in exchange.contributors)
             plain = replace(plan, mode=Mode.PLAIN, secure=None, analytics=None, defense=_rule_alone(plan.defense))

@@ -220,7 +220,7 @@ def simulate(
 def _devices(data: FleetData, labels: Mapping[str, Mapping[str, str]], defaults: DataConfig) -> list[SimulatedDevice]:
     named = by_device(data)
     if unknown := labels.keys() - named.keys():
-        raise ConfigError(f"device_labels: there is no device {min(unknown)}. Device ids look like {min(named)}")
+        raise ConfigError(f"device_labels: there is no device {min(unknown)}. Device IDs look like {min(named)}")
     return [
         SimulatedDevice(id=name, data=DataSource.of(each, defaults, name=name), labels=labels.get(name, {}))
         for name, each in named.items()
@@ -255,7 +255,9 @@ def _check_enough(config: RoundConfig, devices: int) -> None:
         ("defense.minimum", config.defense.minimum if config.defense else 0),
     ):
         if devices < needed:
-            raise ConfigError(f"{name} is {needed}, but there are only {devices} devices. Lower it, or add devices")
+            raise ConfigError(
+                f"{name} is {needed}, but the number of devices is only {devices}. Lower it, or add devices"
+            )
 
 
 def _check_executors(
@@ -264,7 +266,7 @@ def _check_executors(
     for each in given.values() if isinstance(given, Mapping) else filter(None, [given]):
         if not hasattr(each, "submit"):
             kind = type(each).__name__
-            raise ConfigError(f"executor: expected a concurrent.futures.Executor, or one per device id, got {kind}")
+            raise ConfigError(f"executor: expected a concurrent.futures.Executor, or one per device ID, got {kind}")
     if not isinstance(given, Mapping):
         return
     if without := {device.id for device in devices} - given.keys():

@@ -141,10 +141,10 @@ def test_examples_are_new_until_an_update_with_them_is_accepted(board: Board) ->
     conditions.on_answer_accepted(6)
     assert new(conditions) == "", "another round's"
     assert conditions.on_answer_accepted(7).missing is Condition.FEW_NEW_EXAMPLES
-    assert new(conditions) == "30 new examples have arrived since the last update, but 50 are required"
+    assert new(conditions) == "too few new examples have arrived since the last update (30 of 50)"
     assert new(board.conditions(source, new_examples=50)) != "", "also after a restart"
     table.write_text("a,label\n" + "3,2\n" * 21)
-    assert new(conditions) == "21 new examples have arrived since the last update, but 50 are required", "a new file"
+    assert new(conditions) == "too few new examples have arrived since the last update (21 of 50)", "a new file"
 
 
 def test_a_command_is_ready_with_exit_status_0(board: Board, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -190,9 +190,9 @@ def test_a_full_window_has_new_examples(board: Board, tmp_path: Path, kind: str)
     write(0)
     assert conditions.check() == Readiness()
     conditions.on_training_started(1)
-    assert conditions.on_answer_accepted(1).detail.startswith("0 new examples")
+    assert conditions.on_answer_accepted(1).detail.endswith("(0 of 50)")
     write(49)
-    assert conditions.check().detail.startswith("49 new examples")
+    assert conditions.check().detail.endswith("(49 of 50)")
     write(50)
     assert conditions.check() == Readiness()
     path.write_bytes(b"PK\x03\x04 half")

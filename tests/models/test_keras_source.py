@@ -54,7 +54,7 @@ def test_the_options_reach_the_builder_and_its_files_come_back(builder: Callable
     [
         ("""echo '{"error": "config", "detail": "two outputs"}'; exit 2""", "^two outputs$"),
         ("echo 'Illegal instruction' >&2; exit 1", "building nets:make failed: Illegal instruction"),
-        ("kill -9 $$", "building nets:make failed: -9"),
+        ("kill -9 $$", "building nets:make failed: exit code -9"),
     ],
     ids=["rejected", "crashed", "killed"],
 )

@@ -41,7 +41,7 @@ def test_one_call_gives_each_device_its_own_work() -> None:
         ({"devices": PARTS, "epochs": [1, 2]}, "each of the 6 devices"),
         ({"devices": ["a.npz"], "processing": max}, "processing needs arrays"),
         ({"fleet": "operator.toml", "epochs": [1, 2]}, "use training_for"),
-        ({"fleet": "operator.toml", "validation": (X, Y)}, "does not accept validation"),
+        ({"fleet": "operator.toml", "validation": (X, Y)}, "does not accept a validation set"),
         ({"fleet": "operator.toml", "processing": max}, "never run remote code"),
         ({"fleet": "operator.toml", "aggregation": max}, "sees only sums"),
     ],

@@ -28,7 +28,7 @@ def test_values_get_the_types_of_a_toml_file() -> None:
         (1, "learningrate", "Did you mean learning_rate"),
         (1, "xyz", "Valid settings: .*fraction"),
         (1, "batch_size", "part of the model"),
-        (1, "combine", "only a simulation"),
+        (1, "combine", "only in a simulation"),
         (1, "server", r"coordinator\.toml"),
     ],
 )

@@ -250,7 +250,7 @@ class Enroller:
         if token is None:
             raise RemoteProtocolError(RejectReason.BAD_TOKEN, "the token is unknown")
         if token.revoked:
-            raise RemoteProtocolError(RejectReason.BAD_TOKEN, f"token {token.label} is revoked; get another one")
+            raise RemoteProtocolError(RejectReason.BAD_TOKEN, f"token {token.label} is revoked; request a new token")
         if token.used:
             raise RemoteProtocolError(RejectReason.SPENT_TOKEN, f"token {token.label} was used by {token.used_by}")
         if now >= token.expires:

@@ -128,7 +128,8 @@ class EnrollmentStore:
             self._db = open_database(path, schema=_SCHEMA, version=_VERSION, timeout=30.0)
         except WrongSchemaError as error:
             raise StorageError(
-                f"{path} has schema {error.found}, expected {_VERSION}. Install the FleetFed version that wrote it"
+                f"{path} has schema version {error.found}, expected {_VERSION}. Install the FleetFed version "
+                "that wrote it"
             ) from error
         except CorruptStateError as error:
             raise register_error(error, path) from error

@@ -28,7 +28,7 @@ def inventory_of(keyring: Keyring, *, sites: Collection[str] | None = None, list
     nodes = {site: member.id for site, member in gateways.items()}
     coordinators = [member.id for member in live if member.role is MemberRole.COORDINATOR]
     if len(coordinators) > 1:
-        raise ConfigError(f"{' and '.join(coordinators)} are both coordinators; revoke the one that is not in use")
+        raise ConfigError(f"there are several coordinators ({', '.join(coordinators)}); revoke all but the one in use")
     if coordinators:
         nodes[CLOUD_SITE] = coordinators[0]
     if sites is not None:

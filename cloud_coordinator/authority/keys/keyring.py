@@ -91,13 +91,13 @@ class NewMember:
             raise ConfigError(str(error)) from error
         sited = self.role in (MemberRole.DEVICE, MemberRole.GATEWAY, MemberRole.BRIDGE)
         if sited and self.site == CLOUD_SITE:
-            raise ConfigError(f"{self.id}: every {self.role} needs the site of its gateway; specify --site NAME")
+            raise ConfigError(f"{self.id}: a {self.role} must belong to a site; specify --site NAME")
         if not sited and self.site != CLOUD_SITE:
-            raise ConfigError(f"{self.id}: every {self.role} belongs to the site {CLOUD_SITE!r}; omit --site")
+            raise ConfigError(f"{self.id}: the role {self.role} always belongs to the site {CLOUD_SITE!r}; omit --site")
         if self.role is MemberRole.GATEWAY and self.upstream == self.site:
             raise ConfigError(f"{self.id}: a gateway cannot be upstream of itself; set --upstream to another site")
         if self.role is not MemberRole.GATEWAY and self.upstream != CLOUD_SITE:
-            raise ConfigError(f"{self.id}: only a gateway has an upstream site")
+            raise ConfigError(f"{self.id}: only a gateway can have an upstream site; omit --upstream")
         if self.role.is_server and not self.hosts:
             raise ConfigError(f"{self.id}: a server certificate needs a hostname; specify --host NAME")
         if not 1 <= self.days <= 36_500:
@@ -426,7 +426,7 @@ class Keyring:
             if request.role is MemberRole.GATEWAY and request.site in served:
                 raise ConfigError(f"{request.id}: site {request.site} is already served by {served[request.site]}")
             if request.role is MemberRole.BRIDGE and request.site in bridged:
-                raise ConfigError(f"{request.id}: site {request.site} already has the bridge {bridged[request.site]}")
+                raise ConfigError(f"{request.id}: site {request.site} already has a bridge ({bridged[request.site]})")
             directory = self.identity_directory(request.id)
             if directory.exists():
                 raise ConfigError(

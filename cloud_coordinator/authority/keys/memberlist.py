@@ -69,7 +69,7 @@ def _members(table: TextTable, defaults: dict[str, Any]) -> list[NewMember]:
         members.append(member)
     # Empty example lines may be skipped, a member may not.
     if table.notes:
-        raise ConfigError(f"{table.where}: {table.notes[0]}; complete that line")
+        raise ConfigError(f"{table.where}: {table.notes[0]}; fix that line")
     if not members:
         raise ConfigError(f"{table.where} lists no members; add one per line below the header")
     return members

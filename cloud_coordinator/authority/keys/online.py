@@ -164,7 +164,7 @@ class OnlineTrust:
             if key.id in wanted:
                 return key
         raise ConfigError(
-            f"{self._directory} has no {role} key that the root metadata lists; copy it from the owners' "
+            f"{self._directory} contains none of the {role} keys listed in the root metadata; copy it from the owners' "
             f"keys/trust/online as {role}.key"
         )
 

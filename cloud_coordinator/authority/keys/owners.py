@@ -83,7 +83,9 @@ class Owners:
         if not numbers:
             raise ConfigError(f"{directory} has no trust metadata; `fleetfed keys init` creates it with a new fleet")
         if numbers != list(range(1, len(numbers) + 1)):
-            raise StorageError(f"{directory}/roots: a version is missing (found {numbers}); restore it from a backup")
+            raise StorageError(
+                f"{directory}/roots: a version is missing (found versions {numbers}); restore it from a backup"
+            )
         self.roots = tuple((directory / "roots" / f"{number}.json").read_bytes() for number in numbers)
         self.root = _parsed(Root, self.roots[-1], directory)
         self.targets = _parsed(Targets, self._read("targets.json"), directory)
@@ -236,14 +238,14 @@ class Owners:
                 gone = [key for key in held if not remove or key.name in remove]
                 if unknown := sorted(set(remove) - {key.name for key in held}):
                     raise ConfigError(
-                        f"{role} has no key {unknown[0]!r}; its keys are {', '.join(k.name for k in held)}"
+                        f"the {role} role has no key {unknown[0]!r}; its keys are {', '.join(k.name for k in held)}"
                     )
                 new = [self._renamed(key, before.version + 1) for key in gone]
                 made += [key.name for key in new]
                 held = [key for key in held if key not in gone] + new
             roles[role] = Signers(keys=held, threshold=before.roles[role].threshold)
         if rotate and rotate not in ROLES:
-            raise ConfigError(f"{rotate!r} is not one of: {', '.join(ROLES)}")
+            raise ConfigError(f"the role {rotate!r} is not one of: {', '.join(ROLES)}")
         version = self.root.signed.version + 1
         write_atomic(
             self.directory / "staged" / "root.json", authoring.root(version, now + days * DAY, roles).to_bytes()

@@ -171,7 +171,7 @@ def read_request(der: bytes) -> tuple[ClientKey, bytes]:
         isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1)
     ):
         raise RemoteProtocolError(
-            RejectReason.MALFORMED, "the TLS certificate request is not for an Ed25519 or P-256 key"
+            RejectReason.MALFORMED, "the TLS certificate request must use an Ed25519 or P-256 key"
         )
     if not proven:
         raise RemoteProtocolError(

@@ -102,7 +102,7 @@ class CommandHandler:
 
     async def _change(self, operator: str, request: Request, header: SignedHeader) -> None:
         if not header.fields.expires_at or header.fields.expires_at - self.clock() > _MAX_LIFETIME:
-            raise CommandError("no_expiry", "a command that changes something must expire within 24 hours")
+            raise CommandError("no_expiry", "a command that changes state must expire within 24 hours")
         apply = await self.dispatcher.prepare(_decode(request), operator)
         revoked_before = self.verifier.revocations.serials
         with self.outbox.transaction():

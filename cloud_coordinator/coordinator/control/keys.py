@@ -94,18 +94,20 @@ def open_revocations(message: bytes, verifier: Verifier, *, now: int) -> tuple[R
     if revocations.version < current.version or (revocations.version == current.version and differs):
         raise CommandError(
             "older_list",
-            f"revocation list {revocations.version} is not newer than the current list {current.version}. "
+            f"revocation list {revocations.version} is not newer than the current list ({current.version}). "
             "Sign it again with --config, or use the latest copy of the authority's directory.",
         )
     if by.role is Role.ENROLLER:
         if revocations.version - current.version > MAX_VERSION_STEP:
             raise CommandError(
                 "too_far",
-                f"revocation list {revocations.version} is too far ahead of the current list {current.version}",
+                f"revocation list {revocations.version} is too far ahead of the current list ({current.version})",
             )
         before, after = set(current.serials), set(revocations.serials)
         if missing := before - after:
-            raise CommandError("unrevokes", f"the list omits {len(missing)} serial numbers that are already revoked")
+            raise CommandError(
+                "unrevokes", f"the list omits {len(missing)} of the serial numbers that are already revoked"
+            )
         if any(serial // SERIALS != by.serial for serial in after - before):
             raise CommandError("not_its_devices", f"{by.id} may revoke only the devices that it enrolled")
     return revocations, by

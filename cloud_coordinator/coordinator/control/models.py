@@ -134,7 +134,8 @@ class ModelCommands:
         if self.lag.behind not in ("", READING) or record.parent != self.versions.latest_number:
             raise CommandError(
                 "catching_up",
-                f"{what} is not possible while the coordinator catches up with the fleet. See `fleetfed round status`.",
+                f"`{what}` is not possible while the coordinator is catching up with the fleet. See `fleetfed "
+                "round status`.",
             )
 
         def apply() -> PublishedVersion:
@@ -164,7 +165,7 @@ def find_version(store: CoordinatorStore, number: int | None) -> VersionRecord:
     """
     record = store.version(number) if number else store.latest_version()
     if record is None:
-        what = f"version {number}" if number else "version yet"
+        what = f"version {number}" if number else "model yet"
         raise CommandError("no_such_version", f"there is no {what}. See `fleetfed model list`.")
     return record
 

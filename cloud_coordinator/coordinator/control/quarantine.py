@@ -63,7 +63,8 @@ class QuarantineCommands:
         device = command.id
         if device not in self.quarantine.devices:
             raise CommandError(
-                "not_quarantined", f"{device} is not quarantined. `fleetfed fleet quarantine` lists those that are."
+                "not_quarantined",
+                f"{device} is not quarantined. `fleetfed fleet quarantine` lists the quarantined devices.",
             )
 
         def apply() -> QuarantineChange:

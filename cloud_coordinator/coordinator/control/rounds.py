@@ -36,7 +36,7 @@ def check_no_round(machine: CoordinatorMachine, what: str) -> None:
     if machine.state not in _BETWEEN_ROUNDS:
         raise CommandError(
             "round_open",
-            f"{what} is not possible while a round is open. "
+            f"`{what}` is not possible while a round is open. "
             "Run `fleetfed round pause` and wait for the round to end, or run `fleetfed round abort`.",
         )
 
@@ -138,7 +138,7 @@ class RoundCommands:
         number, record = command.round, self.store.round(command.round)
         if record is None or not record.plan or not record.version:
             raise CommandError(
-                "no_such_round", f"round {number} produced no version, or is older than storage.keep_rounds allows"
+                "no_such_round", f"round {number} produced no version, or is no longer kept (see storage.keep_rounds)"
             )
         devices = sorted(member.device for each in self.store.exchanges(number) for member in each.contributors)
         return ContributorPage(devices=tuple(devices[command.skip : command.skip + _MAX_IDS]), total=len(devices))

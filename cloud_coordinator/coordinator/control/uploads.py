@@ -23,9 +23,13 @@ class Uploads:
             CommandError: The part does not fit, or the disk is full.
         """
         if part.size > limits.MAX_BLOB:
-            raise CommandError("invalid", f"the {part.name} has {part.size} bytes, but the limit is {limits.MAX_BLOB}")
+            raise CommandError(
+                "invalid", f"the {part.name} file is {part.size} bytes, but the limit is {limits.MAX_BLOB}"
+            )
         if part.offset + len(part.data) > part.size:
-            raise CommandError("invalid", f"the part at offset {part.offset} extends past the file's {part.size} bytes")
+            raise CommandError(
+                "invalid", f"the part at offset {part.offset} extends past the end of the file ({part.size} bytes)"
+            )
         path = self._directory / part.name
         try:
             self._directory.mkdir(parents=True, exist_ok=True)

@@ -80,7 +80,8 @@ class PrivacyConfig:
     def __post_init__(self) -> None:
         if self.quantile and not self.flag_noise >= 2:
             raise ConfigError(
-                "adaptive clipping (quantile) needs flag_noise of at least 2. Use about 5 % of the devices in a round."
+                "adaptive clipping (quantile) needs flag_noise of at least 2. Set it to about 5 % of the "
+                "number of devices per round."
             )
         if self.flag_noise and not self.quantile:
             raise ConfigError("flag_noise has no effect without quantile. Set both, or set neither for a fixed clip.")

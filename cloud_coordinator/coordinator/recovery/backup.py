@@ -153,7 +153,7 @@ def _make_restorable(store: CoordinatorStore, blobs: BlobStore, now: int) -> int
             store.delete_document(PLAN)
         if store.document(NOISE) is not None:
             PrivacyBudget(store, blobs, signer=b"").lose_noise()
-        run = store.decoded_document(RUN, RunRequest, what="run")
+        run = store.decoded_document(RUN, RunRequest, what="run request")
         if run is not None and run.desired_state is DesiredState.ROUNDS:
             problem = f"the backup of {format_time(now)} was restored; `fleetfed round start` continues"
             store.put_document(
@@ -209,10 +209,10 @@ def _unpack(file: Path, target: Path, identity: Identity) -> Backup:
         table = json.loads((target / _ABOUT).read_bytes())
         if table["format"] != FORMAT:
             written = other_format(f"{file}, written by FleetFed {table['software']},", table["format"])
-            raise ConfigError(f"{written}: restore it with that version")
+            raise ConfigError(f"{written}. Restore it with the version that wrote it.")
         about = schema.build(Backup, table)
         if about.database != _sha256(target / _DATABASE):
-            raise ValueError("the database does not match its SHA-256")
+            raise ValueError("the database does not match its SHA-256 hash")
         unpacked = BlobStore(target / "blobs")
         with closing(CoordinatorStore(f"sqlite:///{target / _DATABASE}", unpacked)) as store:
             needed = store.references() - set(store.published())

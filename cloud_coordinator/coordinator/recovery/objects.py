@@ -33,7 +33,7 @@ def assemble(manifest: Manifest, blobs: BlobStore) -> SourceModel:
         if patch.base_version >= manifest.full_version:
             file = bytes(apply_patch(file, card.table, blobs.unpack(patch.blob)))
     if hashlib.sha256(file).digest() != manifest.sha256:
-        raise RemoteProtocolError(RejectReason.BODY_MISMATCH, f"version {manifest.version} has the wrong SHA-256")
+        raise RemoteProtocolError(RejectReason.BODY_MISMATCH, f"version {manifest.version} has the wrong SHA-256 hash")
     return SourceModel(file=file, card=card, encoded_card=encoded_card)
 
 

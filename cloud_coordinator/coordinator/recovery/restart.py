@@ -26,7 +26,7 @@ def restore_machine(
     Raises:
         StorageError: The stored state is corrupt.
     """
-    run = store.decoded_document(RUN, RunRequest, what="run") or RunRequest(config=defaults)
+    run = store.decoded_document(RUN, RunRequest, what="run request") or RunRequest(config=defaults)
     if run.desired_state is DesiredState.NOTHING and not run.evaluation:
         # Only an evaluation round has stored these settings; no operator has chosen them.
         run = RunRequest(config=defaults)

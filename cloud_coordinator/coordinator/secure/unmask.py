@@ -101,7 +101,7 @@ def read_sums(
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
         found[place] = RevealedSum(expected, read_words(each.words, ring))
     if buckets:
-        raise RemoteProtocolError(RejectReason.WRONG_SHAPE, f"{len(buckets)} buckets are missing")
+        raise RemoteProtocolError(RejectReason.WRONG_SHAPE, f"the reveal is missing {len(buckets)} of its buckets")
     return dict(sorted(found.items()))
 
 
@@ -115,7 +115,7 @@ def _expected_buckets(
     buckets: dict[tuple[str, int], tuple[UpdateHeader, ...]] = {}
     for site, own in by_site.items():
         if site not in nonces:
-            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, f"the reveal has no bucket for {site}")
+            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, f"the reveal has no bucket for site {site}")
         check_nonce(nonces[site], hashes.get(site, b""))
         groups = assign_buckets(
             {name: member.owner for name, member in own.items()},
@@ -137,7 +137,7 @@ def nonces_of(reveal: Reveal) -> dict[str, bytes]:
     found: dict[str, bytes] = {}
     for each in reveal.buckets:
         if found.setdefault(each.site, each.nonce) != each.nonce:
-            raise RemoteProtocolError(RejectReason.BAD_NONCE, f"the reveal has two nonces for {each.site}")
+            raise RemoteProtocolError(RejectReason.BAD_NONCE, f"the reveal has two nonces for site {each.site}")
     return dict(sorted(found.items()))
 
 
@@ -209,4 +209,4 @@ def decode_parts(data: bytes, ring: Ring) -> tuple[PartialSum, ...]:
             for count, words in msgpack.unpackb(data, max_bin_len=len(data))
         )
     except (ValueError, TypeError, msgpack.UnpackException) as error:
-        raise StorageError(f"stored sums are corrupt: {error}") from error
+        raise StorageError(f"the stored sums are corrupt: {error}") from error

@@ -123,7 +123,7 @@ def own_message(message: bytes, cls: type[T]) -> tuple[T, SignedHeader]:
     except RemoteProtocolError as error:
         if error.reason is RejectReason.UNKNOWN_VERSION:
             raise StorageError(
-                f"the database was written by another version: {error.detail}. See docs/how-to/upgrade.md."
+                f"the database was written by another version of FleetFed: {error.detail}. See docs/how-to/upgrade.md."
             ) from error
         raise CorruptStateError(f"a stored {cls.__name__} is corrupt: {error}") from error
 

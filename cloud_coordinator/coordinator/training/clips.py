@@ -75,7 +75,7 @@ def first_clips(
     """
     if weights.shape != (sum(sizes),) or not np.isfinite(weights).all():
         raise ValueError(
-            f"expected finite weights for tensors of sizes {tuple(sizes)}, got an array of shape {weights.shape}"
+            f"the weights must be finite and fit tensors of sizes {tuple(sizes)} (their shape is {weights.shape})"
         )
     rms, at = [], 0
     for size in sizes:

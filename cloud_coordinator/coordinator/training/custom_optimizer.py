@@ -42,9 +42,8 @@ class CustomOptimizer:
         except (Exception, SystemExit) as error:
             raise ConfigError(f"{name} failed: {type(error).__name__}: {error}") from error
         if step.shape != mean.shape or not np.isfinite(step).all():
-            raise ConfigError(
-                f"{name} must return {mean.size} finite numbers, but it returned an array of shape {step.shape}"
-            )
+            found = "NaN or infinity" if step.shape == mean.shape else f"an array of shape {step.shape}"
+            raise ConfigError(f"{name} must return {mean.size} finite numbers, but it returned {found}")
         return step
 
     def state(self) -> bytes:
@@ -98,7 +97,8 @@ class StoredOptimizer(CustomOptimizer):
             if not isinstance(value, _NUMERIC):
                 kind = type(value).__name__
                 raise ConfigError(
-                    f"server optimizer: {name} is a {kind}, but only numbers and arrays can be stored between rounds"
+                    f"server optimizer: {name} has type {kind}, but only numbers and arrays can be stored "
+                    "between rounds"
                 )
             np.save(file, name)
             np.save(file, value, allow_pickle=False)

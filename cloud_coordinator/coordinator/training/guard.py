@@ -189,7 +189,7 @@ class DivergenceGuard:
     # --- Measurements -------------------------------------------------------------------------------------------------
 
     def _load(self) -> GuardState:
-        return self._store.decoded_document(STANDING, GuardState, what="standing of the model") or GuardState()
+        return self._store.decoded_document(STANDING, GuardState, what="divergence guard state") or GuardState()
 
     def _quality(self, made: RoundVersion, base: VersionRecord) -> Quality | None:
         if self._versions.evaluator is not None:

@@ -104,7 +104,7 @@ def make_plan(
         )
     if card.metric is Metric.ACCURACY and config.target > 1:
         raise ConfigError(
-            f"target = {config.target:g} is too high, because an accuracy is at most 1. Write 0.95 for 95 %."
+            f"target = {config.target:g} is too high, because accuracy cannot exceed 1. Write 0.95 for 95 %."
         )
     # Subspace training uses only gradients, and statistics have none.
     learnable = not config.update_bytes and history.rounds < config.statistics_rounds

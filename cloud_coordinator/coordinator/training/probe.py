@@ -50,4 +50,4 @@ def check_runs(file: bytes, card: ModelCard, *, scratch: Path) -> None:
             problem = done.stderr.decode(errors="replace").strip().rpartition("\n")[2][:500]
             if done.returncode < 0:
                 problem = f"model {card.name} crashed the TFLite runtime: {signal.strsignal(-done.returncode)}"
-    raise ConfigError(f"{problem}. It was not published. Build it again with `fleetfed model build`")
+    raise ConfigError(f"{problem}. The model was not published. Build it again with `fleetfed model build`")

@@ -64,7 +64,10 @@ def _images(path: Path, part: str, prefix: str) -> Examples:
     else:
         read = dataset.load(DataConfig(path=path, x=f"x_{part}", y=f"y_{part}"))
     if read.x.shape[1:] != (28, 28) or read.x.dtype != np.uint8:
-        raise ConfigError(f"{path} has {read.x.dtype} of shape {read.x.shape}, not 28 x 28 images. {MNIST}")
+        raise ConfigError(
+            f"{path} contains an array of dtype {read.x.dtype} and shape {read.x.shape}, not 28 x 28 images "
+            f"of dtype uint8. {MNIST}"
+        )
     return (read.x.astype(np.float32) / 255)[..., None], read.y
 
 

@@ -75,7 +75,7 @@ def test_a_single_score_stands_for_the_second_of_two_classes(
 
 def test_a_model_without_classes_says_so(agent: Agent) -> None:
     agent.release(1, task="regression")
-    with pytest.raises(ConfigError, match="digits is a model for regression and has no classes"):
+    with pytest.raises(ConfigError, match="digits is a regression model and has no classes"):
         CurrentModel(agent.directory).classify(EXAMPLES)
 
 
@@ -138,11 +138,11 @@ def test_threads_share_it_while_versions_change(agent: Agent) -> None:
 @pytest.mark.parametrize(
     ("x", "message"),
     [
-        (EXAMPLES[:, :7], r"x has the shape \(20, 7, 8, 1\), but this model takes \(8, 8, 1\), or a batch of shape"),
-        (EXAMPLES[..., 0], r"x has the shape \(20, 8, 8\)"),
+        (EXAMPLES[:, :7], r"x has shape \(20, 7, 8, 1\), but this model takes \(8, 8, 1\), or a batch of shape"),
+        (EXAMPLES[..., 0], r"x has shape \(20, 8, 8\)"),
         ((EXAMPLES * 255).astype(np.uint8), r"pass x.astype\('float32'\) / 255"),
-        (np.full((8, 8, 1), "a"), "x holds <U1, but this model takes float32"),
-        ({"y": EXAMPLES}, "x is y, but this model takes a dict with an array for each of: x"),
+        (np.full((8, 8, 1), "a"), "x has dtype <U1, but this model takes float32"),
+        ({"y": EXAMPLES}, r"x has the keys \['y'\], but this model takes a dict with an array for each of: x"),
     ],
 )
 def test_what_does_not_fit_is_rejected_with_the_cure(agent: Agent, x: Any, message: str) -> None:

@@ -61,7 +61,7 @@ def test_a_call_that_gave_up_after_aborted_rounds_tries_again(tmp_path: Path) ->
         ({"rounds": 1}, "asked for 2 rounds"),
         ({"epochs": 2}, "its settings"),
         ({"pace": lambda *_: 1}, "its settings"),
-        ({"seed": 2}, "its first model, settings"),
+        ({"seed": 2}, "its first model and settings"),
         ({"holdout": 0.1}, "its data"),
         ({"validation": (X, Y)}, "its data"),
         ({"data": PARTS | {"d-01": PARTS["d-02"]}}, "its data"),

@@ -157,7 +157,7 @@ def test_devices_are_called_like_their_files(tmp_path: Path) -> None:
 
 def test_two_files_of_one_name_are_rejected(tmp_path: Path) -> None:
     write(tmp_path / "data", Bath=5, bath=5)
-    with pytest.raises(ConfigError, match="would both be the device 'bath'"):
+    with pytest.raises(ConfigError, match="both map to the device name 'bath'"):
         datasets.files(tmp_path / "data")
     (tmp_path / "empty").mkdir()
     with pytest.raises(ConfigError, match="Add one file per device"):

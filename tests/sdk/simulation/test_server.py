@@ -39,7 +39,7 @@ class Hoarding:
 
 
 def test_a_state_that_cannot_be_kept_is_not_lost_in_silence() -> None:
-    with pytest.raises(StepError, match="means is a list"):
+    with pytest.raises(StepError, match="means has type list"):
         run(server=f"{__name__}:Hoarding")
 
 

@@ -67,7 +67,7 @@ def test_tables_are_read_by_their_column_names_and_raw_units_are_named(tmp_path:
         ({"error_feedback": True}, "cannot be simulated"),
         ({"scaffold": True}, "momentum=0"),
         ({"defense": "krum"}, "defense={'rule': 'krum'}"),
-        ({"mode": "plain", "defense": {"rule": "krum", "minimum": 7}}, "defense.minimum is 7, but there are only 6"),
+        ({"mode": "plain", "defense": {"rule": "krum", "minimum": 7}}, "defense.minimum is 7, but .* is only 6"),
         ({"mode": "secure", "minimum_cohort": 7}, "minimum_cohort is 7"),
         ({"executor": {"d-01": "an endpoint's id"}}, "got str"),
         ({"data": [(X, Y)]}, "set mode to plain"),

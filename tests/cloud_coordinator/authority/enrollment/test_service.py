@@ -135,7 +135,7 @@ async def test_a_service_of_another_authority_is_told_nothing(enrollment: Enroll
     other = EnrollmentHarness(tmp_path / "other")
     try:
         async with serving(enrollment) as (_, url):
-            with pytest.raises(NotReachedError, match="was not issued by"):
+            with pytest.raises(NotReachedError, match="could not be verified with"):
                 await asyncio.to_thread(send, url, Purpose.ENROLL, b"secret", ca=other.ca)
             named = url.replace("localhost", "127.0.0.2")
             with pytest.raises(NotReachedError):

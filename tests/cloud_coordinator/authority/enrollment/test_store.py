@@ -42,5 +42,5 @@ def test_a_register_of_a_later_version_is_rejected(tmp_path: Path) -> None:
     EnrollmentStore(path).close()
     with closing(sqlite3.connect(path)) as newer, newer:
         newer.execute("PRAGMA user_version = 99")
-    with pytest.raises(StorageError, match=r"schema 99.*Install the FleetFed version"):
+    with pytest.raises(StorageError, match=r"schema version 99.*Install the FleetFed version"):
         EnrollmentStore(path)

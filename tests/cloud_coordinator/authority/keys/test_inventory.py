@@ -76,7 +76,7 @@ def test_a_bridge_is_listed_at_both_of_its_ends(keyring: Keyring) -> None:
 
 def test_a_broker_cannot_serve_two_coordinators(keyring: Keyring) -> None:
     keyring.issue([NewMember(id=name, role=MemberRole.COORDINATOR) for name in ("c-1", "c-2")], now=unix_ms())
-    with pytest.raises(ConfigError, match="c-1 and c-2 are both coordinators"):
+    with pytest.raises(ConfigError, match=r"several coordinators \(c-1, c-2\)"):
         inventory_of(keyring)
     keyring.revoke(["c-1"], now=unix_ms())
     inventory = inventory_of(keyring)

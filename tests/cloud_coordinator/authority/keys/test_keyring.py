@@ -151,7 +151,7 @@ def test_a_revoked_id_may_be_issued_again_once_its_directory_is_gone(keyring: Ke
     ("desired_state", "words"),
     [
         (device("D 1"), "1 to 48"),
-        (device("d-1", site="_"), "needs the site"),
+        (device("d-1", site="_"), "must belong to a site"),
         (NewMember(id="op", role=MemberRole.OPERATOR, site="north"), "omit --site"),
         (NewMember(id="b", role=MemberRole.BROKER), "--host"),
         (NewMember(id="g", role=MemberRole.GATEWAY, site="north", upstream="north"), "upstream of itself"),
@@ -264,7 +264,7 @@ def test_a_bridge_has_a_tls_certificate_for_the_cloud_and_signs_nothing(keyring:
 
 def test_a_site_has_one_bridge(keyring: Keyring) -> None:
     bridged(keyring)
-    with pytest.raises(ConfigError, match="site north already has the bridge b-north"):
+    with pytest.raises(ConfigError, match=r"site north already has a bridge \(b-north\)"):
         keyring.issue([NewMember(id="b-2", role=MemberRole.BRIDGE, site="north")], now=unix_ms())
-    with pytest.raises(ConfigError, match="every bridge needs the site"):
+    with pytest.raises(ConfigError, match="a bridge must belong to a site"):
         keyring.issue([NewMember(id="b-2", role=MemberRole.BRIDGE)], now=unix_ms())

@@ -33,7 +33,7 @@ async def test_a_command_of_a_newer_version_is_rejected_by_name(world: World) ->
         ({"training": {"epochs": 0}}, "training.epochs"),
         ({"deadline": 10.0, "expires": 5.0}, "must be later than deadline"),
         ({"rounds": True}, "expected int, found bool"),
-        ({"target": 95}, "an accuracy is at most 1. Write 0.95 for 95 %"),
+        ({"target": 95}, "accuracy cannot exceed 1. Write 0.95 for 95 %"),
     ],
 )
 async def test_wrong_arguments_are_rejected_by_name(world: World, arguments: dict[str, Any], words: str) -> None:
