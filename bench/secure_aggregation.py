@@ -120,7 +120,7 @@ class Round:
             masking.mask_key(masking.open_seed(header, reader, secret), masking.binding_of(header))
             for header in headers
         ]
-        masking.add_masks(total, keys, negate=True)
+        prg.add_masks(total, keys, negate=True)
 
 
 def best(action: Callable[[], object], *, repeat: int, times: int = 1) -> float:

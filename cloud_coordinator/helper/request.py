@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from fleetfed.shared.aggregate.lanes import LaneLayout
-from fleetfed.shared.secure.masking import add_masks
+from fleetfed.shared.secure.prg import add_masks
 from fleetfed.shared.wire.envelope import Digest
 
 

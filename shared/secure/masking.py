@@ -120,11 +120,6 @@ def mask_key(seed: bytes, bound: Digest) -> bytes:
     return derive(seed, Label.MASK, bound)
 
 
-def add_masks(words: Words, keys: Iterable[bytes], *, negate: bool = False) -> None:
-    """Add (or subtract) the masks of several updates to ``words`` in place; ``keys`` from `mask_key`."""
-    prg.add_masks(words, keys, negate=negate)
-
-
 def _box(header: SignedHeader, reader: Recipient) -> bytes:
     boxes = UpdateExtension.decode(header).boxes
     if reader.place >= len(boxes):

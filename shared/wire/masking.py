@@ -150,7 +150,7 @@ class Bucket:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MaskRequest:
-    """The coordinator's request for the helper's masks of one commit. The helper verifies it independently.
+    """The coordinator's request for the helper's masks for a commit. The helper verifies it independently.
 
     Attributes:
         plan, proposal, commit: the signed messages, byte for byte.

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from fleetfed.shared.aggregate.lanes import LaneLayout
-from fleetfed.shared.secure import masking
+from fleetfed.shared.secure import masking, prg
 from fleetfed.shared.secure.box import Recipient, SealSecret
 from fleetfed.shared.secure.buckets import assign_buckets, commit_nonce
 from fleetfed.shared.wire.envelope import MessageId, digest, parse_header
@@ -84,7 +84,7 @@ def test_both_see_the_same_in_every_update(rnd: dict[str, Any]) -> None:
             seed = masking.open_seed(header, reader, secrets[reader])
             assert seed == seen["keys"][tag]
             mask = layout.zeros()
-            masking.add_masks(mask, [masking.mask_key(seed, masking.binding_of(header))])
+            prg.add_masks(mask, [masking.mask_key(seed, masking.binding_of(header))])
             assert mask.tolist() == seen["masks"][tag]
 
 

@@ -22,7 +22,7 @@ from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.secure.buckets import assign_buckets, check_nonce
-from fleetfed.shared.secure.masking import add_masks
+from fleetfed.shared.secure.prg import add_masks
 from fleetfed.shared.wire.envelope import MessageId
 from fleetfed.shared.wire.masking import SecureAggregation
 from fleetfed.shared.wire.messages import Proposal, Reveal

@@ -19,7 +19,7 @@ from fleetfed.cloud_coordinator.helper.events import Key
 from fleetfed.cloud_coordinator.helper.request import CheckedRequest
 from fleetfed.cloud_coordinator.helper.state import SKEW
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.secure import masking
+from fleetfed.shared.secure import masking, prg
 from fleetfed.shared.secure.box import Recipient, seal
 from fleetfed.shared.secure.buckets import assign_buckets, commit_nonce
 from fleetfed.shared.trust.certificates import Role
@@ -82,7 +82,7 @@ def masks(harness: HelperHarness, rnd: HelperRound, devices: tuple[str, ...] | l
     for name in devices:
         header = rnd.updates[name].header
         seed = masking.open_seed(header, Recipient.HELPER, harness.fleet.seal("h-main"))
-        masking.add_masks(words, [masking.mask_key(seed, masking.binding_of(header))])
+        prg.add_masks(words, [masking.mask_key(seed, masking.binding_of(header))])
     return words.tolist()
 
 

@@ -27,7 +27,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.session import Session
-from fleetfed.shared.secure import masking
+from fleetfed.shared.secure import masking, prg
 from fleetfed.shared.secure.box import Recipient
 from fleetfed.shared.system.commandline import OK
 from fleetfed.shared.trust.certificates import Role
@@ -144,7 +144,7 @@ def expected(fleet: SignedFleet, rnd: HelperRound, devices: tuple[str, ...]) -> 
     for name in devices:
         header = rnd.updates[name].header
         seed = masking.open_seed(header, Recipient.HELPER, fleet.seal(NAME))
-        masking.add_masks(words, [masking.mask_key(seed, masking.binding_of(header))])
+        prg.add_masks(words, [masking.mask_key(seed, masking.binding_of(header))])
     return bytes(words.astype("<u8").tobytes())
 
 

@@ -14,6 +14,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure import masking
 from fleetfed.shared.secure.box import Recipient, SealSecret, seal
 from fleetfed.shared.trust.signer import SignedMessage
+from fleetfed.shared.wire.masking import SEALED_BOX, suite_of
 from fleetfed.shared.wire.update import BOX_SIZE
 
 LAYOUT = LaneLayout(dimension=10, lane_bits=16, meta_words=3)
@@ -57,3 +58,8 @@ def test_a_secret_is_in_no_repr() -> None:
     secret = SealSecret.from_bytes(b"s" * 32)
     assert repr(secret) == f"SealSecret({secret.public[:8].hex()})"
     assert SealSecret.from_bytes(secret.encode()).public == secret.public
+
+
+def test_a_key_pair_names_the_suite_of_its_public_key() -> None:
+    secret = SealSecret.from_bytes(b"s" * 32)
+    assert secret.suite == suite_of(secret.public) == SEALED_BOX

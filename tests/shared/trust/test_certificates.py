@@ -10,7 +10,7 @@ import pytest
 from fleetfed_testing.trust_repository import key
 
 from fleetfed.shared.errors import LocalProtocolError, RemoteProtocolError
-from fleetfed.shared.trust.certificates import Certificate, Role, claimed_site, issue, issuer, verify
+from fleetfed.shared.trust.certificates import Certificate, Role, claimed_end, claimed_site, issue, issuer, verify
 from fleetfed.shared.wire.envelope import MAX_CERTIFICATE
 
 AUTHORITY = key("authority")
@@ -80,3 +80,9 @@ def test_the_issuer_is_read_without_verification() -> None:
 )
 def test_the_site_is_read_without_verification(texts: bytes, site: str | None) -> None:
     assert claimed_site(FIXED + texts + bytes(64)) == site
+
+
+def test_the_claimed_end_is_read_without_verification() -> None:
+    assert claimed_end(issue(replace(CERTIFICATE, not_after=99), key("forger"))) == 99
+    assert claimed_end(FIXED) == 1
+    assert claimed_end(FIXED[:-1]) is None
