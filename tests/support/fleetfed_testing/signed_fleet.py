@@ -27,6 +27,7 @@ from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.secure import masking as masked
 from fleetfed.shared.secure.box import Recipient, SealSecret
+from fleetfed.shared.secure.prg import add_masks
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
@@ -462,7 +463,7 @@ def masks_of(headers: Iterable[SignedHeader], reader: Recipient, secret: SealSec
     """Return the sum of one seed holder's masks for these updates."""
     words = np.zeros(n_words, dtype=np.uint64)
     keys = [masked.mask_key(masked.open_seed(each, reader, secret), masked.binding_of(each)) for each in headers]
-    masked.add_masks(words, keys)
+    add_masks(words, keys)
     return words
 
 
