@@ -25,7 +25,7 @@ from fleetfed.broker.embedded.packets import WillMessage
 from fleetfed.device import update as updates
 from fleetfed.device.events import CosignArrived, PlanArrived, PreparedUpdate, ReceiptArrived, SignUpdate
 from fleetfed.device.receiver import DeviceReceiver
-from fleetfed.device.state import FIRST_RESEND, LONGEST_RESEND
+from fleetfed.device.state_machine import FIRST_RESEND, LONGEST_RESEND
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.body import encode_body
 from fleetfed.shared.aggregate.lanes import Words

@@ -40,7 +40,7 @@ from fleetfed.device.training.trainer import Floats, Trained, TrainingTask
 from fleetfed.device.training.weighting import weigh
 from fleetfed.device.update import prepare
 from fleetfed.gateway.events import UpdateArrived, UpdatePayload
-from fleetfed.gateway.round import GatewayContext, RoundMachine
+from fleetfed.gateway.round_state import GatewayContext, RoundMachine
 from fleetfed.gateway.saved_round import RoundState, SavedRound
 from fleetfed.models.builder.tensors import build_from_tensors
 from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum

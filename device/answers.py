@@ -8,9 +8,9 @@ from collections.abc import Callable
 from fleetfed.device import update
 from fleetfed.device.disclosure import Disclosure
 from fleetfed.device.events import SignDecline, SignUpdate
-from fleetfed.device.records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.device.sender import Sender
 from fleetfed.device.store import DeviceStore
+from fleetfed.device.stored_records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.sequence import SequenceFile
 from fleetfed.shared.wire.results import result_request

@@ -213,7 +213,7 @@ def _run(options: argparse.Namespace) -> int:
     config = _load_config(options.config[0])
     log_format = options.log_format or config.run.log_format
     configure_logging("device", options.log_level or config.run.log_level, log_format=log_format)
-    from fleetfed.device.process import DeviceProcess, open_trainer
+    from fleetfed.device.run_command import DeviceProcess, open_trainer
 
     # The order matters: a fork must not inherit keys.
     with open_trainer(config, options.config[0].parent, fork=True) as trainer:
@@ -226,7 +226,7 @@ def _run(options: argparse.Namespace) -> int:
 def _run_several(options: argparse.Namespace) -> int:
     memory.configure_allocator()
     configure_logging("device", options.log_level or LogLevel.INFO, log_format=options.log_format or LogFormat.TEXT)
-    from fleetfed.device.process import DeviceProcess
+    from fleetfed.device.run_command import DeviceProcess
 
     failed = DeviceProcess(once=options.once, wait=options.wait).run_several(options.config)
     if failed:

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from fleetfed.device.modes.base import Residual
 from fleetfed.device.modes.ledger import PrivacySpending
 from fleetfed.device.modes.plan import SignedPlan
-from fleetfed.device.records import Answer, HeldModel
+from fleetfed.device.stored_records import Answer, HeldModel
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.errors import RejectReason

@@ -13,12 +13,12 @@ from fleetfed.device.answers import Answers
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.disclosure import Disclosure, allowed_disclosure
 from fleetfed.device.readiness import Readiness, ReadinessTracker
-from fleetfed.device.records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.device.round_log import Recorder
 from fleetfed.device.serving.applications import files_to_compare
 from fleetfed.device.serving.directory import ReleaseDirectory
-from fleetfed.device.state import DeviceMachine
+from fleetfed.device.state_machine import DeviceMachine
 from fleetfed.device.store import DeviceStore
+from fleetfed.device.stored_records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.device.training.worker import RoundLost, TrainingWorker
 from fleetfed.device.trust import DeviceTrust
 from fleetfed.device.update import TrainingJob

@@ -13,7 +13,7 @@ from typing import Annotated, Final
 import numpy as np
 
 from fleetfed.device.modes.base import Residual
-from fleetfed.device.records import Answer, AnswerKind, AnswerOutcome
+from fleetfed.device.stored_records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.shared.errors import RemoteProtocolError, StorageError
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.system.files import Disk

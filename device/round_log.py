@@ -6,8 +6,8 @@ import logging
 from collections.abc import Callable
 
 from fleetfed.device.events import PreparedUpdate
-from fleetfed.device.records import Answer, AnswerOutcome
 from fleetfed.device.status import StatusFile
+from fleetfed.device.stored_records import Answer, AnswerOutcome
 from fleetfed.device.telemetry import TelemetryReporter
 from fleetfed.device.training.worker import RoundLost
 from fleetfed.shared.errors import RejectReason

@@ -35,7 +35,7 @@ from fleetfed.device.session import (
     PublishDone,
     ReceivedMessage,
 )
-from fleetfed.device.state import DeviceState
+from fleetfed.device.state_machine import DeviceState
 from fleetfed.device.status import StatusFile
 from fleetfed.device.store import DeviceStore
 from fleetfed.device.sync import ChunkArrived, ManifestArrived, ModelSync

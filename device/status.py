@@ -13,8 +13,8 @@ from typing import Any, Final
 
 from fleetfed.device.events import PreparedUpdate
 from fleetfed.device.modes.ledger import PrivacySpending
-from fleetfed.device.records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.device.serving.release import ReleaseState
+from fleetfed.device.stored_records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.device.usage import UsageMeter
 from fleetfed.shared.errors import HeldBack
 from fleetfed.shared.monitoring.counters import Counters

@@ -34,7 +34,7 @@ from typing import Annotated, Final
 from fleetfed.device.modes.base import Residual
 from fleetfed.device.modes.ledger import Ledger, PrivacySpending
 from fleetfed.device.outbox import RESTART_REMEDY, Outbox
-from fleetfed.device.records import Answer, AnswerOutcome, DurableState, HeldModel
+from fleetfed.device.stored_records import Answer, AnswerOutcome, DurableState, HeldModel
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.patch import apply_patch

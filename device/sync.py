@@ -22,9 +22,9 @@ from itertools import pairwise
 from typing import Final
 
 from fleetfed.device.events import ModelInstalled, ModelUnavailable
-from fleetfed.device.records import HeldModel
 from fleetfed.device.sender import Sender
 from fleetfed.device.store import DeviceStore
+from fleetfed.device.stored_records import HeldModel
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.mqtt.download import Download
 from fleetfed.shared.trust.policy import Policy

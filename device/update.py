@@ -22,8 +22,8 @@ from fleetfed.device.disclosure import Disclosure, redact
 from fleetfed.device.events import PreparedUpdate, SignUpdate, Train
 from fleetfed.device.modes.base import Residual
 from fleetfed.device.modes.plan import SignedPlan
-from fleetfed.device.records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.device.store import DeviceStore
+from fleetfed.device.stored_records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.device.training import work
 from fleetfed.device.training.supervisor import AnyTrainer, run_on
 from fleetfed.device.training.trainer import Signals, Trained, TrainingDeclinedError

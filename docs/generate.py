@@ -26,7 +26,7 @@ from fleetfed.device.cli import _parser as device_parser
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.gateway.cli import COMMANDS as GATEWAY
 from fleetfed.gateway.config import GatewayConfig
-from fleetfed.gateway.round import RoundMachine
+from fleetfed.gateway.round_state import RoundMachine
 from fleetfed.shared import errors
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import RejectReason

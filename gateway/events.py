@@ -302,7 +302,7 @@ class SiteConnected:
 
     settled: int
     awake: int = 0
-    """As in `round.GatewayContext`."""
+    """As in `round_state.GatewayContext`."""
 
 
 @dataclass(frozen=True, slots=True)

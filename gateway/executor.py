@@ -14,11 +14,11 @@ from fleetfed.gateway import events as ev
 from fleetfed.gateway import journal as rows
 from fleetfed.gateway.journal import Journal, JournalContents, Rows
 from fleetfed.gateway.modes.base import Summation
-from fleetfed.gateway.queues import JournalWriter, WorkQueue
-from fleetfed.gateway.round import RoundMachine
+from fleetfed.gateway.round_state import RoundMachine
 from fleetfed.gateway.saved_round import RoundState
-from fleetfed.gateway.state import GatewayMachine
+from fleetfed.gateway.state_machine import GatewayMachine
 from fleetfed.gateway.upload import Connection, Upload, publish_frames
+from fleetfed.gateway.work_queues import JournalWriter, WorkQueue
 from fleetfed.shared.clock import ProcessorMeter
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.monitoring.counters import Counters

@@ -23,7 +23,7 @@ from typing import Any, BinaryIO, Final, cast
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.results import SiteResults
 from fleetfed.gateway.saved_round import AcceptedUpdate, ChildContribution, SavedRound, SentMessage
-from fleetfed.gateway.state import PreviousRound
+from fleetfed.gateway.state_machine import PreviousRound
 from fleetfed.shared.errors import CorruptStateError, RemoteProtocolError
 from fleetfed.shared.system.database import open_database, storage_errors, transaction
 from fleetfed.shared.system.fatal import database_error

@@ -11,9 +11,9 @@ from fleetfed.gateway import events as ev
 from fleetfed.gateway.coordinator_recovery import HeldMessages
 from fleetfed.gateway.executor import SMALL, InstructionExecutor
 from fleetfed.gateway.journal import commit_event
-from fleetfed.gateway.queues import WorkQueue
 from fleetfed.gateway.relay import Relay
-from fleetfed.gateway.state import GatewayMachine
+from fleetfed.gateway.state_machine import GatewayMachine
+from fleetfed.gateway.work_queues import WorkQueue
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.node.bridge_presence import parse_link
 from fleetfed.shared.node.reassembler import (

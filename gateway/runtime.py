@@ -25,12 +25,12 @@ from fleetfed.gateway.coordinator_recovery import HeldMessages
 from fleetfed.gateway.executor import InstructionExecutor
 from fleetfed.gateway.journal import Journal, JournalContents
 from fleetfed.gateway.monitoring import GatewayCounters, TelemetryCache
-from fleetfed.gateway.queues import JournalWriter, WorkQueue
 from fleetfed.gateway.receiver import GatewayReceiver
 from fleetfed.gateway.relay import Relay
-from fleetfed.gateway.round import GatewayContext
+from fleetfed.gateway.round_state import GatewayContext
 from fleetfed.gateway.spare_subscription import SpareSubscription
-from fleetfed.gateway.state import GatewayMachine
+from fleetfed.gateway.state_machine import GatewayMachine
+from fleetfed.gateway.work_queues import JournalWriter, WorkQueue
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.clock import steady_ms, unix_ms
 from fleetfed.shared.errors import ConfigError, CorruptStateError, RemoteProtocolError

@@ -8,9 +8,10 @@ from dataclasses import dataclass, field
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.counters import CoordinatorCounters
+from fleetfed.cloud_coordinator.coordinator.plain_updates import PlainUpdates
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
-from fleetfed.cloud_coordinator.coordinator.publish import PLAN_QUARANTINE
-from fleetfed.cloud_coordinator.coordinator.round import Exchange, Round
+from fleetfed.cloud_coordinator.coordinator.retained import PLAN_QUARANTINE
+from fleetfed.cloud_coordinator.coordinator.round_state import Exchange, Round
 from fleetfed.cloud_coordinator.coordinator.secure.config import with_auto_buckets
 from fleetfed.cloud_coordinator.coordinator.secure.helper import Helpers
 from fleetfed.cloud_coordinator.coordinator.secure.updates import MaskedUpdates
@@ -19,7 +20,6 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY, Round
 from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, ring_of
 from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
-from fleetfed.cloud_coordinator.coordinator.updates import PlainUpdates
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.robust import Robust

@@ -14,7 +14,7 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, Rou
 from fleetfed.cloud_coordinator.coordinator.drift import DRIFT, DataProfile, DriftLog, profile_analytics
 from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, ReleaseStage
-from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard

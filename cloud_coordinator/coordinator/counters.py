@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Iterable
 
 from fleetfed.cloud_coordinator.coordinator.control.report import history_row
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import RevealResult
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
-from fleetfed.cloud_coordinator.coordinator.verified_messages import RevealResult
 from fleetfed.shared.control.aborts import answered_devices
 from fleetfed.shared.monitoring.failures import Failure, of_abort, of_decline, of_rejection
 from fleetfed.shared.monitoring.samples import make_histogram

@@ -10,13 +10,13 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
-from fleetfed.cloud_coordinator.coordinator.round import Round
-from fleetfed.cloud_coordinator.coordinator.verified_messages import (
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import (
     MessageReference,
     ProposalVerified,
     RevealVerified,
     UpdateHeader,
 )
+from fleetfed.cloud_coordinator.coordinator.round_state import Round
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.model.metric import Score

@@ -16,11 +16,11 @@ from typing import assert_never
 from fleetfed.cloud_coordinator.coordinator import events
 from fleetfed.cloud_coordinator.coordinator.active_round import ActiveRound
 from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.gateway_replies import Responder
 from fleetfed.cloud_coordinator.coordinator.outbox import Outbox
-from fleetfed.cloud_coordinator.coordinator.publish import Publisher
-from fleetfed.cloud_coordinator.coordinator.responder import Responder
+from fleetfed.cloud_coordinator.coordinator.retained import Publisher
 from fleetfed.cloud_coordinator.coordinator.rounds import Rounds
-from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.storage.store import RUN, CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord

@@ -16,7 +16,7 @@ from fleetfed.cloud_coordinator.coordinator.quarantine_list import QuarantineLis
 from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.round_archive import RoundArchive
 from fleetfed.cloud_coordinator.coordinator.secure.helper import Helpers
-from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord, VersionRecord
 from fleetfed.shared.errors import RejectReason

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from fleetfed.cloud_coordinator.coordinator.updates import PlainUpdates
-from fleetfed.cloud_coordinator.coordinator.verified_messages import (
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import (
     MessageReference,
     ProposalVerified,
     UpdateHeader,
 )
+from fleetfed.cloud_coordinator.coordinator.plain_updates import PlainUpdates
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import claimed_site
 from fleetfed.shared.trust.verifier import Verifier

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field, replace
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.outbox import Outbox
-from fleetfed.cloud_coordinator.coordinator.publish import Publisher
 from fleetfed.cloud_coordinator.coordinator.releases import RELEASES, ReleaseLog, ReleaseStage
+from fleetfed.cloud_coordinator.coordinator.retained import Publisher
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, manifest_of

@@ -13,7 +13,7 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.control import report
 from fleetfed.cloud_coordinator.coordinator.events import RunRequest
 from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
-from fleetfed.cloud_coordinator.coordinator.publish import PLAN, RESULTS
+from fleetfed.cloud_coordinator.coordinator.retained import PLAN, RESULTS
 from fleetfed.cloud_coordinator.coordinator.round_report import result_of
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY, ExchangeRecord, RoundRecord

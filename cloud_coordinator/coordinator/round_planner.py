@@ -15,7 +15,7 @@ from fleetfed.cloud_coordinator.coordinator.quarantine_list import QuarantineLis
 from fleetfed.cloud_coordinator.coordinator.secure.config import for_fleet
 from fleetfed.cloud_coordinator.coordinator.secure.helper import Helpers
 from fleetfed.cloud_coordinator.coordinator.secure.updates import mask_plan, secure_aggregation_of
-from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History
 from fleetfed.cloud_coordinator.coordinator.training.plan import default_training_time, evaluation_time, make_plan

@@ -16,7 +16,7 @@ from fleetfed.cloud_coordinator.coordinator.quarantine_list import QuarantineLis
 from fleetfed.cloud_coordinator.coordinator.recovery.lag import Lag
 from fleetfed.cloud_coordinator.coordinator.secure.cohorts import ShortSiteFinder
 from fleetfed.cloud_coordinator.coordinator.secure.helper import Helpers
-from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared.audit.log import AuditEntry, AuditLog

@@ -21,7 +21,7 @@ from typing import Final, TypeVar
 
 from fleetfed.cloud_coordinator.helper.events import Key
 from fleetfed.cloud_coordinator.helper.request import CheckedRequest, Claim
-from fleetfed.cloud_coordinator.helper.state import SKEW
+from fleetfed.cloud_coordinator.helper.state_machine import SKEW
 from fleetfed.shared.aggregate.lanes import LaneLayout
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError

@@ -18,7 +18,7 @@ from fleetfed.cloud_coordinator.helper import events as ev
 from fleetfed.cloud_coordinator.helper.checks import BadSeedsError, verify
 from fleetfed.cloud_coordinator.helper.config import HelperConfig
 from fleetfed.cloud_coordinator.helper.request import CheckedRequest
-from fleetfed.cloud_coordinator.helper.state import HelperMachine
+from fleetfed.cloud_coordinator.helper.state_machine import HelperMachine
 from fleetfed.cloud_coordinator.helper.store import HelperStore
 from fleetfed.shared.clock import steady_ms, unix_ms
 from fleetfed.shared.errors import ConfigError, CorruptStateError, RejectReason, RemoteProtocolError

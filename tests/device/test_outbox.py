@@ -20,8 +20,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fleetfed.device.outbox import KEPT
-from fleetfed.device.records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.device.store import DeviceStore
+from fleetfed.device.stored_records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.shared.aggregate.quantize import Grid, quantize
 
 GRID = Grid((40, 10), (1.0, 0.1), bits=3)

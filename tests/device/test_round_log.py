@@ -10,9 +10,9 @@ from typing import Any
 from fleetfed_testing.device_driver import answer
 
 from fleetfed.device.modes.ledger import PrivacySpending
-from fleetfed.device.records import AnswerOutcome
 from fleetfed.device.round_log import Recorder
 from fleetfed.device.status import StatusFile
+from fleetfed.device.stored_records import AnswerOutcome
 from fleetfed.device.telemetry import TelemetryReporter
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.mqtt.meter import ByteCount

@@ -1,4 +1,4 @@
-"""Covers `device/state.py` in masked and private rounds."""
+"""Covers `device/state_machine.py` in masked and private rounds."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from fleetfed.device import events
 from fleetfed.device.modes.ledger import PrivacySpending
 from fleetfed.device.modes.plan import SignedPlan
-from fleetfed.device.records import AnswerKind, AnswerOutcome, DurableState
-from fleetfed.device.state import DeviceState
+from fleetfed.device.state_machine import DeviceState
+from fleetfed.device.stored_records import AnswerKind, AnswerOutcome, DurableState
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.privacy.cost import participation_cost

@@ -1,4 +1,4 @@
-"""Covers what `device/state.py` learns of its updates after the receipt: counted in a version, or left out."""
+"""Covers what `device/state_machine.py` learns of its updates after the receipt: counted in a version, or left out."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from fleetfed_testing.device_driver import Driver, answer, hash_of, held, kinds, receipt, signed
 
 from fleetfed.device import events
-from fleetfed.device.records import Answer, AnswerOutcome, DurableState
+from fleetfed.device.stored_records import Answer, AnswerOutcome, DurableState
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire.messages import Outcome, RoundEnd
 from fleetfed.shared.wire.results import KEPT_ROUNDS, Results, RoundResult, pack_ids, short_id

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from fleetfed_testing.device_driver import answer
 
-from fleetfed.device.records import AnswerKind, AnswerOutcome
 from fleetfed.device.status import TOUCH_INTERVAL, StatusFile
+from fleetfed.device.stored_records import AnswerKind, AnswerOutcome
 
 NOW = 1_700_000_000_000
 

@@ -15,8 +15,8 @@ from fleetfed_testing.fragile_disk import FragileDisk, PowerCutError
 
 from fleetfed.device.modes.ledger import PrivacySpending
 from fleetfed.device.outbox import KEPT
-from fleetfed.device.records import Answer, AnswerKind, AnswerOutcome, HeldModel
 from fleetfed.device.store import DeviceStore
+from fleetfed.device.stored_records import Answer, AnswerKind, AnswerOutcome, HeldModel
 from fleetfed.models import zoo
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.model.patch import make_patch

@@ -10,7 +10,7 @@ import pytest
 from fleetfed_testing.device_driver import CARD, FILE, held, manifest, patch, patch_blob, sha
 
 from fleetfed.device.events import ModelInstalled, ModelUnavailable
-from fleetfed.device.records import HeldModel
+from fleetfed.device.stored_records import HeldModel
 from fleetfed.device.sync import ChunkArrived, ManifestArrived, ModelSync
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.policy import Policy

@@ -20,10 +20,10 @@ from fleetfed_testing.trust_repository import DAY, Owners
 from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
-from fleetfed.device import config, state
-from fleetfed.device.records import Answer, AnswerKind, AnswerOutcome
+from fleetfed.device import config, state_machine
 from fleetfed.device.runtime import DeviceRuntime
 from fleetfed.device.store import DeviceStore
+from fleetfed.device.stored_records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.models import zoo
 from fleetfed.shared.clock import unix_ms
@@ -265,7 +265,7 @@ def test_what_comes_before_any_trust_metadata_is_judged_again(site: Site) -> Non
 def test_when_nothing_says_that_trust_is_current_it_makes_no_update(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(state, "TRUST_WAIT", 100)
+    monkeypatch.setattr(state_machine, "TRUST_WAIT", 100)
     site.owners.now -= 2 * DAY
     withheld = site.owners.bundle()
     site.owners.now += 2 * DAY

@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fleetfed.gateway.journal import Journal, Rows, decline_rows, fact_rows
-from fleetfed.gateway.queues import ROOM, JournalWriter
+from fleetfed.gateway.work_queues import ROOM, JournalWriter
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.wire.envelope import MessageId
 

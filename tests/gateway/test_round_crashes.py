@@ -1,4 +1,4 @@
-"""Covers `gateway/round.py`. No order, repetition or crash changes a round's contributors or its sum."""
+"""Covers `gateway/round_state.py`. No order, repetition or crash changes a round's contributors or its sum."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fleetfed.gateway import events as ev
-from fleetfed.gateway.round import (
+from fleetfed.gateway.round_state import (
     GatewayContext,
     RoundMachine,
 )

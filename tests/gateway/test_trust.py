@@ -1,6 +1,6 @@
 """Covers changes of the listed coordinators: plans of a removed one are void, also on disk.
 
-Covers gateway/state.py and gateway/journal.py.
+Covers gateway/state_machine.py and gateway/journal.py.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.journal import Journal, forget_rows, lower_rows, round_rows
-from fleetfed.gateway.round import GatewayContext
-from fleetfed.gateway.state import GatewayMachine, GatewayState
+from fleetfed.gateway.round_state import GatewayContext
+from fleetfed.gateway.state_machine import GatewayMachine, GatewayState
 from fleetfed.shared.errors import RejectReason
 
 FLEET = SignedFleet()

@@ -21,9 +21,9 @@ from fleetfed.broker.config import load_config
 from fleetfed.broker.embedded.service import REPLACEABLE, BrokerProgram
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
-from fleetfed.cloud_coordinator.coordinator.publish import MANIFEST, refs_of
 from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup, write_backup
 from fleetfed.cloud_coordinator.coordinator.recovery.objects import assemble
+from fleetfed.cloud_coordinator.coordinator.retained import MANIFEST, refs_of
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime, run_coordinator
 from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
 from fleetfed.cloud_coordinator.helper.cli import COMMANDS as HELPER_COMMANDS

@@ -12,6 +12,7 @@ from fleetfed_testing.sources import foreign_private_names, name, nodes, sources
 from fleetfed.shared.version import VERSION
 
 IO = {"asyncio", "socket", "time", "random", "os", "pathlib", "threading", "subprocess", "sqlite3"}
+PURE_FILES = {"state_machine.py", "events.py", "machine.py", "round_state.py"}
 
 
 @functools.cache
@@ -30,7 +31,10 @@ def test_what_decides_does_no_io() -> None:
         path
         for path in sources()
         if name(path).startswith(("shared/wire", "shared/aggregate", "shared/secure"))
-        or (not name(path).startswith("cli/") and path.name in ("state.py", "events.py", "machine.py", "round.py"))
+        or (
+            not name(path).startswith("cli/")
+            and path.name in ("state_machine.py", "events.py", "machine.py", "round_state.py")
+        )
     ]
     assert not [(name(path), module) for path in pure for module in imports(path) if module.split(".")[0] in IO]
 

@@ -21,7 +21,7 @@ from fleetfed.cloud_coordinator.helper.runtime import Helper
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.runtime import DeviceRuntime
 from fleetfed.device.session import ConnectionLost, ConnectionOpened, LinkProbed, PublishDone, ReceivedMessage
-from fleetfed.device.state import DeviceMachine
+from fleetfed.device.state_machine import DeviceMachine
 from fleetfed.device.store import DeviceStore
 from fleetfed.device.training.worker import Job, TrainingWorker
 from fleetfed.gateway.config import GatewayConfig

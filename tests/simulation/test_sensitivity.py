@@ -13,8 +13,8 @@ from unittest import mock
 import pytest
 import sqlalchemy as sa
 
-from fleetfed.cloud_coordinator.coordinator import updates
-from fleetfed.cloud_coordinator.coordinator.round import SiteRules
+from fleetfed.cloud_coordinator.coordinator import plain_updates
+from fleetfed.cloud_coordinator.coordinator.round_state import SiteRules
 from fleetfed.cloud_coordinator.coordinator.storage import tables
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.helper.request import CheckedRequest
@@ -25,8 +25,8 @@ from fleetfed.gateway.events import MemberMessage
 from fleetfed.gateway.executor import InstructionExecutor
 from fleetfed.gateway.modes.base import Summation
 from fleetfed.gateway.modes.secure import RoundSecrets
-from fleetfed.gateway.round import RoundMachine
-from fleetfed.gateway.state import GatewayMachine
+from fleetfed.gateway.round_state import RoundMachine
+from fleetfed.gateway.state_machine import GatewayMachine
 from fleetfed.shared.aggregate.accumulator import decode_words
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.mqtt.retained import RetainedMessages
@@ -120,7 +120,7 @@ def _partial_doubled() -> AbstractContextManager[Any]:
         partial.words[:2] *= 2
         return partial
 
-    return mock.patch.object(updates, "decode_words", doubled)
+    return mock.patch.object(plain_updates, "decode_words", doubled)
 
 
 def _trained_twice() -> AbstractContextManager[Any]:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from fleetfed.cloud_coordinator.coordinator.control import report
-from fleetfed.cloud_coordinator.coordinator.membership import Membership
+from fleetfed.cloud_coordinator.coordinator.presence_events import Membership
 from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.trust import TrustPublisher
 from fleetfed.shared.control.commands import PublishRevocations, PublishTrust

@@ -19,7 +19,7 @@ from fleetfed.cloud_coordinator.coordinator.events import ModelStored
 from fleetfed.cloud_coordinator.coordinator.executor import InstructionExecutor
 from fleetfed.cloud_coordinator.coordinator.recovery.lag import READING, Lag
 from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
-from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY, Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
-from fleetfed.cloud_coordinator.coordinator.membership import Membership
+from fleetfed.cloud_coordinator.coordinator.presence_events import Membership
 from fleetfed.cloud_coordinator.coordinator.quarantine import QuarantinedDevice
 from fleetfed.cloud_coordinator.coordinator.quarantine_list import QuarantineList
-from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.shared.control.commands import QuarantineDevice, UnquarantineDevice

@@ -6,7 +6,7 @@ from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.events import DesiredState
 from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
-from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY, RoundRecord, VersionRecord
 from fleetfed.shared import schema
 from fleetfed.shared.control import aborts

@@ -15,7 +15,7 @@ from fleetfed.cloud_coordinator.coordinator.events import DesiredState
 from fleetfed.cloud_coordinator.coordinator.executor import InstructionExecutor
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget, PrivacyBudgetError
 from fleetfed.cloud_coordinator.coordinator.round_planner import RoundPlanner
-from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared import config

@@ -9,7 +9,7 @@ from fleetfed.cloud_coordinator.coordinator.control import report
 from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.round_archive import RoundArchive
 from fleetfed.cloud_coordinator.coordinator.round_planner import RoundPlanner
-from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.trust import TrustPublisher
 from fleetfed.shared.control import awaited

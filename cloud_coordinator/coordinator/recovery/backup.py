@@ -29,7 +29,7 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.events import DesiredState, RunRequest
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
-from fleetfed.cloud_coordinator.coordinator.publish import PLAN
+from fleetfed.cloud_coordinator.coordinator.retained import PLAN
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import open_blobs
 from fleetfed.cloud_coordinator.coordinator.storage.store import NOISE, RUN, CoordinatorStore, database_file
 from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST

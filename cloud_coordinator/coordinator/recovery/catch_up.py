@@ -18,14 +18,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, TypeVar
 
-from fleetfed.cloud_coordinator.coordinator.membership import Membership
 from fleetfed.cloud_coordinator.coordinator.outbox import Outbox
-from fleetfed.cloud_coordinator.coordinator.publish import Publisher, refs_of
+from fleetfed.cloud_coordinator.coordinator.presence_events import Membership
 from fleetfed.cloud_coordinator.coordinator.recovery.fast_forward import Adoption
 from fleetfed.cloud_coordinator.coordinator.recovery.lag import READING, Lag
 from fleetfed.cloud_coordinator.coordinator.recovery.objects import assemble
 from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
-from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.retained import Publisher, refs_of
+from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.trust import TrustPublisher
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError

@@ -19,9 +19,9 @@ from fleetfed.cloud_coordinator.coordinator.executor import InstructionExecutor
 from fleetfed.cloud_coordinator.coordinator.outbox import Outbox
 from fleetfed.cloud_coordinator.coordinator.privacy import accounting
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
-from fleetfed.cloud_coordinator.coordinator.publish import PLAN, Publisher
 from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
-from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.retained import PLAN, Publisher
+from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST, PRIVACY, RoundRecord

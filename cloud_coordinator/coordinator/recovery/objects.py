@@ -8,8 +8,8 @@ from contextlib import suppress
 from dataclasses import replace
 
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
-from fleetfed.cloud_coordinator.coordinator.publish import MANIFEST, refs_of
 from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
+from fleetfed.cloud_coordinator.coordinator.retained import MANIFEST, refs_of
 from fleetfed.cloud_coordinator.coordinator.storage.store import NOISE, own_message
 from fleetfed.cloud_coordinator.coordinator.training.versions import REACH, SourceModel
 from fleetfed.shared.errors import ConfigError, CorruptStateError, RejectReason, RemoteProtocolError

@@ -15,8 +15,8 @@ from typing import Final
 import msgpack
 import numpy as np
 
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import RevealResult, UpdateHeader
 from fleetfed.cloud_coordinator.coordinator.secure.seeds import mask_keys, nonce_hashes
-from fleetfed.cloud_coordinator.coordinator.verified_messages import RevealResult, UpdateHeader
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, check_partial
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError

@@ -14,7 +14,14 @@ from typing import Final, TypeVar
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.counters import CoordinatorCounters
-from fleetfed.cloud_coordinator.coordinator.round import SiteRules
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import (
+    MessageReference,
+    ProposalVerified,
+    RevealResult,
+    RevealVerified,
+)
+from fleetfed.cloud_coordinator.coordinator.plain_updates import PlainUpdates
+from fleetfed.cloud_coordinator.coordinator.round_state import SiteRules
 from fleetfed.cloud_coordinator.coordinator.secure.helper import Helpers
 from fleetfed.cloud_coordinator.coordinator.secure.seeds import check_shape, nonce_hashes, seed_hash, seed_hashes
 from fleetfed.cloud_coordinator.coordinator.secure.unmask import (
@@ -31,13 +38,6 @@ from fleetfed.cloud_coordinator.coordinator.secure.unmask import (
 )
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
-from fleetfed.cloud_coordinator.coordinator.updates import PlainUpdates
-from fleetfed.cloud_coordinator.coordinator.verified_messages import (
-    MessageReference,
-    ProposalVerified,
-    RevealResult,
-    RevealVerified,
-)
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure.box import SealSecret

@@ -23,6 +23,7 @@ from sqlalchemy.engine import Connection, Engine, make_url
 from sqlalchemy.exc import ArgumentError, NoSuchModuleError, StatementError
 from sqlalchemy.pool import NullPool
 
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import GOOD, RevealResult, UpdateHeader
 from fleetfed.cloud_coordinator.coordinator.storage import tables
 from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     DeviceRecord,
@@ -32,7 +33,6 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     RoundRecord,
     VersionRecord,
 )
-from fleetfed.cloud_coordinator.coordinator.verified_messages import GOOD, RevealResult, UpdateHeader
 from fleetfed.shared.errors import ConfigError, CorruptStateError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.system.fatal import database_error

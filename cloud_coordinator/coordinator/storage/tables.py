@@ -25,8 +25,8 @@ from sqlalchemy import (
     TypeDecorator,
 )
 
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import GOOD, RevealResult, UpdateHeader
 from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
-from fleetfed.cloud_coordinator.coordinator.verified_messages import GOOD, RevealResult, UpdateHeader
 from fleetfed.shared.errors import CorruptStateError, RejectReason, RemoteProtocolError
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import Digest, MessageId

@@ -14,9 +14,9 @@ from prometheus_client import generate_latest
 
 from fleetfed.cloud_coordinator.coordinator import monitoring
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, RoundConfig
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import RevealResult
 from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime
-from fleetfed.cloud_coordinator.coordinator.verified_messages import RevealResult
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.monitoring import catalog
 from fleetfed.shared.monitoring.catalog import of_role

@@ -7,8 +7,8 @@ from dataclasses import replace
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import RevealResult
 from fleetfed.cloud_coordinator.coordinator.round_report import make_report, result_of
-from fleetfed.cloud_coordinator.coordinator.verified_messages import RevealResult
 from fleetfed.shared.wire.envelope import parse_header
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.results import pack_ids, short_id

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fleetfed.cloud_coordinator.coordinator.verified_messages import (
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import (
     MessageReference,
     ProposalVerified,
     RevealVerified,

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from fleetfed.cloud_coordinator.helper.checks import BadSeedsError, layout_of, verify
 from fleetfed.cloud_coordinator.helper.events import Key
 from fleetfed.cloud_coordinator.helper.request import CheckedRequest
-from fleetfed.cloud_coordinator.helper.state import SKEW
+from fleetfed.cloud_coordinator.helper.state_machine import SKEW
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure import masking, prg
 from fleetfed.shared.secure.box import Recipient, seal

@@ -17,7 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.control.report import history_table
 from fleetfed.cloud_coordinator.helper import events as ev
 from fleetfed.cloud_coordinator.helper.checks import BadSeedsError, verify
 from fleetfed.cloud_coordinator.helper.events import Key
-from fleetfed.cloud_coordinator.helper.state import HelperMachine
+from fleetfed.cloud_coordinator.helper.state_machine import HelperMachine
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.signer import SignedMessage

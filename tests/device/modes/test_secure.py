@@ -20,7 +20,7 @@ from fleetfed.device.cosignatures import Cosignatures
 from fleetfed.device.events import CosignArrived, PlanVerdict, PreparedUpdate, SignUpdate
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.device.receiver import DeviceReceiver
-from fleetfed.device.records import DurableState
+from fleetfed.device.stored_records import DurableState
 from fleetfed.device.training.trainer import Trained
 from fleetfed.models import zoo
 from fleetfed.shared.aggregate.body import decode_body

@@ -13,9 +13,9 @@ import numpy as np
 import pytest
 
 from fleetfed.device import CurrentModel
-from fleetfed.device.records import HeldModel
 from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.serving.release import describe
+from fleetfed.device.stored_records import HeldModel
 from fleetfed.models import zoo
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.interpreter import Model

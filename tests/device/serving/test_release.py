@@ -18,10 +18,10 @@ from fleetfed_testing.waiting import PATIENCE, wait_until
 
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint, ReleaseConfig
 from fleetfed.device.modes.ledger import PrivacySpending
-from fleetfed.device.records import HeldModel
 from fleetfed.device.serving.release import Releases, ReleaseState, is_far_worse
 from fleetfed.device.status import StatusFile
 from fleetfed.device.store import DeviceStore
+from fleetfed.device.stored_records import HeldModel
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import InterruptedCheckError
 from fleetfed.device.training.worker import TrainingWorker

@@ -18,9 +18,9 @@ from fleetfed_testing.signed_fleet import SignedFleet, opened
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.modes.base import Summation
 from fleetfed.gateway.modes.secure import RoundSecrets
-from fleetfed.gateway.round import GatewayContext
+from fleetfed.gateway.round_state import GatewayContext
 from fleetfed.gateway.saved_round import RoundState
-from fleetfed.gateway.state import GatewayMachine
+from fleetfed.gateway.state_machine import GatewayMachine
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.errors import RejectReason, StorageError
 from fleetfed.shared.secure.masking import body_size

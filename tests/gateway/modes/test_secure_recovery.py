@@ -14,7 +14,7 @@ from fleetfed_testing.signed_fleet import SignedFleet, opened
 
 from fleetfed.gateway.journal import Journal
 from fleetfed.gateway.modes.secure import RoundSecrets
-from fleetfed.gateway.round import KEPT
+from fleetfed.gateway.round_state import KEPT
 from fleetfed.gateway.saved_round import RoundState
 from fleetfed.shared.errors import RejectReason, StorageError
 from fleetfed.shared.wire.masking import Cosign

@@ -16,11 +16,11 @@ from fleetfed.gateway import events as ev
 from fleetfed.gateway.coordinator_recovery import HeldMessages
 from fleetfed.gateway.executor import InstructionExecutor
 from fleetfed.gateway.journal import Journal
-from fleetfed.gateway.queues import JournalWriter, WorkQueue
 from fleetfed.gateway.receiver import GatewayReceiver
 from fleetfed.gateway.relay import Relay
-from fleetfed.gateway.round import GatewayContext, RoundMachine
-from fleetfed.gateway.state import GatewayMachine
+from fleetfed.gateway.round_state import GatewayContext, RoundMachine
+from fleetfed.gateway.state_machine import GatewayMachine
+from fleetfed.gateway.work_queues import JournalWriter, WorkQueue
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.monitoring.counters import Counters

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import UpdateHeader
 from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     ExchangeRecord,
     Origin,
@@ -9,7 +10,6 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     VersionRecord,
 )
 from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
-from fleetfed.cloud_coordinator.coordinator.verified_messages import UpdateHeader
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.envelope import Digest, MessageId
 

@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import RevealResult
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     Encoded,
     Packed,
 )
-from fleetfed.cloud_coordinator.coordinator.verified_messages import RevealResult
 from fleetfed.shared.errors import CorruptStateError
 from fleetfed.shared.wire.envelope import MessageId
 from fleetfed.shared.wire.messages import BlobRef

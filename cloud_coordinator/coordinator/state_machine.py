@@ -50,13 +50,13 @@ from fleetfed.cloud_coordinator.coordinator.events import (
     StorePartialSum,
     StoreRun,
 )
-from fleetfed.cloud_coordinator.coordinator.round import Round
-from fleetfed.cloud_coordinator.coordinator.start_threshold import DeviceRequirement
-from fleetfed.cloud_coordinator.coordinator.verified_messages import (
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import (
     MessageReference,
     ProposalVerified,
     RevealVerified,
 )
+from fleetfed.cloud_coordinator.coordinator.round_state import Round
+from fleetfed.cloud_coordinator.coordinator.start_threshold import DeviceRequirement
 from fleetfed.shared.clock import format_time
 from fleetfed.shared.control.states import State
 from fleetfed.shared.errors import RejectReason

@@ -73,7 +73,7 @@ from fleetfed.device.events import (
     TrainingDone,
 )
 from fleetfed.device.modes.plan import SignedPlan
-from fleetfed.device.records import Answer, AnswerKind, AnswerOutcome, DurableState, HeldModel
+from fleetfed.device.stored_records import Answer, AnswerKind, AnswerOutcome, DurableState, HeldModel
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.wire import limits

@@ -25,7 +25,7 @@ from fleetfed_testing.round_events import (
 from fleetfed_testing.signed_fleet import T0
 
 from fleetfed.gateway import events as ev
-from fleetfed.gateway.round import (
+from fleetfed.gateway.round_state import (
     EMPTY_SITE_WAIT,
     KEPT,
     NEVER,

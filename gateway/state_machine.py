@@ -26,7 +26,7 @@ from fleetfed.gateway import events as ev
 from fleetfed.gateway.device_list import DeviceListing
 from fleetfed.gateway.members import Members
 from fleetfed.gateway.results import SiteResults
-from fleetfed.gateway.round import GatewayContext, RoundMachine, close_time
+from fleetfed.gateway.round_state import GatewayContext, RoundMachine, close_time
 from fleetfed.gateway.saved_round import RoundState, SavedRound
 from fleetfed.shared.aggregate.accumulator import Ring
 from fleetfed.shared.aggregate.scheme import derive_scheme

@@ -11,8 +11,7 @@ from hypothesis import strategies as st
 
 from fleetfed.device import events
 from fleetfed.device.modes.plan import SignedPlan
-from fleetfed.device.records import AnswerKind, AnswerOutcome, DurableState
-from fleetfed.device.state import (
+from fleetfed.device.state_machine import (
     FIRST_RESEND,
     LONGEST_RESEND,
     SLOW_CLOCK,
@@ -21,6 +20,7 @@ from fleetfed.device.state import (
     DeviceMachine,
     DeviceState,
 )
+from fleetfed.device.stored_records import AnswerKind, AnswerOutcome, DurableState
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.wire.envelope import Digest

@@ -10,9 +10,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import ClassVar, Final
 
-from fleetfed.cloud_coordinator.coordinator.round import SiteRules
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import MessageReference, ProposalVerified, RevealVerified
+from fleetfed.cloud_coordinator.coordinator.round_state import SiteRules
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
-from fleetfed.cloud_coordinator.coordinator.verified_messages import MessageReference, ProposalVerified, RevealVerified
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, decode_words, max_words_body
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure.box import SealSecret

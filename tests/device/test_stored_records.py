@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from fleetfed_testing.device_driver import answer
 
-from fleetfed.device.records import AnswerKind, AnswerOutcome
+from fleetfed.device.stored_records import AnswerKind, AnswerOutcome
 
 
 @pytest.mark.parametrize(

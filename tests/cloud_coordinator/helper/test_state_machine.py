@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from fleetfed.cloud_coordinator.helper import events as ev
 from fleetfed.cloud_coordinator.helper.events import Key
 from fleetfed.cloud_coordinator.helper.request import CheckedRequest, Claim
-from fleetfed.cloud_coordinator.helper.state import SKEW, HelperMachine, HelperState
+from fleetfed.cloud_coordinator.helper.state_machine import SKEW, HelperMachine, HelperState
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.wire.envelope import Digest

@@ -6,11 +6,11 @@ import logging
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import MessageReference
 from fleetfed.cloud_coordinator.coordinator.outbox import Outbox
-from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
-from fleetfed.cloud_coordinator.coordinator.verified_messages import MessageReference
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.monitoring.counters import Counters
 from fleetfed.shared.trust.signer import Signer

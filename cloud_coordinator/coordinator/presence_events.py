@@ -8,10 +8,10 @@ from dataclasses import dataclass, replace
 from fleetfed.cloud_coordinator.coordinator import events
 from fleetfed.cloud_coordinator.coordinator.executor import InstructionExecutor
 from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
-from fleetfed.cloud_coordinator.coordinator.publish import REVOCATIONS, Publisher
 from fleetfed.cloud_coordinator.coordinator.recovery.lag import Lag
+from fleetfed.cloud_coordinator.coordinator.retained import REVOCATIONS, Publisher
 from fleetfed.cloud_coordinator.coordinator.secure.helper import Helpers
-from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions

@@ -5,11 +5,11 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fleetfed.cloud_coordinator.coordinator.round import Round, SiteRules
-from fleetfed.cloud_coordinator.coordinator.verified_messages import (
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import (
     ProposalVerified,
     UpdateHeader,
 )
+from fleetfed.cloud_coordinator.coordinator.round_state import Round, SiteRules
 from fleetfed.shared.errors import (
     RejectReason,
 )

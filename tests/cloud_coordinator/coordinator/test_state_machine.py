@@ -14,11 +14,11 @@ from hypothesis import strategies as st
 from fleetfed.cloud_coordinator.coordinator import events
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.events import DesiredState, Event, RunRequest
-from fleetfed.cloud_coordinator.coordinator.round import Round
-from fleetfed.cloud_coordinator.coordinator.state import CoordinatorMachine
-from fleetfed.cloud_coordinator.coordinator.verified_messages import (
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import (
     RevealResult,
 )
+from fleetfed.cloud_coordinator.coordinator.round_state import Round
+from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.shared.control.states import State
 from fleetfed.shared.errors import IllegalTransitionError, RejectReason
 from fleetfed.shared.machine import TimerFired

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from fleetfed.cloud_coordinator.coordinator.verified_messages import (
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import (
     ProposalVerified,
     RevealVerified,
     UpdateHeader,

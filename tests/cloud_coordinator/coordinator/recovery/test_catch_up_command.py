@@ -12,7 +12,7 @@ from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import write_model
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
-from fleetfed.cloud_coordinator.coordinator.recovery.once import CatchUpOnce
+from fleetfed.cloud_coordinator.coordinator.recovery.catch_up_command import CatchUpOnce
 from fleetfed.cloud_coordinator.coordinator.runtime import run_coordinator
 from fleetfed.shared.control.states import State
 from fleetfed.shared.errors import ConfigError

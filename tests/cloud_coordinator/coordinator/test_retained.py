@@ -12,7 +12,7 @@ from fleetfed_testing.small_models import write_model
 
 from fleetfed.cloud_coordinator.coordinator.config import StorageConfig
 from fleetfed.cloud_coordinator.coordinator.outbox import Outgoing
-from fleetfed.cloud_coordinator.coordinator.publish import refs_of
+from fleetfed.cloud_coordinator.coordinator.retained import refs_of
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import Command, Need
 from fleetfed.shared.wire.topics import Verb

@@ -1,4 +1,4 @@
-"""Covers gateway/queues.py: jobs run in order and in few batches, and a full queue holds senders back."""
+"""Covers gateway/work_queues.py: jobs run in order and in few batches, and a full queue holds senders back."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from fleetfed_testing.gateway_harness import GatewayHarness
 from fleetfed_testing.waiting import PATIENCE
 
-from fleetfed.gateway.queues import ROOM, WorkQueue
+from fleetfed.gateway.work_queues import ROOM, WorkQueue
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 
 

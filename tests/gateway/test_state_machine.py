@@ -21,12 +21,12 @@ from fleetfed_testing.signed_fleet import T0
 
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.journal import Journal, round_rows
-from fleetfed.gateway.round import (
+from fleetfed.gateway.round_state import (
     GatewayContext,
     RoundMachine,
 )
 from fleetfed.gateway.saved_round import RoundState
-from fleetfed.gateway.state import DEVICE_COUNT_EVERY, DEVICE_COUNT_SOON, GatewayMachine, GatewayState
+from fleetfed.gateway.state_machine import DEVICE_COUNT_EVERY, DEVICE_COUNT_SOON, GatewayMachine, GatewayState
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.system.on_demand import Workload
