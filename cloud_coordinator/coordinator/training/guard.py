@@ -273,6 +273,11 @@ class DivergenceGuard:
         again = f" for the {_ordinal(state.stops + 1)} time in a row" if state.stops else ""
         names = changed(state.good, values)
         advice = _blame_settings(names, state.good, values) if names else _blame_devices(self._longest(round))
+        if state.good and "privacy.mechanism" in values.keys() - state.good.keys():
+            advice = (
+                "Suspected cause: the DP noise, which the last good round did not have. Use `fleetfed privacy plan` "
+                "to find settings with less noise, then apply them with `fleetfed round start`"
+            )
         return Judgment(
             state=replace(state, latest=state.latest if restored is None else state.good, stops=state.stops + 1),
             divergence=f"the model diverged{again}: {what}",

@@ -129,6 +129,21 @@ async def test_a_device_whose_update_was_far_longer_is_named(world: World, north
     assert "`fleetfed fleet quarantine b`, then `fleetfed round resume`" in told
 
 
+async def test_new_dp_noise_is_the_suspect(world: World, north: ScriptedGateway) -> None:
+    pytest.importorskip("dp_accounting")
+    judged_by(world, ScriptedEvaluator(*GOOD, 0.1, 0.95, 0.1))
+    await rounds(world, north, 5)
+    private: dict[str, Any] = {"weighting": "uniform", "privacy": {"noise_multiplier": 20.0, "participations": 10}}
+    await rounds(world, north, 1, **private)
+    told = await waiting_for(world)
+    assert "Suspected cause: the DP noise" in told
+    assert "`fleetfed privacy plan`" in told
+    assert "weighting" not in told
+    await rounds(world, north, 1, **private)
+    await rounds(world, north, 1, training={"learning_rate": 9.0}, **private)
+    assert "Suspected cause: training.learning_rate" in await waiting_for(world), "the last good round had noise too"
+
+
 async def test_without_the_stop_rounds_go_on(world: World, north: ScriptedGateway) -> None:
     judged_by(world, ScriptedEvaluator(*GOOD, 0.1, 0.1, 0.1))
     await rounds(world, north, 5)
