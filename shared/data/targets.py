@@ -78,7 +78,7 @@ class Targets:
             raise ValueError(f"the label {text[:40]!r} is not one of the model's classes: {first_names(self.names)}")
         raise ValueError(
             f"the label {text[:40]!r} is not a number, and the model has no class names; use class indices from 0 to "
-            f"{self._classes - 1}"
+            f"{self._classes - 1}, or build the model with --class-name for each class"
         )
 
     def in_order(self, columns: tuple[str, ...]) -> tuple[str, ...]:

@@ -128,7 +128,7 @@ def test_numbered_columns_stand_in_their_order(tmp_path: Path) -> None:
         ("label;a;b\n1;2,5;3\n1;1.234;3\n", "line 3: the file mixes decimal commas and decimal points"),
         (
             "label,a,b\nfive,2,3\n",
-            "line 2, column 'label': the label 'five' is not a number, and the model has no class names",
+            "line 2, column 'label': the label 'five' is not a number, and the model has no class names.*--class-name",
         ),
         ("label,a,b\n,2,3\n", "line 2, column 'label': the label is missing"),
         ("label,a,b\n3,2,3\n", "line 2, column 'label': the label 3 is not one .*0 to 2.; if your labels start at 1"),
