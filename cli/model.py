@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -13,8 +14,9 @@ from fleetfed.sdk.client.pages import ask_versions
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.replies import VersionRow
 from fleetfed.shared.control.tables import to_table
+from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.model.metric import Score
-from fleetfed.shared.system import extras
+from fleetfed.shared.system import console, extras
 from fleetfed.shared.system.output import format_size
 
 _PUBLISH_TIMEOUT = 120.0
@@ -262,6 +264,9 @@ def publish(file: Path, card: Path | None, config: Path, timeout: float, as_json
     """
     command = commands.PublishModel(file=str(file.absolute()), card=None if card is None else str(card.absolute()))
     _show(ask(config, command, timeout=max(timeout, _PUBLISH_TIMEOUT)), as_json)
+    with suppress(FleetFedError):  # The model is published, so the command must not fail.
+        for warning in ask(config, commands.GetStatus(), timeout=timeout).warnings:
+            click.secho(console.printable(f"Warning: {warning}"), fg="yellow", err=True)
 
 
 @model.command(name="list", epilog=output.example("fleetfed model list", "fleetfed model list --limit 5 --json"))

@@ -64,7 +64,9 @@ def promote(
     """
     wanted = dict(label.partition("=")[::2] for label in labels)
     command = commands.PromoteRelease(version=version, percent=percent, labels=wanted, site=site)
-    _show(ask(config, command, timeout=timeout), as_json)
+    _show(result := ask(config, command, timeout=timeout), as_json)
+    if any(row.state == "canary" and row.devices == 0 for row in result.releases):
+        click.secho("Warning: the canary release selects no connected device.", fg="yellow", err=True)
 
 
 @release.command(epilog=output.example("fleetfed release rollback --reason 'door sensors fail'"))

@@ -2,9 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+from dataclasses import replace
+from pathlib import Path
 
+import pytest
 from fleetfed_testing.command_line import Shell
+from fleetfed_testing.small_models import small_model, write_model
+
+from fleetfed.cli.app import run
 
 
 async def test_models_and_releases_are_changed(shell: Shell) -> None:
@@ -24,3 +31,23 @@ async def test_a_canary_release_for_one_site_is_promoted_to_all(shell: Shell) ->
     assert "site north" in await shell("release promote 1 --site north")
     latest = json.loads(await shell("release promote --json"))["releases"][0]
     assert (latest["version"], latest["fraction"], latest["sites"]) == (1, 1, [])
+
+
+@pytest.mark.usefixtures("shell")
+@pytest.mark.parametrize(("label", "warned"), [("class=pi5", False), ("class=ip5", True)])
+async def test_a_canary_release_for_no_device_causes_a_warning(
+    capsys: pytest.CaptureFixture[str], label: str, warned: bool
+) -> None:
+    assert await asyncio.to_thread(run, ["release", "promote", "1", "--label", label]) == 0
+    assert ("selects no connected device" in capsys.readouterr().err) is warned
+
+
+@pytest.mark.usefixtures("shell")
+async def test_publishing_warns_if_applications_lose_the_class_names(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    for seed, (names, warned) in enumerate([("abcde", False), ("abcde", False), ("", True), ("", False)], start=2):
+        file = write_model(tmp_path / "next", seed)
+        file.with_suffix(".card").write_bytes(replace(small_model(seed)[1], class_names=tuple(names)).encode())
+        assert await asyncio.to_thread(run, ["model", "publish", str(file)]) == 0
+        assert ("repeat --class-name on `fleetfed model build`" in capsys.readouterr().err) is warned

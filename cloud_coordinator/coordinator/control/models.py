@@ -7,6 +7,7 @@ import hashlib
 import logging
 import os
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
@@ -54,13 +55,15 @@ class ModelCommands:
 
     def __post_init__(self) -> None:
         self._configured_hash = b"" if self.config.model is None else _sha256(self.config.model.file)
+        self._lost_names: dict[int, str] = {}
         if warning := self._unused_file():
             _log.warning("%s", warning)
 
     def warnings(self) -> list[str]:
         """Return warnings about the configured model file and about the latest version."""
         scale = self.versions.recent[0].metrics.get("step_scale") if self.versions.recent else None
-        return [each for each in (self._unused_file(), scaled_down(scale) if scale else "") if each]
+        lost = self._lost_names.get(self.versions.latest_number, "")
+        return [each for each in (self._unused_file(), scaled_down(scale) if scale else "", lost) if each]
 
     async def publish(self, command: commands.PublishModel, operator: str) -> Callable[[], PublishedVersion]:
         """Make an uploaded model, or a file on this machine, the next version."""
@@ -129,6 +132,7 @@ class ModelCommands:
     async def _add(self, make: Callable[[], VersionRecord], what: str) -> Callable[[], PublishedVersion]:
         record = await in_thread(make)
         release = await in_thread(lambda: self.versions.release_of(record))
+        lost = await in_thread(lambda: self._loses_names(record))
         # A round may have opened, or a catch-up ended, while the model was processed in a thread.
         check_no_round(self.machine, what)
         if self.lag.behind not in ("", READING) or record.parent != self.versions.latest_number:
@@ -141,11 +145,26 @@ class ModelCommands:
         def apply() -> PublishedVersion:
             self.registry.add_version(record, self.registry.releases.add_published(release, record))
             self.guard.restart(record)
+            if lost:
+                self._lost_names = {record.version: lost}
+                _log.warning("%s", lost)
             self.executor.handle(ModelStored(record.version, rollback=record.origin is Origin.ROLLBACK))
             paused = report.how_to_continue(self.machine)
             return PublishedVersion(**vars(report.version_row(record)), rounds=paused and f"paused; {paused}")
 
         return apply
+
+    def _loses_names(self, record: VersionRecord) -> str:
+        # A corrupt card must not prevent its own replacement.
+        with suppress(StorageError):
+            named = self.versions.recent and self.versions.card(self.versions.recent[0]).class_names
+            if named and (card := self.versions.card(record)).classes and not card.class_names:
+                return (
+                    f"version {record.version} has no class names, unlike the version before it. Applications now get "
+                    "class indices, and devices with string labels cannot train. To keep the names, repeat "
+                    "--class-name on `fleetfed model build`, then publish again."
+                )
+        return ""
 
     def _unused_file(self) -> str:
         if self.config.model is None or not self._configured_hash or self.store.has_file(self._configured_hash):

@@ -62,6 +62,8 @@ class ReleaseCommands:
             if self.registry.releases.last(ReleaseStage.CANARY) is None:
                 raise CommandError("no_canary", "there is no canary release. Specify the version to release.")
             return lambda: self._apply(self.registry.releases.promote(self.clock()))
+        if command.site:
+            self._check_site(command.site)
         version = find_version(self.store, command.version)
         self.versions.check_card(version.card_ref, version.name)
         release = replace(
@@ -93,6 +95,18 @@ class ReleaseCommands:
     def _apply(self, changed: ReleaseLog) -> ReleaseList:
         self.registry.change_releases(changed)
         return self.rows()
+
+    def _check_site(self, site: str) -> None:
+        """Reject an unknown site, unless a device list is missing (as after a restart) or truncated."""
+        lists = self.fleet.lists
+        if not lists or self.fleet.device_counts.keys() - lists.keys() or any(v.truncated for v in lists.values()):
+            return
+        known = {device.site for each in lists.values() for device in each.devices}
+        if site not in known:
+            known |= {count.site for count in self.fleet.device_counts.values()}
+            known |= {device.site for device in self.store.devices()}
+        if site not in known:
+            raise CommandError("no_such_site", f"there is no site {site!r}. Known sites: {', '.join(sorted(known))}")
 
     def _check_enabled(self) -> None:
         if not self.config.every:

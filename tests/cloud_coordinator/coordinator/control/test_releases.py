@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from fleetfed.shared.wire.messages import Command
+from fleetfed_testing.scripted_gateway import ScriptedGateway
+
+from fleetfed.shared.wire.messages import Command, MemberState
+from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.releasing import named, started
 from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by, rounds
 
@@ -39,4 +42,25 @@ async def test_without_releases_applications_use_every_version(tmp_path: Path) -
     world, _ = await started(tmp_path, every=0)
     assert named(world) == []
     assert (await world.ask(Command.RELEASE_ROLLBACK)).error == "no_releases"
+    await world.close()
+
+
+async def test_an_unknown_site_is_rejected_only_if_all_gateways_have_listed_their_devices(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=100)
+    await rounds(world, north, 1)
+    before = world.manifest()
+    answer = await world.ask(Command.RELEASE_PROMOTE, version=2, site="nroth")
+    assert (answer.error, answer.detail) == ("no_such_site", "there is no site 'nroth'. Known sites: north")
+    assert world.manifest() == before
+
+    await world.restart()
+    south = ScriptedGateway(world.fleet, "south", ["d"])
+    assert (await world.ask(Command.RELEASE_PROMOTE, version=2, site="east")).error == "", "no gateway has reported"
+    await world.join(south)
+    assert (await world.ask(Command.RELEASE_PROMOTE, version=2, site="east")).error == "no_such_site"
+    assert (await world.ask(Command.RELEASE_PROMOTE, version=2, site="north")).error == "", "it has contributed"
+    await world.hear("south", Verb.STATE, south.presence(MemberState.LOST))
+    assert (await world.ask(Command.RELEASE_PROMOTE, version=2, site="south")).error == "", "it is only offline"
+    await world.hear("north", Verb.DEVICE_COUNT, north.device_count(now=world.clock.now))
+    assert (await world.ask(Command.RELEASE_PROMOTE, version=2, site="east")).error == "", "a list is missing"
     await world.close()
