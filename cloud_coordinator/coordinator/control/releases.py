@@ -59,6 +59,8 @@ class ReleaseCommands:
         """Release a version to some or all devices. Without a version, release the canary release to all."""
         self._check_enabled()
         if not command.version:
+            if command.percent < 100 or command.labels or command.site:
+                raise CommandError("no_version", "a canary release needs a version. Specify the version to release.")
             if self.registry.releases.last(ReleaseStage.CANARY) is None:
                 raise CommandError("no_canary", "there is no canary release. Specify the version to release.")
             return lambda: self._apply(self.registry.releases.promote(self.clock()))

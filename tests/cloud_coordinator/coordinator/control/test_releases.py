@@ -64,3 +64,14 @@ async def test_an_unknown_site_is_rejected_only_if_all_gateways_have_listed_thei
     await world.hear("north", Verb.DEVICE_COUNT, north.device_count(now=world.clock.now))
     assert (await world.ask(Command.RELEASE_PROMOTE, version=2, site="east")).error == "", "a list is missing"
     await world.close()
+
+
+async def test_a_selection_without_a_version_does_not_promote_the_canary(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=100)
+    await rounds(world, north, 1)
+    assert (await world.ask(Command.RELEASE_PROMOTE, version=2, percent=10)).error == ""
+    before = world.manifest()
+    for selection in ({"percent": 50}, {"site": "north"}, {"labels": {"class": "pi3"}}):
+        assert (await world.ask(Command.RELEASE_PROMOTE, **selection)).error == "no_version"
+    assert world.manifest() == before
+    await world.close()
