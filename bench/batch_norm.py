@@ -1,60 +1,57 @@
-"""Batch normalization in a fleet: when its statistics should be frozen.
+"""When a fleet should freeze the statistics of batch normalization.
 
-Ten devices with 200 digits of MNIST each train a small CNN with three BatchNormalization layers; everything but the
-network between them is the product: plans, training on the .tflite, quantized updates, the server's step, patches.
+This simulates ten devices with 200 MNIST digits each, and a small CNN with three BatchNormalization layers. The table
+has the accuracy on other digits as each device sees them: the mean over all devices, and the worst device.
 
-``labels``   devices have different shares of the digits (Dirichlet 0.3)
-``sensors``  devices have the same shares, but every sensor has a gain (0.3 to 2) and an offset (-1 to 1) of its own
+- If labels differ, devices have different shares of the digits (Dirichlet 0.3).
+- If sensors differ, the shares are equal, but each sensor has its own gain (0.3 to 2) and offset (-1 to 1).
 
-What is shown is the accuracy on other digits as each device sees them: the mean over devices, and the worst device.
+It needs the extra ``model`` and takes about three minutes.
 
-Run ``python bench/batch_norm.py mnist.npz`` with the extra ``model`` installed; it takes about two minutes.
+    python bench/batch_norm.py mnist.npz
 """
 
 from __future__ import annotations
 
-import sys
-import tempfile
-from pathlib import Path
+from typing import Any, Final
 
+import keras
 import mnist
 import numpy as np
+from keras import layers
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tests" / "support"))
-from fleetfed_testing.learning import Examples, learn
+from fleetfed import simulate
+from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.model.interpreter import Model
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
-from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel
-from fleetfed.models.builder.build import build
-from fleetfed.shared.wire.messages import Training
+DEVICES: Final = 10
+EACH: Final = 200
+TRAINING: Final[dict[str, Any]] = {
+    "epochs": 2,
+    "optimizer": "sgd",
+    "learning_rate": 0.02,
+    "momentum": 0.9,
+    "holdout": 0,
+    "workers": 1,
+    "progress": False,
+}
 
-DEVICES, EACH = 10, 200
-EVER = 1000
 
-
-def partition(path: Path, *, sensors: bool, seed: int = 0) -> list[Examples]:
-    """Deal out digits: skewed labels, or sensors that differ."""
-    with np.load(path) as data:
-        x, y = (data[name] for name in data.files[:2])
-    x = x.reshape(-1, 28, 28, 1).astype(np.float32) / (255 if x.max() > 2 else 1)
+def partition(data: Dataset, *, sensors: bool, seed: int) -> list[Dataset]:
+    """Return each device's examples. The first `EACH` are for training, and the others for testing."""
     rng = np.random.default_rng(seed)
-    order = rng.permutation(len(x))
-    pools = [list(order[y[order] == digit]) for digit in range(10)]
+    pools = [list(rng.permutation(np.flatnonzero(data.y == digit))) for digit in range(10)]
     fleet = []
     for _ in range(DEVICES):
         labels = rng.choice(10, 2 * EACH, p=rng.dirichlet([1000.0 if sensors else 0.3] * 10))
         picks = [pools[label].pop() for label in labels]
         gain, offset = (rng.uniform(0.3, 2.0), rng.uniform(-1, 1)) if sensors else (1.0, 0.0)
-        seen, named = (x[picks] * gain + offset).astype(np.float32), y[picks].astype(np.int32)
-        fleet.append(Examples(seen[:EACH], named[:EACH], seen[EACH:], named[EACH:]))
+        fleet.append(Dataset(data.x[picks] * gain + offset, data.y[picks]))
     return fleet
 
 
-def network(*, groups: bool, seed: int = 0) -> SourceModel:
-    """A CNN with batch normalization, or with group normalization instead, as new."""
-    import keras
-    from keras import layers
-
+def network(*, groups: bool, seed: int) -> Any:
+    """Return a new CNN with batch normalization, or with group normalization."""
     keras.utils.set_random_seed(seed)
     blocks = [
         layer
@@ -65,36 +62,32 @@ def network(*, groups: bool, seed: int = 0) -> SourceModel:
             layers.ReLU(),
         )
     ]
-    model = keras.Sequential([layers.Input((28, 28, 1)), *blocks, layers.Flatten(), layers.Dense(10)])
-    built = build(model, name="norm", loss=keras.losses.SparseCategoricalCrossentropy(from_logits=True))
-    return SourceModel(file=built.data, card=built.card, encoded_card=built.card.encode())
+    return keras.Sequential([layers.Input((28, 28, 1)), *blocks, layers.Flatten(), layers.Dense(10, "softmax")])
 
 
-def main() -> int:
+def main() -> None:
     parser = mnist.parser(__doc__)
     parser.add_argument("--rounds", type=int, default=12)
-    parser.add_argument("--seed", type=int, default=0)
-    arguments = parser.parse_args()
-    batch, group = (network(groups=groups, seed=arguments.seed) for groups in (False, True))
-    print("| statistics are learned | labels differ | sensors differ |\n|---|---|---|")
-    for name, source, live in (
-        ("in the first two rounds", batch, 2),
-        ("in every round", batch, EVER),
-        ("never", batch, 0),
-        ("(there are none: GroupNormalization)", group, 2),
+    parser.add_argument("--seed", type=int, default=1)
+    options = parser.parse_args()
+    data = mnist.load(options.mnist, "train")
+    print("| Statistics are learned | Labels differ | Sensors differ |\n|---|---|---|")
+    for name, groups, learned in (
+        ("in the first two rounds", False, 2),
+        ("in every round", False, options.rounds),
+        ("never", False, 0),
+        ("not needed (`GroupNormalization`)", True, 2),
     ):
-        cells = []
+        cells, model = [], network(groups=groups, seed=options.seed)
         for sensors in (False, True):
-            fleet = partition(arguments.mnist, sensors=sensors, seed=arguments.seed)
-            settings = RoundConfig(
-                statistics_rounds=live, training=Training(epochs=2, learning_rate=0.02, momentum=0.9)
-            )
-            with tempfile.TemporaryDirectory() as directory:
-                last = learn(source, fleet, Path(directory), settings=settings, rounds=arguments.rounds)[-1]
-            cells.append(f"{last.mean:.3f} ({last.worst:.3f})")
+            fleet = partition(data, sensors=sensors, seed=options.seed)
+            devices = [(each.x[:EACH], each.y[:EACH]) for each in fleet]
+            run = simulate(model, devices, options.rounds, statistics_rounds=learned, seed=options.seed, **TRAINING)
+            with Model(run.model, run.card) as trained:
+                scores = [trained.evaluate(each.x[EACH:], each.y[EACH:]).score_sum / EACH for each in fleet]
+            cells.append(f"{np.mean(scores):.3f} ({min(scores):.3f})")
         print(f"| {name} | {' | '.join(cells)} |", flush=True)
-    return 0
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    main()
