@@ -5,6 +5,12 @@ exclude_docs: |
   *.py
   __pycache__
 
+hooks:
+  - docs/hooks.py
+
+extra_css:
+  - extra.css
+
 theme:
   name: material
   font: false

@@ -9,8 +9,8 @@ from __future__ import annotations
 import argparse
 import ast
 import dataclasses
-import enum
 import inspect
+import json
 import re
 import sys
 import types
@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from fleetfed.broker.config import BrokerConfig
+from fleetfed.cloud_coordinator.authority.enrollment.config import EnrollConfig
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.helper.cli import COMMANDS as HELPER
 from fleetfed.cloud_coordinator.helper.config import HelperConfig
@@ -27,6 +28,7 @@ from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.gateway.cli import COMMANDS as GATEWAY
 from fleetfed.gateway.config import GatewayConfig
 from fleetfed.gateway.round_state import RoundMachine
+from fleetfed.sdk.client.control import OperatorConfig
 from fleetfed.shared import errors
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import RejectReason
@@ -138,8 +140,12 @@ def _hint(hint: object) -> str:
 
 def _own_dataclasses(module: types.ModuleType) -> list[type]:
     found = [each for each in vars(module).values() if isinstance(each, type) and dataclasses.is_dataclass(each)]
-    # A class that others extend is not a message itself.
-    return [each for each in found if each.__module__ == module.__name__ and not each.__subclasses__()]
+    # A class that other messages extend is not a message itself.
+    return [
+        each
+        for each in found
+        if each.__module__ == module.__name__ and not any(".wire." in sub.__module__ for sub in each.__subclasses__())
+    ]
 
 
 def message_tables() -> str:
@@ -251,15 +257,17 @@ def _settings(cls: type, prefix: str = "") -> list[tuple[str, ...]]:
             rows += _settings(inner, f"{prefix}{field.name}.")
         if isinstance(inner, type):
             continue
-        default = "required" if field.default is dataclasses.MISSING else f"`{_shown(field.default)}`"
+        default = "required" if field.default is dataclasses.MISSING else _shown(field.default)
         if field.default_factory is not dataclasses.MISSING:
-            default = f"`{_shown(field.default_factory())}`"
-        rows.append((f"`{prefix}{field.name}`", _hint(hint).replace("|", "or"), default, notes.get(field.name, "")))
+            default = _shown(field.default_factory())
+        note = notes.get(field.name, "")
+        rows.append((f"`{prefix}{field.name}`", _hint(hint).replace("|", "or"), default, note[:1].upper() + note[1:]))
     return rows
 
 
 def _shown(value: object) -> str:
-    return str(value.value) if isinstance(value, enum.Enum) else "none" if value is None else str(value) or '""'
+    """A default in TOML syntax, which equals JSON's for scalars, arrays and empty tables. TOML has no null."""
+    return "none" if value is None else f"`{json.dumps(value)}`"
 
 
 def _settings_table(cls: type) -> Callable[[], str]:
@@ -270,14 +278,19 @@ def service_help() -> str:
     """The ``--help`` of each command of the services that use argparse."""
     sections = []
     for parser in (device_parser(), GATEWAY.parser(), HELPER.parser()):
-        sections.append(f"## {parser.prog}")
+        sections += [f"## {parser.prog}", *_epilog(parser)]
         (commands,) = (each.choices for each in parser._actions if isinstance(each.choices, dict))
         for command in commands.values():
             # argparse's own layout differs between versions of Python.
             options = [each for each in command._actions if each.dest != "help"]
             rows = [f"| `{', '.join(each.option_strings) or each.dest}` | {_help(each)} |" for each in options]
             sections += [f"### {command.prog}", "\n".join(["| Option | Description |", "|---|---|", *rows])]
+            sections += _epilog(command)
     return "\n\n".join(sections)
+
+
+def _epilog(parser: argparse.ArgumentParser) -> list[str]:
+    return [f"```text\n{parser.epilog.strip()}\n```"] if parser.epilog else []
 
 
 def _help(option: argparse.Action) -> str:
@@ -293,6 +306,8 @@ PARTS: dict[str, Callable[[], str]] = {
     "settings-coordinator": _settings_table(CoordinatorConfig),
     "settings-broker": _settings_table(BrokerConfig),
     "settings-helper": _settings_table(HelperConfig),
+    "settings-operator": _settings_table(OperatorConfig),
+    "settings-enroll": _settings_table(EnrollConfig),
     "topics": topic_tables,
     "kinds": kind_table,
     "messages": message_tables,

@@ -52,7 +52,7 @@ def simulate(
     rounds: int,
     *,
     validation: Data | None = None,
-    holdout: float = DataConfig().holdout,
+    holdout: float = 0.2,
     device_labels: Mapping[str, Mapping[str, str]] | None = None,
     server: str | Mapping[str, Any] | Strategy = "fedavg",
     clips: Mapping[str, Any] | None = None,
@@ -76,7 +76,8 @@ def simulate(
     See docs/how-to/python.md for examples.
 
     Args:
-        model: A Keras model or file, the name of a built-in model, the path of a .tflite file, or a `Run` to continue.
+        model: A Keras model or file, the name of a built-in model, the path of a .tflite or .safetensors file with its
+            card, or a `Run` to continue.
         data: The devices' data, as a list, a dictionary keyed by device id, or a directory with one file per device.
             Each entry is an ``(x, y)`` pair, a path or a ``[data]`` table.
         rounds: The number of rounds to complete. The run stops early if it reaches its ``target``. It stops with a
