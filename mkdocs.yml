@@ -87,9 +87,11 @@ nav:
           - how-to/data.md
           - how-to/python.md
           - how-to/rounds.md
+          - how-to/differential-privacy.md
           - how-to/trainers.md
           - how-to/functions.md
           - how-to/applications.md
+          - how-to/releases.md
           - how-to/export.md
       - Operate:
           - how-to/dashboard.md
