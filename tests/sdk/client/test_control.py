@@ -240,7 +240,7 @@ async def test_watching_keeps_its_connection_while_commands_run(
 
 async def test_a_command_that_cannot_fit_is_not_sent(operator: OperatorConfig, coordinator: Scripted) -> None:
     async with ControlClient(operator) as client:
-        with pytest.raises(ConfigError, match="fit"):
+        with pytest.raises(ConfigError, match="but the limit is 65536"):
             await client.request(Command.MODEL_PUBLISH, {"data": os.urandom(70_000)})
     assert not coordinator.heard
 
