@@ -81,5 +81,5 @@ async def test_a_model_with_another_hash_is_rejected(
     world: World, north: ScriptedGateway, operator: OperatorConfig, coordinator: Scripted
 ) -> None:
     await retain_version_2(world, north, coordinator, sha256=bytes(32))
-    with pytest.raises(CommandFailedError, match="does not match the hash"):
+    with pytest.raises(CommandFailedError, match="does not match the manifest"):
         await fetch_model(operator, timeout=PATIENCE)
