@@ -55,11 +55,11 @@ class BrokerLimits:
         max_subscriptions: The maximum number of topic filters per session.
         high_water: The queue size of a connected subscriber, in bytes, above which its publishers wait for their
             PUBACK. A site's node never waits for its members.
-        memory_high_water: The limit for the queues of all connected subscribers, in bytes. Each message counts once.
-            Above the limit, the broker stops reading from the slow site's clients that have nothing to acknowledge.
-            Above twice the limit, it does so at all sites. Reading resumes at half the limit. Messages from nodes to
-            their members are counted separately. If they exceed the limit, the member that is furthest behind is
-            disconnected.
+        memory_high_water: The total queue size limit for connected subscribers, in bytes. Each message counts once.
+            Above the limit, the broker stops reading from clients at the congested site, unless they owe
+            acknowledgments. Above twice the limit, it does so at all sites. Reading resumes at half the limit. Messages
+            from nodes to their members are counted separately. If they exceed the limit, the member that is furthest
+            behind is disconnected.
         stall_timeout: The number of seconds without progress after which a subscriber that blocks others is
             disconnected.
         max_queued_messages: The maximum number of messages queued for one offline session. Further messages are dropped

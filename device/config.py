@@ -55,7 +55,7 @@ class RunConfig:
         log_level: The minimum severity that is logged to stderr.
         log_format: The log format: ``text``, or ``json`` for one object per line.
         telemetry: Whether to report telemetry to the gateway, on change and every hour (docs/how-to/monitoring.md).
-            Each update then also includes the traffic and time that the device used, for `fleetfed report`.
+            Each update then also includes the device's traffic and time usage, for `fleetfed report`.
         threads: The number of threads that the TFLite runtime uses.
         seed: A random seed that makes training and rounding reproducible, for tests. 0 uses the operating system's
             random number generator.
@@ -190,7 +190,7 @@ class FaasConfig:
 
     Attributes:
         url: The function's URL. It must use ``https``, unless the function runs on this machine.
-        secret: The file that contains the secret with which the device authenticates to the function.
+        secret: The file with the secret that authenticates the device to the function.
         headers: A file with additional HTTP headers, one per line, such as the platform's ``Authorization`` header.
         attempts: The maximum number of calls per training job.
         timeout: The time limit for one call, in seconds. The function trains for at most 80% of this time.

@@ -53,7 +53,7 @@ class LimitsConfig:
     Attributes:
         assembling_mib: The memory limit for partially received messages from all members, in MiB. Further messages are
             rejected as ``overloaded``.
-        journal_mib: The disk space limit for the updates of one round, in MiB. Further updates are rejected as
+        journal_mib: The disk space limit for one round's updates, in MiB. Further updates are rejected as
             ``overloaded``.
         settle: The time in seconds to wait for retained presence messages after first connecting to the site. During
             this time, a round stays open even if all known members have answered.

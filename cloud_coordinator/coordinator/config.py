@@ -66,8 +66,8 @@ class QuarantineConfig:
     """The rule by which devices are quarantined.
 
     Attributes:
-        strikes: The number of outliers after which a device is quarantined. A single sealed key that cannot be opened
-            also causes quarantine. 0 disables automatic quarantine.
+        strikes: The number of outlier updates after which a device is quarantined. A single undecryptable sealed key
+            also triggers quarantine. 0 disables automatic quarantine.
         window: The number of rounds over which strikes are counted.
     """
 
@@ -80,12 +80,12 @@ class DriftConfig:
     """The limits from which the devices' data count as different from those of the active release.
 
     Attributes:
-        labels: The limit for label drift, as the fraction of all labels that have changed class.
-        inputs: The limit for the change in an input channel's mean and standard deviation, in standard deviations.
-        rounds: The number of consecutive rounds above a limit that raises the drift alarm.
+        labels: The threshold for label drift, as the fraction of all labels that have changed class.
+        inputs: The threshold for changes in an input channel's mean and standard deviation, in standard deviations.
+        rounds: The number of consecutive rounds above a threshold before drift is reported.
         interval: The number of seconds between the evaluation rounds that check for drift after a run has finished. 0
             disables these rounds.
-        retrain: Whether the drift alarm restarts a finished run with the same settings.
+        retrain: Whether detected drift restarts a finished run with the same settings.
     """
 
     labels: Fraction = 0.1
@@ -105,31 +105,31 @@ class RoundConfig:
             regression model. It is measured on the validation set if there is one, and otherwise on the devices'
             held-out examples. 0 means no target.
         interval: The pause between rounds, in seconds.
-        start_when: The number of devices that must be ready or asleep before a round opens. The number is lowered once
-            some of them are revoked or have been offline for more than 15 seconds.
-        fraction: The probability with which each device is selected for a round.
+        start_when: The number of devices that must be ready or asleep before a round opens. The threshold drops when
+            devices are revoked or have been offline for more than 15 seconds.
+        fraction: The probability that each device is selected for a round.
         labels: The labels that a device must have to take part.
         minimum_examples: The minimum number of training examples that a device needs to take part.
         quorum_fraction: The fraction of the expected devices that must answer before a leaf gateway closes the round.
-        quorum_overdue: The fraction of a site's devices that is enough once twice the training time has passed. It does
+        quorum_overdue: The reduced quorum fraction that applies after twice the training time. It does
             not apply while a missing device is asleep, or with ``quorum_fraction = 1``, which waits for every device.
         quorum_minimum: The minimum number of contributors in the whole fleet for a round to produce a version.
         cohort_cap: The maximum number of updates in one gateway's sum, including those from gateways below it. A
             gateway with more devices selects a different subset in each round. A larger cap makes masked updates
             larger.
-        time_budget_factor: The training time limit, as a multiple of the median training time of the previous round.
+        time_budget_factor: The training time limit, as a multiple of the previous round's median training time.
             Stragglers send their partial work when the time is up. 0 means no limit. To set a fixed time, use
             ``training.seconds``.
-        deadline: The number of seconds after a round opens at which leaf gateways close it.
-        expires: The number of seconds after a round opens at which the coordinator closes it.
+        deadline: The time in seconds from when a round opens until leaf gateways close it.
+        expires: The time in seconds from when a round opens until the coordinator closes it.
         weighting: How updates are weighted: by their number of examples (``examples``) or equally (``uniform``).
         weight_cap: The maximum number of examples that count toward a device's weight.
         error_feedback: Whether devices add the quantization error of one update to the next.
         training: The training settings for the devices.
         training_for: Training settings for devices with specific labels (``[[rounds.training_for]]``). Each device uses
             the first table whose ``labels`` it matches.
-        statistics_rounds: The number of rounds after a model is published in which its batch normalization statistics
-            are updated. They are frozen afterwards. More rounds hurt a fleet whose sensors differ. 0 keeps the model's
+        statistics_rounds: The number of initial rounds in which a new model's batch normalization statistics are
+            updated. They are frozen afterwards. Higher values reduce accuracy if sensors differ. 0 keeps the model's
             original statistics, which is always the case with differential privacy or ``update_bytes``.
         mode: The aggregation mode. ``secure`` uses secure aggregation, so that neither a gateway nor the coordinator
             can read an update (docs/concepts/privacy.md). ``plain`` requires a policy that allows it.
@@ -146,7 +146,7 @@ class RoundConfig:
             every device.
         seed_holders: In secure mode, the number of parties that hold a mask seed. With 2, a second seed is sealed to
             the helper, and rounds wait until the helper is available.
-        suite: In secure mode, the cipher suite with which keys are sealed. 1 uses X25519. 3 adds ML-KEM-768, which
+        suite: In secure mode, the cipher suite used to seal keys. 1 uses X25519. 3 adds ML-KEM-768, which
             protects recorded traffic against a quantum computer. With 3, every device needs `cryptography` (the
             ``hybrid`` extra).
         robust: The robust aggregation rule that combines the bucket means. ``none`` adds up all buckets.
@@ -373,8 +373,8 @@ class ClipConfig:
     Attributes:
         bits: The number of bits per coordinate of an update, in every round except the first.
         first_bits: The number of bits per coordinate of an update in the first round.
-        multiplier: The clip as a multiple of the deltas' RMS. With b bits, one level is multiplier / (2**(b-1) - 1)
-            RMS.
+        multiplier: The clipping threshold, as a multiple of the deltas' RMS. With b bits, one level is multiplier /
+            (2**(b-1) - 1) RMS.
         target: The fraction of a tensor's coordinates that may be clipped before its multiplier grows.
         first_share: The first round's clip, as a multiple of the RMS of the tensor's weights.
     """
@@ -424,8 +424,8 @@ class ReleaseConfig:
         fraction: The fraction of devices that receive a canary release. The others receive it after ``seconds``.
         labels: The labels that a device must have to receive a canary release.
         sites: The sites whose devices receive a canary release.
-        seconds: The time after which the devices' reports on a release are counted, in seconds. If a fifth of them
-            reject the release, it is rolled back.
+        seconds: The trial period for a release, in seconds. If a fifth of the reporting devices reject the release, it
+            is rolled back.
     """
 
     every: Annotated[int, Range(0, 100_000)] = 5
@@ -448,7 +448,7 @@ class CostConfig:
         per_server_hour: The price of one CPU hour on a gateway or the coordinator.
         device_watts: The additional power that one busy core draws on a device, in watts.
         server_watts: The additional power that one busy core draws on a gateway or the coordinator, in watts.
-        keep_rounds: The number of rounds for which costs are kept. Each round takes one row per owner and site.
+        keep_rounds: The number of rounds for which costs are kept. Each round adds one database row per owner and site.
     """
 
     currency: Annotated[str, Length(1, 10)] = "USD"

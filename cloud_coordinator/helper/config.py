@@ -35,7 +35,7 @@ class HelperConfig:
         broker: The connection to the coordinator's broker.
         rotate_hours: The key rotation interval, in hours. A round may last at most this long. Each key is valid for two
             intervals, after which its secret is destroyed.
-        suite: The cipher suite with which seeds are sealed to this helper. It must match the coordinator's
+        suite: The cipher suite used to seal seeds to this helper. It must match the coordinator's
             ``rounds.suite``.
         monitoring: The metrics endpoint for Prometheus.
         log_level: The minimum severity that is logged to stderr.

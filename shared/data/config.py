@@ -26,9 +26,9 @@ class DataConfig:
             are the model's inputs and must be numeric.
         ignore: The names of table columns that are not inputs, such as a timestamp.
         holdout: The fraction of examples that is held out for evaluation and never used for training.
-        seed: The random seed for the holdout split. With the same seed, an example always falls on the same side.
-        scale: The factor by which input values are multiplied. 0 selects it automatically: 1/255 for bytes, unless the
-            model takes raw values, and 1 otherwise.
+        seed: The random seed for the holdout split. With the same seed, an example always goes into the same set.
+        scale: The scale factor for inputs. 0 selects 1/255 for uint8 data, unless the model takes raw values, and 1
+            otherwise.
         processing: A preprocessing function ``(x, y) -> (x, y)``, as ``module:name``. It is applied once, after
             reading.
         max_examples: The maximum number of examples. This is a constant, not a setting.

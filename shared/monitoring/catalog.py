@@ -92,7 +92,7 @@ _TOPICS: Final[dict[str, tuple[_Row, ...]]] = {
         ("fleetfed_ready", _GAUGE, (), _ALL, "1 when the service is connected and ready, as reported by /readyz."),
         ("process_cpu_seconds_total", _COUNTER, (), _ALL, "CPU time used by the process."),
         ("process_resident_memory_bytes", _GAUGE, (), _ALL, "Resident memory of the process."),
-        ("process_virtual_memory_bytes", _GAUGE, (), _ALL, "Address space of the process."),
+        ("process_virtual_memory_bytes", _GAUGE, (), _ALL, "Virtual memory size of the process."),
         ("process_start_time_seconds", _GAUGE, (), _ALL, "Start time of the process, in Unix time."),
         ("process_open_fds", _GAUGE, (), _ALL, "Open file descriptors."),
         ("process_max_fds", _GAUGE, (), _ALL, "Maximum number of open file descriptors."),
@@ -107,8 +107,8 @@ _TOPICS: Final[dict[str, tuple[_Row, ...]]] = {
     "Connection": (
         ("fleetfed_connects_total", _COUNTER, ("side",), _CLIENTS, "Connections made to the broker."),
         ("fleetfed_network_bytes_total", _COUNTER, ("side", "direction"), _CLIENTS,
-         "Bytes on the MQTT connections, including TLS, by direction (sent or received). If a gateway's two sites "
-         "share a session, all traffic is counted under side=site."),
+         "Bytes transferred over MQTT, including TLS, by direction (sent or received). If a gateway uses one session "
+         "for its site and upstream, all traffic is counted under side=site."),
         ("fleetfed_queue_bytes", _GAUGE, ("side",), _CLIENTS, "Payload bytes received and not yet handled."),
     ),
     "Participation": (
@@ -120,9 +120,9 @@ _TOPICS: Final[dict[str, tuple[_Row, ...]]] = {
         ("fleetfed_round_answered_devices", _GAUGE, (), _C,
          "Expected devices that sent an update or declined."),
         ("fleetfed_participation_ratio", _GAUGE, (), _C,
-         "Fraction of the expected devices that contributed to the last finished round. Absent before the first."),
+         "Fraction of the expected devices that contributed to the last finished round. Absent until a round ends."),
         ("fleetfed_declined_total", _COUNTER, ("reason", "failure"), _C,
-         "Devices that declined a finished round, by reason."),
+         "Declines in finished rounds, by reason."),
         ("fleetfed_dropouts_total", _COUNTER, (), _C,
          "Devices that were expected in a finished round and did not answer."),
     ),
@@ -131,7 +131,7 @@ _TOPICS: Final[dict[str, tuple[_Row, ...]]] = {
         ("fleetfed_round_aborts_total", _COUNTER, ("cause", "failure"), _C,
          "Aborted rounds by cause: a reject reason, step (the sum could not be applied) or operator."),
         ("fleetfed_consecutive_aborts", _GAUGE, (), _C, "Rounds aborted since the last committed round."),
-        ("fleetfed_round_duration_seconds", _HISTOGRAM, (), _C, "Time from plan to version in committed rounds."),
+        ("fleetfed_round_duration_seconds", _HISTOGRAM, (), _C, "Time from opening a round to producing its version."),
         ("fleetfed_aggregation_duration_seconds", _HISTOGRAM, (), _C,
          "Time from the last partial sum to the stored version, including the server step, evaluation and patch."),
         ("fleetfed_rounds_made", _GAUGE, (), _C, "Versions produced by the current run."),
@@ -141,15 +141,15 @@ _TOPICS: Final[dict[str, tuple[_Row, ...]]] = {
     ),
     "Model and validation": (
         ("fleetfed_model_version", _GAUGE, (), _C, "The published model version."),
-        ("fleetfed_model_created_timestamp_seconds", _GAUGE, (), _C, "Creation time of that version; 0 for none."),
-        ("fleetfed_model_patch_bytes", _GAUGE, (), _C, "Size of the patch to that version; 0 for none."),
+        ("fleetfed_model_created_timestamp_seconds", _GAUGE, (), _C, "Creation time of the model; 0 for none."),
+        ("fleetfed_model_patch_bytes", _GAUGE, (), _C, "Size of the latest version's patch; 0 for none."),
         ("fleetfed_model_diverged", _GAUGE, (), _C,
          "1 while rounds are paused because the model diverged: see `fleetfed round status`."),
         ("fleetfed_release_version", _GAUGE, (), _C, "The version that applications on all devices use; 0 for none."),
         ("fleetfed_release_rolled_back", _GAUGE, (), _C,
          "1 from the rollback of the latest release until the next release: see `fleetfed release list`."),
         ("fleetfed_data_drift", _GAUGE, ("data",), _C,
-         "Distance of the devices' labels or inputs from those of the release; 0 without `[rounds.drift]`."),
+         "Drift in the devices' labels or inputs since the current release; 0 without `[rounds.drift]`."),
         ("fleetfed_data_drifted", _GAUGE, (), _C,
          "1 while drift has exceeded its limit for several consecutive rounds: see `fleetfed round status`."),
         ("fleetfed_model_accuracy_ratio", _GAUGE, ("data",), _C,
@@ -159,7 +159,7 @@ _TOPICS: Final[dict[str, tuple[_Row, ...]]] = {
         ("fleetfed_model_loss", _GAUGE, ("data",), _C,
          "Mean loss on the validation set, on the devices' holdout data, or in their last training step."),
         ("fleetfed_site_model_lag_versions", _GAUGE, ("site",), _C,
-         "Number of versions that the site's gateway is behind, as reported with its device count."),
+         "Model versions by which the site's gateway lags, as reported with its device count."),
     ),
     "Updates and bytes": (
         ("fleetfed_update_bytes_total", _COUNTER, (), _C,
@@ -170,7 +170,7 @@ _TOPICS: Final[dict[str, tuple[_Row, ...]]] = {
     ),
     "Secure aggregation": (
         ("fleetfed_masked_sums_total", _COUNTER, ("result",), _C,
-         "Sums of masked updates: revealed, or failed."),
+         "Masked sums by result: revealed or failed."),
         ("fleetfed_commits_rejected_total", _COUNTER, ("reason", "failure"), _G,
          "Commits that this gateway rejected without revealing anything. All reasons are always exported."),
         ("fleetfed_helper_available", _GAUGE, (), _C, "1 while a helper with a valid key is available. Only rounds "
@@ -183,13 +183,13 @@ _TOPICS: Final[dict[str, tuple[_Row, ...]]] = {
          "Privacy budget of the current run; 0 without differential privacy."),
     ),
     "Anomalies": (
-        ("fleetfed_quarantined_devices", _GAUGE, (), _C, "Devices in quarantine until an operator unquarantines them."),
+        ("fleetfed_quarantined_devices", _GAUGE, (), _C, "Devices that are currently quarantined."),
         ("fleetfed_outliers_total", _COUNTER, (), _C,
          "Updates excluded as outliers in finished rounds, across the whole fleet."),
     ),
     "Disk": (
-        ("fleetfed_disk_free_bytes", _GAUGE, (), _ALL, "Space available to this user on the state disk."),
-        ("fleetfed_disk_size_bytes", _GAUGE, (), _ALL, "Total size of the disk with the state directory."),
+        ("fleetfed_disk_free_bytes", _GAUGE, (), _ALL, "Disk space available for the state directory."),
+        ("fleetfed_disk_size_bytes", _GAUGE, (), _ALL, "Size of the disk that holds the state directory."),
     ),
     "Expiry": (
         ("fleetfed_certificate_expiry_timestamp_seconds", _GAUGE, ("certificate",), _ALL,
@@ -203,14 +203,14 @@ _TOPICS: Final[dict[str, tuple[_Row, ...]]] = {
     ),
     "Device telemetry": (
         ("fleetfed_device_network_bytes_total", _COUNTER, ("device", "direction"), _G,
-         "Bytes on the device's connection since its state directory was created."),
+         "Bytes transferred by the device since its state directory was created."),
         ("fleetfed_device_cpu_seconds_total", _COUNTER, ("device",), _G, "CPU time used by the device process."),
         ("fleetfed_device_resident_memory_bytes", _GAUGE, ("device",), _G, "Resident memory of the device process."),
         ("fleetfed_device_training_seconds_total", _COUNTER, ("device",), _G, "Time that the device spent training."),
         ("fleetfed_device_rounds_total", _COUNTER, ("device", "outcome"), _G,
          "The device's rounds by outcome: accepted, rejected, declined, unanswered, void, conflict."),
         ("fleetfed_device_model_lag_versions", _GAUGE, ("device",), _G,
-         "Number of versions that the device is behind its gateway."),
+         "Model versions by which the device lags its gateway."),
     ),
     "Enrollment": (
         ("fleetfed_enrollments_total", _COUNTER, (), _E, "Certificates issued, including renewals."),

@@ -73,7 +73,7 @@ class HttpServer:
     Args:
         handle: returns the response to a request.
         connections: maximum number of connections that are open at the same time.
-        seconds: longest duration of a connection.
+        seconds: The time limit for a connection, in seconds.
         max_body, max_headers: largest parts of a request in bytes.
 
     Attributes:

@@ -35,8 +35,8 @@ class Defense:
             (Iglewicz and Hoaglin 1993). 3.5 is typical. 0 disables the check.
         byzantine_fraction: The fraction of a site's devices that may be Byzantine. It must be below one half. The
             ``krum`` and ``trimmed_mean`` rules use it.
-        minimum: The minimum number of updates at a site for outlier scores and rules to apply. With fewer, all updates
-            are summed.
+        minimum: The minimum number of updates that a site needs for robust aggregation to apply. With fewer, all
+            updates are summed.
         proportion: The maximum norm of an update relative to its weight, as a multiple of the site's median. Updates
             above it are excluded, unless they are small in absolute terms. The check also applies to plain rounds
             without a defense. 0 disables it.

@@ -91,7 +91,7 @@ class SecureAggregation:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Cosign:
-    """A leaf gateway's signed, retained confirmation that this is the round's only plan.
+    """A leaf gateway's signed, retained confirmation that a round has only one plan.
 
     A device seals nothing before it has its own gateway's cosignature of the very plan: two devices of a site can so
     never be given two plans, that is two models, for one sum (Pasquini et al. 2021, "Eluding Secure Aggregation").
@@ -131,7 +131,7 @@ class NonceHash:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bucket:
-    """The sum of one bucket in a reveal.
+    """One bucket's sum in a reveal.
 
     Attributes:
         site: of the leaf gateway.
@@ -150,7 +150,7 @@ class Bucket:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MaskRequest:
-    """The coordinator's request for the helper's masks for a commit. The helper verifies it independently.
+    """The coordinator's request for a commit's mask sums. The helper verifies it independently.
 
     Attributes:
         plan, proposal, commit: the signed messages, byte for byte.
@@ -167,7 +167,7 @@ class MaskRequest:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MaskSums:
-    """The helper's mask sums, or its reason for rejecting the request. It sends only one set per round and gateway.
+    """The helper's mask sums, or its reason for rejecting the request. It answers once per gateway in each round.
 
     Attributes:
         plan, commit: header hashes.

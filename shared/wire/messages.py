@@ -71,7 +71,7 @@ class PatchRef:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Release:
-    """A model version for applications. Devices still train from the latest version.
+    """A model version released to applications. Devices still train from the latest version.
 
     Attributes:
         version, sha256: of the model file.
@@ -177,8 +177,8 @@ class Training:
     Attributes:
         epochs: The number of passes over the local data per round.
         optimizer: The devices' optimizer. The update rules are the same as in Keras.
-        learning_rate: The learning rate of the devices' optimizer.
-        momentum: The momentum of SGD. Other optimizers ignore it.
+        learning_rate: The learning rate for local training.
+        momentum: The momentum for SGD. Other optimizers ignore it.
         beta1: The decay rate of the first moment. SGD ignores it.
         beta2: The decay rate of the second moment. SGD ignores it.
         epsilon: A small constant for numerical stability. SGD ignores it.
@@ -274,7 +274,7 @@ class QuarantineList:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Quantization:
-    """The quantization scale that all updates of a round share, so that they can be added as integers.
+    """The quantization scale shared by all updates in a round, so that they can be added as integers.
 
     Attributes:
         bits: signed bits of a coordinate, `secagg` section 3.2: values in ±(2^(bits-1)-1).
@@ -301,7 +301,7 @@ class Quantization:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Quorum:
-    """The number of answers needed to close a round and to produce a version.
+    """The number of responses needed to close a round and to produce a version.
 
     Attributes:
         fraction: a leaf gateway closes once this part of the devices that it expects has answered.
@@ -464,7 +464,7 @@ NO_MESSAGE: Final = bytes(16)
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Receipt:
-    """The receiver's answer to a message. ``reason`` is None if the message was accepted.
+    """The receiver's response to a message. ``reason`` is None if the message was accepted.
 
     An accepted message is durable at the tier that says so; its sender may forget it.
 
@@ -509,7 +509,7 @@ class Proposal:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Commit:
-    """The coordinator's final list of the updates to aggregate. There is only one per round and direct gateway.
+    """The coordinator's final list of the updates to aggregate. Each direct gateway gets only one per round.
 
     Attributes:
         proposal: header hash of the proposal that it answers.
@@ -528,7 +528,7 @@ class Commit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Reveal:
-    """A gateway's partial sum over the committed updates or, in secure mode, its final rejection of the commit.
+    """A gateway's partial sum over the committed updates. In secure mode, it can instead reject the commit.
 
     Attributes:
         commit: header hash of the commit.
@@ -646,7 +646,7 @@ class Presence(MemberStatus):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MissingAnswer:
-    """A member that has not answered the open round.
+    """A member that has not responded in the open round.
 
     Attributes:
         member: a device or a gateway.

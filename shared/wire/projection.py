@@ -12,7 +12,7 @@ from fleetfed.shared.wire.fields import Bytes16, Positive
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Factor:
-    """The subspace of one tensor.
+    """The training subspace for one tensor.
 
     Attributes:
         tensor: its index in the card.

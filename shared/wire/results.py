@@ -86,7 +86,7 @@ class RoundResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Results:
-    """A node's signed, retained results of the recent rounds at its site.
+    """A node's signed, retained report on recent rounds at its site.
 
     Attributes:
         rounds: oldest first.

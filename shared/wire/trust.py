@@ -46,7 +46,7 @@ class TrustBundle:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Directory:
-    """The enrollment service's current revocation list version. The ``devices`` metadata contains its hash.
+    """The version of the enrollment service's revocation list. The ``devices`` metadata contains its hash.
 
     Attributes:
         revocations: version of the latest revocation list; whoever has an older one is being kept from it.

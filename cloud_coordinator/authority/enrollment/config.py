@@ -18,14 +18,15 @@ SETTINGS: Final = "enroll.toml"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BrokerFiles:
-    """The ``[broker]`` table: files that a broker needs after each revocation.
+    """The ``[broker]`` table: the files that a broker needs after each revocation.
 
     Attributes:
-        out: directory that receives ``current/`` with ca.pem, crl.pem, acl and revocations.bin, replaced all at once.
-        listed: list every enrolled device in the access list; otherwise any certified device may publish under its own
-            id, and revoked devices are denied.
-        reload: command that makes the broker read its files again.
-        topic_prefix: the members' ``topic_prefix``, for the access list.
+        out: The output directory. Its ``current/`` holds ca.pem, crl.pem, acl and revocations.bin, and is replaced
+            atomically.
+        listed: Whether the access list names every enrolled device. If false, any device with an unrevoked certificate
+            may publish under its own id.
+        reload: The command that reloads the broker.
+        topic_prefix: The members' ``topic_prefix``, which the access list uses.
     """
 
     out: Path
@@ -42,10 +43,10 @@ class EnrollmentLimits:
     """The ``[limits]`` table: limits on connections and requests.
 
     Attributes:
-        connections: connections open at the same time.
-        per_address: connections of one address (IPv6: one /48) that are open at the same time.
-        per_minute: requests per address (IPv6: per /64), and as many at once.
-        seconds: longest duration of a connection.
+        connections: The maximum number of concurrent connections.
+        per_address: The maximum number of concurrent connections per address or IPv6 /48.
+        per_minute: The maximum number of requests per minute per address or IPv6 /64. This is also the burst size.
+        seconds: The time limit for a connection, in seconds.
     """
 
     connections: Annotated[int, Range(1, 10_000)] = 128
@@ -59,16 +60,17 @@ class EnrollConfig:
     """All settings in ``enroll.toml``.
 
     Attributes:
-        identity: directory that `fleetfed keys issue ID --role enroller --host NAME` wrote.
-        state: directory of the register, the log and the TLS authority; back it up.
-        authority: directory of files from the offline authority, see `fleetfed-enroll import`.
-        host, port: address to listen on.
-        days: validity of a certificate in days; a device renews it after half of that.
-        grace_days: days after its expiry in which a certificate may still be renewed.
-        broker: files for a broker; without it the service writes none.
-        limits: limits on connections and requests.
-        monitoring: metrics endpoint.
-        log_format: format of the log on stderr: ``text``, or ``json`` with one object per line.
+        identity: The identity directory, created by `fleetfed keys issue ID --role enroller --host NAME`.
+        state: The directory for the device registry, audit log and TLS CA. Back it up.
+        authority: The directory for files from the offline authority. See `fleetfed-enroll import`.
+        host: The address to listen on.
+        port: The TCP port to listen on.
+        days: The certificate lifetime, in days. Devices renew halfway through it.
+        grace_days: The grace period for renewing an expired certificate, in days.
+        broker: Where to write the broker's files. If omitted, none are written.
+        limits: The limits on connections and requests.
+        monitoring: The metrics endpoint.
+        log_format: The log format: ``text``, or ``json`` for one object per line.
     """
 
     identity: Path
@@ -85,10 +87,10 @@ class EnrollConfig:
 
 
 def load(directory: Path) -> EnrollConfig:
-    """Read ``enroll.toml`` in the service's directory; relative paths are resolved from it.
+    """Read ``enroll.toml`` from the service's directory. Paths are relative to that directory.
 
     Raises:
-        ConfigError: there is none, or a setting is invalid; the message has the file, the key and the remedy.
+        ConfigError: The file is missing, or a setting is invalid.
     """
     path = directory / SETTINGS
     if not path.exists():

@@ -43,16 +43,16 @@ class PrivacyConfig:
         delta: The delta of the (epsilon, delta) guarantee. It must be at most 1 / n^1.1 for n enrolled devices.
         participations: The maximum number of rounds that a device may ever take part in. The device enforces this with
             its own ledger.
-        separation: The minimum number of rounds from one participation of a device to its next.
-        noise_multiplier: The standard deviation of the noise, divided by the clip. 0 selects the smallest value that
+        separation: The minimum interval between a device's participations, in rounds.
+        noise_multiplier: The standard deviation of the noise, divided by ``clip``. 0 selects the smallest value that
             stays within the budget if every device takes part as often as it may.
         clip: The maximum L2 norm of a delta, in the units of the weights. With adaptive clipping, this is the initial
             value.
-        quantile: The target quantile for adaptive clipping: the fraction of devices whose deltas should be within the
-            clip. About 0.5 is typical (Andrew et al. 2021). 0 keeps the clip fixed.
+        quantile: The target quantile for adaptive clipping: the fraction of devices whose deltas should not be clipped.
+            About 0.5 is typical (Andrew et al. 2021). 0 keeps ``clip`` fixed.
         flag_noise: With adaptive clipping, the standard deviation of the noise on the count of clipped devices. One
             twentieth of the number of devices in a round is typical.
-        clip_rate: With adaptive clipping, how fast the clip adapts. It changes by a factor of at most
+        clip_rate: With adaptive clipping, how fast ``clip`` adapts. It changes by a factor of at most
             ``exp(clip_rate)`` per round.
         resolution: The number of quantization levels for a typical coordinate. Fewer levels give narrower lanes but
             more rounding noise.
