@@ -71,13 +71,13 @@ class HttpServer:
     """A server that passes each request to ``handle``.
 
     Args:
-        handle: returns the response to a request.
-        connections: maximum number of connections that are open at the same time.
+        handle: The function that returns the response to a request.
+        connections: The maximum number of concurrent connections.
         seconds: The time limit for a connection, in seconds.
-        max_body, max_headers: largest parts of a request in bytes.
+        max_body, max_headers: The size limits for a request's body and headers, in bytes.
 
     Attributes:
-        port: TCP port, once started.
+        port: The TCP port, once the server has started.
     """
 
     def __init__(
