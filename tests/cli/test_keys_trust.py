@@ -116,3 +116,43 @@ def test_a_bundle_can_be_carried_as_a_file(keys: Path, tmp_path: Path, capsys: p
     assert (tmp_path / "bundle.bin").read_bytes() == Owners(keys / "trust").bundle()
     code, answer = call(capsys, "keys", "publish", "--dir", keys)
     assert (code, answer["error"]) == (2, "config")
+
+
+def printed(capsys: pytest.CaptureFixture[str], *arguments: object) -> str:
+    """Run a `fleetfed keys` command that must succeed; return its standard output."""
+    assert run(["keys", *map(str, arguments)]) == 0
+    return capsys.readouterr().out
+
+
+def test_each_step_of_offline_signing_names_the_next(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    away, request = vault(keys), keys.parent / "next.json"
+    text = printed(capsys, "renew", "targets", "--dir", keys)
+    assert "targets needs 2 more of these keys" in text
+    assert "Next: fleetfed keys sign" in text
+    text = printed(capsys, "sign", "--export", request, "--dir", keys)
+    assert "fleetfed keys sign --file next.json" in text
+    assert "targets needs 2 more of these keys" in text
+    assert run(["keys", "sign", "--file", str(request)]) == 2
+    assert "--file needs --key" in capsys.readouterr().err
+    for name in ("targets-1.key", "targets-2.key"):
+        assert "With this policy:" in printed(capsys, "sign", "--file", request, "--key", away / name)
+    assert "Next: fleetfed keys publish" in printed(capsys, "sign", "--import", request, "--dir", keys)
+    assert "offline keys are still in" not in printed(capsys, "status", "--dir", keys)
+
+
+def test_only_a_new_online_key_must_be_copied_to_the_coordinator(
+    keys: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert "to the coordinator's identity directory" in printed(capsys, "rotate", "snapshot", "--dir", keys)
+    text = printed(capsys, "rotate", "targets", "--replace", "targets-1", "--dir", keys)
+    assert "Fully signed" in text
+    assert "identity directory" not in text
+
+
+def test_publish_needs_a_destination(
+    keys: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("FLEETFED_CONFIG", raising=False)
+    code, answer = call(capsys, "keys", "publish", "--dir", keys)
+    assert code == 2
+    assert "--file FILE" in answer["detail"]

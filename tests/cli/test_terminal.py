@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
+from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.local_fleet import running
 from fleetfed_testing.replies import reply
 from fleetfed_testing.waiting import PATIENCE
+from fleetfed_testing.world_client import WorldClient
 from rich.console import Console
 
 from fleetfed.cli.round import follow_rounds
@@ -18,6 +21,7 @@ from fleetfed.cli.terminal import draw, show
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.dashboard.view import Site, View
 from fleetfed.sdk.local import layout
+from fleetfed.shared.control.errors import NoAnswerError
 from fleetfed.shared.control.replies import DeviceRow, RoundRow
 from fleetfed.shared.wire.messages import MissingAnswer, Status
 
@@ -113,3 +117,22 @@ async def test_the_last_picture_stays_when_watching_ends(tmp_path: Path, capsys:
     assert last.startswith("demo · All rounds are done")
     assert "2 of 2 devices are ready, at 1 site" in last
     assert "Ctrl-C" not in shown.splitlines()[-1]
+
+
+async def test_the_last_frame_shows_the_finished_run(world: World, capsys: pytest.CaptureFixture[str]) -> None:
+    await show(WorldClient(world), until=asyncio.sleep(0))
+    shown = capsys.readouterr().out
+    last = shown[shown.rindex("demo · ") :]
+    assert last.startswith("demo · All rounds are done")
+    assert "3 of 3 devices are ready, at 1 site" in last
+
+
+async def test_the_error_that_ends_watching_is_raised_after_the_last_frame(
+    world: World, capsys: pytest.CaptureFixture[str]
+) -> None:
+    async def fail() -> None:
+        raise NoAnswerError("the broker is gone")
+
+    with pytest.raises(NoAnswerError, match="the broker is gone"):
+        await show(WorldClient(world), until=fail())
+    assert "All rounds are done" in capsys.readouterr().out

@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.local_fleet import prepared
+from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.simulated_digits import X, Y
 from fleetfed_testing.waiting import eventually
+from fleetfed_testing.world_client import WorldClient
 
 from fleetfed import Fleet, federated_learning, partition, simulate
+from fleetfed.sdk.fleet import _follow
 from fleetfed.sdk.local import layout
-from fleetfed.shared.control.errors import RejectedError
+from fleetfed.shared.control.errors import NoAnswerError, RejectedError
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.wire.messages import Command
 
 SERVER = "fleetfed_testing.trainers:HeavyBall"
 
@@ -83,3 +89,50 @@ async def test_a_fleet_and_a_simulation_make_the_same_file(tmp_path: Path, capsy
     assert simulate("digits", parts, 1000, server=SERVER, pace=pace, mode="plain", replay=state).sha256 == real.sha256
     with pytest.raises(ConfigError, match="began round 4 with a different model"):
         simulate("digits", parts, 1000, server=SERVER, replay=state)
+
+
+class TrainingClient(WorldClient):
+    """A client whose fleet finishes its open round before each status request.
+
+    Attributes:
+        outages: The number of status requests that get no response.
+    """
+
+    def __init__(self, world: World, gateway: ScriptedGateway) -> None:
+        super().__init__(world)
+        self.outages, self._gateway = 0, gateway
+
+    async def request(self, command: Command, *arguments: Any, **options: Any) -> dict[str, Any]:
+        if command == Command.ROUND_STATUS:
+            if self.outages:
+                self.outages -= 1
+                raise NoAnswerError("no route")
+            await self._world.pass_time(1_000)
+            if self._world.state() == "collecting":
+                await self._world.run_round(self._gateway)
+        return await super().request(command, *arguments, **options)
+
+
+@pytest.fixture
+async def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[TrainingClient]:
+    monkeypatch.setattr("fleetfed.sdk.fleet._ASK_EVERY", 0)
+    world = World(tmp_path, autostart=False)
+    north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
+    await world.join(north)
+    yield TrainingClient(world, north)
+    await world.close()
+
+
+async def test_a_run_outlasts_an_outage_and_reports_it_once(client: TrainingClient) -> None:
+    shown: list[str] = []
+    client.outages = 3
+    history = await _follow(client, {"rounds": 2}, None, shown.append)
+    assert [(row["round"], row["participants"]) for row in history] == [(1, ("a", "b", "c")), (2, ("a", "b", "c"))]
+    assert shown[0] == "the coordinator is unreachable: no route"
+    assert [line.split()[:2] for line in shown[1:]] == [["round", "1"], ["round", "2"]]
+
+
+async def test_stop_pauses_after_the_open_round(client: TrainingClient) -> None:
+    history = await _follow(client, {"rounds": 10}, lambda _: True, lambda _: None)
+    assert [row["round"] for row in history] == [1, 2]
+    assert (await client.request(Command.ROUND_STATUS))["state"] == "paused"

@@ -5,14 +5,15 @@ from __future__ import annotations
 import pytest
 
 from fleetfed.broker.check.client import Client
+from fleetfed.broker.check.findings import Result
+from tests.broker.check.checks import checks_of, retain
 from tests.broker.check.command import ACL, DENIED, Command, StartBroker, having, retain_presences
-
-pytestmark = [pytest.mark.slow, pytest.mark.mosquitto]
-
 
 NEEDS_ECHO = {"wills", "retained size"}
 
 
+@pytest.mark.slow
+@pytest.mark.mosquitto
 @pytest.mark.parametrize(
     ("name", "untested"),
     [
@@ -33,6 +34,8 @@ def test_every_role_passes_under_the_rendered_access_list(
     assert not having(rows, "failed") | having(rows, "missing"), rows
 
 
+@pytest.mark.slow
+@pytest.mark.mosquitto
 @pytest.mark.parametrize("name", ["d-1", "g-1", "coordinator"])
 def test_a_broker_without_an_access_list_fails(command: Command, start_any_broker: StartBroker, name: str) -> None:
     broker = start_any_broker()
@@ -43,6 +46,8 @@ def test_a_broker_without_an_access_list_fails(command: Command, start_any_broke
     assert not having(rows, "passed") & DENIED
 
 
+@pytest.mark.slow
+@pytest.mark.mosquitto
 @pytest.mark.parametrize(
     ("name", "removed", "failed", "untested"),
     [
@@ -64,6 +69,8 @@ def test_too_strict_an_access_list_does_not_pass(
     assert (having(rows, "failed"), rows[untested]["result"]) == (failed, "not tested")
 
 
+@pytest.mark.slow
+@pytest.mark.mosquitto
 def test_without_reason_codes_a_confirmation_is_no_evidence(
     command: Command, mosquitto_broker: StartBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -74,3 +81,52 @@ def test_without_reason_codes_a_confirmation_is_no_evidence(
     rows = command.rows("d-1", mosquitto_broker(acl="user nobody\ntopic read x\n", extra="message_size_limit 1000"))
     assert having(rows, "passed") == {"connection", "persistent sessions", "subscriptions"}
     assert having(rows, "missing") == {"MQTT version"}
+
+
+@pytest.mark.parametrize(
+    ("name", "publishes", "receives", "is_isolated"),
+    [
+        ("g-1", Result.PASSED, Result.PASSED, Result.PASSED),
+        ("d-1", Result.PASSED, Result.PASSED, Result.PASSED),
+        ("coordinator", Result.PASSED, Result.NOT_TESTED, Result.PASSED),
+        ("alice", Result.NOT_TESTED, Result.PASSED, Result.NOT_TESTED),
+    ],
+)
+async def test_the_rendered_access_list_allows_a_role_only_its_own_topics(
+    command: Command, embedded_broker: StartBroker, name: str, publishes: Result, receives: Result, is_isolated: Result
+) -> None:
+    broker = embedded_broker(acl=ACL)
+    await retain(broker)
+    access = (await checks_of(command, name, broker)).access
+    assert (await access.may_publish()).result is publishes
+    assert (await access.may_subscribe()).result is receives
+    assert (await access.may_not_publish()).result is Result.PASSED
+    assert (await access.may_not_receive()).result is is_isolated
+
+
+async def test_an_open_broker_fails_with_the_topic_as_evidence(command: Command, embedded_broker: StartBroker) -> None:
+    broker = embedded_broker(tls=False)
+    await retain(broker)
+    access = (await checks_of(command, "d-1", broker)).access
+    published, received = await access.may_not_publish(), await access.may_not_receive()
+    assert (published.result, received.result) == (Result.FAILED, Result.FAILED)
+    assert published.found.startswith("accepted on ff1/demo/north/d/check-")
+    assert received.found == "received ff1/demo/north/d/d-2/up/state"
+    assert "fleetfed broker render" in received.fix
+
+
+@pytest.mark.parametrize(
+    ("name", "rule"),
+    [("d-1", "topic write ff1/demo/north/d/d-1/up/update\n"), ("g-1", "topic readwrite ff1/demo/north/b/#\n")],
+)
+async def test_a_missing_write_rule_fails(command: Command, embedded_broker: StartBroker, name: str, rule: str) -> None:
+    checks = await checks_of(command, name, embedded_broker(acl=ACL.replace(rule, "")))
+    finding = await checks.access.may_publish()
+    assert finding.result is Result.FAILED
+    assert "topic_prefix" in finding.fix
+
+
+async def test_an_acknowledgment_in_mqtt_3_proves_nothing(command: Command, embedded_broker: StartBroker) -> None:
+    access = (await checks_of(command, "d-1", embedded_broker(acl=ACL), version5=False)).access
+    for finding in (await access.may_publish(), await access.may_not_publish()):
+        assert (finding.result, finding.found) == (Result.NOT_TESTED, "MQTT 3.1.1 also acknowledges denied messages")

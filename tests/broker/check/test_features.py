@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import closing
+
 import pytest
 from fleetfed_testing.managed_broker import SERVICES, Enforced, ManagedBroker
 
+from fleetfed.broker.check.client import Client
+from fleetfed.broker.check.findings import Result
+from fleetfed.shared.mqtt.reasons import ReasonCode
+from tests.broker.check.checks import checks_of, retain
 from tests.broker.check.command import ACL, DENIED, Command, StartBroker, having
 
-pytestmark = [pytest.mark.slow, pytest.mark.mosquitto]
 
-
+@pytest.mark.slow
+@pytest.mark.mosquitto
 @pytest.mark.parametrize(
     ("name", "extra", "failed"),
     [
@@ -28,16 +35,22 @@ def test_a_setting_of_mosquitto_is_named(
     assert all(extra.split(maxsplit=1)[0] in rows[each]["fix"] for each in failed)
 
 
+@pytest.mark.slow
+@pytest.mark.mosquitto
 def test_a_broker_without_qos_1_is_named(command: Command, mosquitto_broker: StartBroker) -> None:
     rows = command.rows("g-1", mosquitto_broker(acl=ACL, extra="max_qos 0"))
     assert {rows[each]["fix"] for each in having(rows, "failed")} == {"Allow QoS 1 (Mosquitto: max_qos)"}
 
 
+@pytest.mark.slow
+@pytest.mark.mosquitto
 def test_a_smaller_chunk_fixes_a_size_limit(command: Command, mosquitto_broker: StartBroker) -> None:
     broker = mosquitto_broker(acl=ACL, extra="message_size_limit 100000")
     assert not having(command.rows("g-1", broker, chunk_kib=96), "failed")
 
 
+@pytest.mark.slow
+@pytest.mark.mosquitto
 @pytest.mark.parametrize(
     ("enforced", "profile", "failed", "missing"),
     [
@@ -62,3 +75,109 @@ def test_the_limits_of_a_managed_broker_are_found(
     managed_broker.listen()
     rows = command.rows("g-1", managed_broker, profile=profile)
     assert (having(rows, "failed") - DENIED, having(rows, "missing")) == (failed, missing)
+
+
+@pytest.fixture
+def proxy(embedded_broker: StartBroker) -> Iterator[ManagedBroker]:
+    """The embedded broker behind a proxy that enforces nothing yet."""
+    with closing(ManagedBroker(embedded_broker(tls=False).port, Enforced())) as broker:
+        broker.listen()
+        yield broker
+
+
+async def test_a_gateway_verifies_each_feature_with_its_own_messages(
+    command: Command, embedded_broker: StartBroker
+) -> None:
+    features = (await checks_of(command, "g-1", embedded_broker(acl=ACL))).features
+    for check in (
+        features.retained,
+        features.wildcards,
+        features.sessions,
+        features.message_size,
+        features.retained_size,
+        features.subscriptions,
+    ):
+        finding = await check()
+        assert finding.result is Result.PASSED, finding
+    assert (await features.rates()).result is Result.NOT_TESTED
+
+
+async def test_a_device_relies_on_the_retained_message_of_its_gateway(
+    command: Command, embedded_broker: StartBroker
+) -> None:
+    broker = embedded_broker(acl=ACL)
+    features = (await checks_of(command, "d-1", broker)).features
+    assert (await features.retained()).result is Result.NOT_TESTED
+    assert (await features.wildcards()).result is Result.NOT_TESTED
+    await retain(broker)
+    assert (await features.retained()).found == "received the retained ff1/demo/north/b/node"
+    assert (await features.wildcards()).result is Result.PASSED
+    for finding in (await features.wills(), await features.retained_size()):
+        assert finding.result is Result.NOT_TESTED
+        assert "cannot read its own messages" in finding.found
+
+
+@pytest.mark.parametrize(
+    ("name", "acl", "version5", "result", "words"),
+    [
+        ("d-1", ACL, True, Result.PASSED, "bytes were accepted"),
+        ("d-1", ACL, False, Result.NOT_TESTED, "also acknowledges dropped messages"),
+        ("d-1", "user nobody\ntopic read x\n", True, Result.NOT_TESTED, "a small message fails too"),
+        ("alice", ACL, True, Result.NOT_TESTED, "cannot read its own messages"),
+    ],
+    ids=["accepted", "mqtt-3", "denied", "operator"],
+)
+async def test_a_member_without_an_echo_tests_the_size_only_with_reason_codes(
+    command: Command, embedded_broker: StartBroker, name: str, acl: str, version5: bool, result: Result, words: str
+) -> None:
+    checks = await checks_of(command, name, embedded_broker(acl=acl), version5=version5)
+    finding = await checks.features.message_size()
+    assert finding.result is result
+    assert words in finding.found
+
+
+@pytest.mark.parametrize(
+    ("enforced", "check", "result", "fix"),
+    [
+        (Enforced(wills=False), "wills", Result.FAILED, "Allow retained wills"),
+        (Enforced(sessions=False), "sessions", Result.FAILED, "Allow persistent sessions"),
+        (Enforced(message=1000), "message_size", Result.FAILED, "Allow 128 KiB"),
+        (Enforced(retained=1000), "retained_size", Result.FAILED, "Allow 128 KiB"),
+        (Enforced(wildcard_retained=False), "wildcards", Result.MISSING, ""),
+        (Enforced(subscriptions=9), "subscriptions", Result.FAILED, "subscriptions per client"),
+        (Enforced(subscriptions=0), "subscriptions", Result.NOT_TESTED, ""),
+    ],
+)
+async def test_each_limit_is_reported_with_its_fix(
+    command: Command,
+    proxy: ManagedBroker,
+    monkeypatch: pytest.MonkeyPatch,
+    enforced: Enforced,
+    check: str,
+    result: Result,
+    fix: str,
+) -> None:
+    monkeypatch.setattr("fleetfed.broker.check.client._RATE_WINDOW", 0)
+    features = (await checks_of(command, "g-1", proxy)).features
+    assert (await features.retained()).result is Result.PASSED
+    proxy.enforced = enforced
+    finding = await getattr(features, check)()
+    assert finding.result is result
+    assert fix in finding.fix
+
+
+async def test_a_rate_limit_is_not_blamed_on_a_feature(
+    command: Command, proxy: ManagedBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("fleetfed.broker.check.client._RATE_WINDOW", 0)
+    features = (await checks_of(command, "g-1", proxy)).features
+    proxy.reject_publishes.append(ReasonCode.QUOTA_EXCEEDED)
+    assert (await features.retained()).result is Result.PASSED
+    assert (await features.rates()).result is Result.FAILED
+
+
+async def test_a_will_is_seen_after_a_broken_connection(command: Command, embedded_broker: StartBroker) -> None:
+    # The will comes from another connection, so it is not ordered with this one's requests.
+    features = (await checks_of(command, "g-1", embedded_broker(tls=False), client_type=Client)).features
+    await features.retained()
+    assert (await features.wills()).result is Result.PASSED

@@ -15,6 +15,8 @@ from fleetfed.cli.enroll.commands import cli, run_command
 from fleetfed.cloud_coordinator.authority.keys.keyring import NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import make_trust
+from fleetfed.device.enrollment.enroll import accept_answer
+from fleetfed.shared.trust.identity import Identity
 
 ALL = dict(commands(cli))
 LEAVES = [path for path, command in ALL.items() if not isinstance(command, click.Group)]
@@ -166,3 +168,71 @@ def test_init_never_overwrites(enrollment: EnrollmentHarness, capsys: pytest.Cap
     assert (enrollment.directory / "state" / "ca.key").read_bytes() == key
     assert (enrollment.directory / "identity" / "signing.key").stat().st_mode & 0o077 == 0
     assert (enrollment.directory / "state" / "ca.key").stat().st_mode & 0o077 == 0
+
+
+def printed(enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str], *arguments: object) -> str:
+    """Run a command that must succeed; return its standard output."""
+    assert run_command([*map(str, arguments), "--dir", str(enrollment.directory)]) == 0
+    return capsys.readouterr().out
+
+
+def test_a_printed_token_enrolls_a_device_through_files(
+    enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]
+) -> None:
+    create = ("token", "create", "--owner", "ward-3", "--site", "north")
+    request, response = enrollment.path / "request", enrollment.path / "response"
+    (token,) = printed(enrollment, capsys, *create, "--id", "d-1", "--spent", "all").splitlines()
+    request.write_bytes(enrollment.request("d1", token))
+    assert "for d-1 (owner ward-3, site north)" in printed(enrollment, capsys, "sign", request, "--out", response)
+    assert accept_answer(enrollment.path / "d1", response.read_bytes()).certificate.id == "d-1"
+    assert {"d-1", "all"} <= set(printed(enrollment, capsys, "list").split())
+    assert "no devices" in printed(enrollment, capsys, "list", "--site", "south")
+
+    (token,) = printed(enrollment, capsys, *create, "--spent", 40).splitlines()
+    request.write_bytes(enrollment.request("d2", token))
+    assert call(enrollment, capsys, "sign", request, "--out", response)[1]["spent"] == 40
+    assert call(enrollment, capsys, *create, "--spent", "many")[0] == 2
+
+
+def test_the_table_of_tokens_shows_a_revocation(
+    enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]
+) -> None:
+    secret = enrollment.token()
+    (token,) = enrollment.enroller.tokens()
+    assert printed(enrollment, capsys, "token", "revoke", token.label) == f"{token.label} was revoked\n"
+    table = printed(enrollment, capsys, "token", "list")
+    assert {token.label, "revoked"} <= set(table.split())
+    assert secret not in table
+
+
+def test_a_revocation_says_whether_brokers_learn_of_it(
+    enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]
+) -> None:
+    device = enrollment.enroll("d1").certificate.id
+    text = printed(enrollment, capsys, "revoke", device)
+    assert f"Revoked {device} (owner ward-3)." in text
+    assert "The list was not sent" in text
+    assert "No [broker] table" in text
+
+    out = enrollment.path / "out"
+    files = call(enrollment, capsys, "files", "--out", out)[1]["files"]
+    assert printed(enrollment, capsys, "files", "--out", out).splitlines() == files
+    assert f"user {device}\ntopic deny" in (out / "current" / "acl").read_text()
+
+    settings = enrollment.directory / "enroll.toml"
+    settings.write_text(settings.read_text() + '\n[broker]\nout = "broker"\n')
+    assert "acl, ca.pem and crl.pem are up to date" in printed(enrollment, capsys, "revoke")
+
+
+def test_pin_adds_a_valid_key_once(enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]) -> None:
+    directory, key = enrollment.keyring.identity_directory("coordinator"), bytes(range(32))
+    before = Identity.load(directory).enrollers
+    for invalid in ("not hex", key.hex()[2:]):
+        assert run_command(["pin", "--key", invalid, str(directory)]) == 2
+        assert "64 hex digits" in capsys.readouterr().err
+    assert Identity.load(directory).enrollers == before
+    assert run_command(["pin", "--key", key.hex(), str(directory)]) == 0
+    assert f"{directory} now trusts" in capsys.readouterr().out
+    assert run_command(["pin", "--key", key.hex(), str(directory), "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["identities"] == [str(directory)]
+    assert Identity.load(directory).enrollers == (*before, key)

@@ -13,7 +13,6 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire.privacy import Mechanism
 
 dpa = pytest.importorskip("dp_accounting")
-pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 FLEET = PlannedFleet(devices=2000, cohort=200, rounds=100, parameters=6090)
 
 
@@ -83,7 +82,7 @@ def test_accuracy_is_only_what_was_measured() -> None:
 def test_it_objects_to_what_a_careful_reader_would() -> None:
     loose = planner.plan(PrivacyConfig(participations=2, delta=1e-3, separation=50, epsilon=20.0), FLEET)
     text = " ".join(loose["warnings"])
-    for word in ("delta", "average", "rest", "too large to be a meaningful guarantee"):
+    for word in ("delta", "average", "must skip 49 rounds", "too large to be a meaningful guarantee"):
         assert word in text
     with pytest.raises(ConfigError, match="cohort"):
         PlannedFleet(devices=10, cohort=11, rounds=1, parameters=10)

@@ -5,12 +5,16 @@ from __future__ import annotations
 import asyncio
 import http.client
 import json
+from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from urllib.request import url2pathname
 
 import pytest
+from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.local_fleet import running
 from fleetfed_testing.waiting import eventually
+from fleetfed_testing.world_client import WorldClient
 
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.dashboard.server import Changes, Dashboard
@@ -116,3 +120,59 @@ def test_a_page_gets_only_what_changed_since_it_asked() -> None:
     assert json.loads(changes.since(second["number"], {"a": 1, "b": [3]}))["parts"] == {}
     # Another tab has seen nothing yet.
     assert json.loads(changes.since(0, {"a": 1, "b": [3]}))["parts"] == {"a": 1, "b": [3]}
+
+
+@pytest.fixture
+async def client(tmp_path: Path) -> AsyncIterator[WorldClient]:
+    world = World(tmp_path, autostart=False)
+    yield WorldClient(world)
+    await world.close()
+
+
+async def test_data_needs_the_token_and_a_local_host_name(client: WorldClient) -> None:
+    async with Dashboard(client) as dashboard:
+        browser = Browser(dashboard.address)
+        status, empty = await browser.ask("/", token="")
+        assert status == 200
+        assert browser.token not in empty
+        for path in ("/view", "/copy"):
+            assert (await browser.ask(path, token="wrong"))[0] == 403
+            assert (await browser.ask(path, host="evil.example:8765"))[0] == 421
+            assert (await browser.ask(path, host="localhost:9999"))[0] == 200
+        assert (await browser.ask("/other"))[0] == 404
+
+
+async def test_only_an_allowed_command_reaches_the_coordinator(client: WorldClient) -> None:
+    start = {"command": "round.start", "arguments": {"rounds": 7}}
+    before = await client.request(Command.ROUND_STATUS)
+    async with Dashboard(client) as dashboard, Dashboard(client, read_only=True) as read_only:
+        browser = Browser(dashboard.address)
+        for command, expected in (
+            ({"command": "fleet.quarantine", "arguments": {"id": "d-01"}}, 403),
+            ({"command": "dance"}, 400),
+            (start | {"padding": "x" * 20_000}, 413),
+            ({"command": "round.resume"}, 409),
+        ):
+            assert (await browser.ask("/command", command))[0] == expected
+        assert (await Browser(read_only.address).ask("/command", start))[0] == 403
+        client.away = True
+        assert "nothing was sent" in (await browser.ask("/command", start))[1]
+        assert await client.request(Command.ROUND_STATUS) == before
+        client.away = False
+        assert (await browser.ask("/command", start))[0] == 200
+        assert (await client.request(Command.ROUND_STATUS))["settings"]["rounds"] == 7
+
+
+async def test_the_file_that_opens_the_browser_is_private_and_temporary(
+    client: WorldClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    opened: list[str] = []
+    monkeypatch.setattr("webbrowser.open", opened.append)
+    async with Dashboard(client) as dashboard:
+        await dashboard.open_in_browser()
+        (address,) = opened
+        file = Path(url2pathname(address.removeprefix("file://")))
+        assert dashboard.token not in address
+        assert dashboard.address in await asyncio.to_thread(file.read_text)
+        assert file.parent.stat().st_mode & 0o077 == 0
+    assert not file.parent.exists()
