@@ -122,7 +122,7 @@ def render_bridge(inventory: Inventory, bridge: Bridge) -> str:
     if len(inventory.uplinks) != 1:
         raise ConfigError(
             f"[bridge] needs exactly one uplink, but the inventory has {len(inventory.uplinks)} for this broker. "
-            "Specify --site, and issue the bridge with `fleetfed keys issue NAME --role bridge --site SITE`"
+            "Specify --site, and issue the bridge's identity with `fleetfed keys issue NAME --role bridge --site SITE`"
         )
     ((name, uplink),) = inventory.uplinks.items()
     topics = SiteTopics(inventory.fleet, uplink.site)

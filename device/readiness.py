@@ -274,7 +274,7 @@ class Conditions:
             new = self._new = count_new(self._examples, np.frombuffer(used, dtype=np.uint32, count=len(used) // 4))
         if new < self._config.new_examples:
             raise _UnmetError(
-                f"too few new examples have arrived since the last update ({new} of {self._config.new_examples})"
+                f"too few new examples have been added since the last update ({new} of {self._config.new_examples})"
             )
 
     def _check_command(self) -> None:

@@ -203,7 +203,7 @@ class ModelSync:
             check_ref(ref)
             if ref.raw_size > self._largest:
                 raise RemoteProtocolError(
-                    RejectReason.TOO_LARGE, f"an object has {ref.raw_size} bytes, but the limit is {self._largest}"
+                    RejectReason.TOO_LARGE, f"the object is {ref.raw_size} bytes, but the limit is {self._largest}"
                 )
         return False
 

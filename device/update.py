@@ -155,7 +155,7 @@ def check_plan(plan: Plan, card: ModelCard) -> None:
     """
     if plan.dimension != card.parameters or len(plan.quantization.clips) != len(card.tensors):
         raise LocalProtocolError(
-            f"the plan is for {plan.dimension} values in {len(plan.quantization.clips)} tensors, "
+            f"the plan expects {plan.dimension} values in {len(plan.quantization.clips)} tensors, "
             f"but the model has {card.parameters} in {len(card.tensors)}"
         )
     if plan.metric is not card.metric:

@@ -365,7 +365,7 @@ class GatewayReceiver:
 
         def decode() -> ev.UpdateArrived:
             if total is None:
-                raise RemoteProtocolError(RejectReason.LATE, "the sum was revealed before the update had fully arrived")
+                raise RemoteProtocolError(RejectReason.LATE, "the sum was revealed before the update finished arriving")
             opened = total.open(header, message.body)
             return ev.UpdateArrived(
                 member=sender.id,
@@ -429,7 +429,7 @@ class GatewayReceiver:
             reveal, partial = rules.open_reveal(header, message.body)
             if any(bucket.site == own for bucket in reveal.buckets):
                 raise RemoteProtocolError(
-                    RejectReason.WRONG_SITE, f"{message.certificate.id} revealed buckets of site {own}"
+                    RejectReason.WRONG_SITE, f"{message.certificate.id} revealed buckets that belong to site {own}"
                 )
             return ev.ChildRevealArrived(
                 member=message.certificate.id,

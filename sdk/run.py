@@ -139,7 +139,7 @@ class Run:
         megabytes = accumulate((row["bytes_up"] + row["bytes_down"]) / 1e6 for row in self.history)
         points = [(at, score) for at, score in zip(megabytes, Score.series(self.history), strict=True) if score]
         if not points:
-            raise ConfigError("no round has a score. Pass a validation set, or set holdout above 0")
+            raise ConfigError("no round has been evaluated. Pass a validation set, or set holdout above 0")
         axes = axes or pyplot.subplots()[1]
         axes.plot([at for at, _ in points], [score.value for _, score in points], marker=".", label=label)
         axes.set(xlabel="MB of updates and patches", ylabel=str(self.card.metric))

@@ -108,7 +108,7 @@ class ActiveRound:
         round_ = self.enter(plan, header.hash, record, secret, config)
         assert self.updates is not None
         if secret is None and self.keeps_secret(record):
-            raise CorruptStateError(f"round {record.number} is open, but its seal secret is missing")
+            raise CorruptStateError(f"round {record.number} is open, but its private decryption key is missing")
         for each in self.store.exchanges(record.number):
             round_.exchanges[each.gateway] = Exchange(
                 proposal=Digest(each.proposal_header),

@@ -113,7 +113,7 @@ class PlainUpdates:
             RemoteProtocolError: It is rejected, and nothing has changed.
         """
         if reveal.reason is not None:
-            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, "a gateway cannot reject its commit in a plain round")
+            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, "a gateway cannot reject a commit in a plain round")
         if len(reveal.words) < _THREAD_FROM:
             partial = decode_words(reveal.words, self.ring, count=reveal.count)
         else:

@@ -160,7 +160,7 @@ def _plan(
     plan, header, _ = verifier.open(request.plan, Plan, kind=MessageKind.PLAN, now=now)
     verifier.check_plan(plan, now=now)
     if plan.mode is not Mode.SECURE or plan.secure is None or not plan.secure.helper:
-        raise _rejected(RejectReason.WRONG_PLAN, "the plan names no second seed holder")
+        raise _rejected(RejectReason.WRONG_PLAN, "the plan does not specify a helper")
     if header.fields.round != plan.round:
         raise _rejected(
             RejectReason.WRONG_ROUND,
@@ -170,7 +170,7 @@ def _plan(
         raise _rejected(RejectReason.LATE, f"round {plan.round} expired at {plan.expires} (Unix ms)")
     own = key(plan.secure.helper)
     if own is None:
-        raise _rejected(RejectReason.WRONG_PLAN, "the plan names a key that this helper does not hold")
+        raise _rejected(RejectReason.WRONG_PLAN, "the plan specifies a key that this helper does not have")
     check_key(plan.secure.suite, own.public)
     if plan.expires > own.expires:
         raise _rejected(
@@ -208,7 +208,7 @@ def _members(proposal: Proposal, commit: Commit) -> tuple[dict[MessageId, list[S
         meant = header.hash.hex() not in commit.excluded
         (found[header.fields.message_id] if meant and header.fields.message_id in found else left_out).append(header)
     if missing := sum(not headers for headers in found.values()):
-        raise _rejected(RejectReason.NOT_PROPOSED, f"the proposal lacks {missing} of the commit's members")
+        raise _rejected(RejectReason.NOT_PROPOSED, f"the proposal is missing {missing} of the commit's members")
     return found, left_out
 
 
@@ -319,7 +319,7 @@ def _groups(
     """Return the members of each sum, in the order of the answer."""
     if not secure.bucket:
         if nonces:
-            raise _rejected(RejectReason.BAD_NONCE, "the request has nonces, but the plan has no buckets")
+            raise _rejected(RejectReason.BAD_NONCE, "the request contains nonces, but the plan does not use buckets")
         return [tuple(name for members in sites.values() for name in members)]
     if nonces.keys() != sites.keys():
         raise _rejected(

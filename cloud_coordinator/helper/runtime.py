@@ -99,7 +99,7 @@ class Helper(Service):
     def __init__(self, config: HelperConfig, identity: Identity, *, clock: Callable[[], int] = unix_ms) -> None:
         certificate = identity.certificate
         if certificate.role is not Role.HELPER or certificate.site != CLOUD_SITE:
-            raise ConfigError(f"{certificate.id} is not a helper's identity. Issue one with --role helper.")
+            raise ConfigError(f"{certificate.id} is not a helper identity. Issue one with --role helper.")
         super().__init__("helper", certificate, config.state, config.monitoring)
         self.config = config
         self.topics = SiteTopics(certificate.fleet, CLOUD_SITE)
@@ -315,7 +315,7 @@ class Helper(Service):
         if max(header.fields.body_size, header.fields.raw_size) > _LARGEST_REQUEST:
             raise RemoteProtocolError(
                 RejectReason.TOO_LARGE,
-                f"the request has {header.fields.raw_size} bytes, but the limit is {_LARGEST_REQUEST}",
+                f"the request is {header.fields.raw_size} bytes, but the limit is {_LARGEST_REQUEST}",
             )
 
     async def _ask(self, payload: bytes) -> None:

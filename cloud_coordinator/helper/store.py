@@ -64,7 +64,7 @@ class HelperStore:
         """
         rows = self._rows("SELECT secret FROM keys WHERE public = ?", public)
         if not rows:
-            raise StorageError(f"{self._path}: the secret of key {public.hex()[:16]} is missing")
+            raise StorageError(f"{self._path}: the private key for {public.hex()[:16]} is missing")
         return SealSecret.from_bytes(rows[0][0], suite_of(public))
 
     def add_key(self, key: Key, secret: SealSecret) -> None:

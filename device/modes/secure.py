@@ -49,7 +49,9 @@ class MaskedSecrecy(NoSecrecy):
         except RemoteProtocolError as error:
             raise RemoteProtocolError(error.reason, f"the helper's key was rejected: {error}") from error
         if signed.helper != owner.id:
-            raise RemoteProtocolError(RejectReason.WRONG_SENDER, f"helper {owner.id} signed the key of {signed.helper}")
+            raise RemoteProtocolError(
+                RejectReason.WRONG_SENDER, f"helper {owner.id} signed a key that belongs to {signed.helper}"
+            )
         check_key(signed.seal_key, Recipient.HELPER, self.suite)
         return signed.seal_key
 

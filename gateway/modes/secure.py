@@ -175,11 +175,13 @@ class MaskedRules(ModeRules):
             return reveal, None
         if not self.secure.bucket:
             if reveal.buckets:
-                raise RemoteProtocolError(RejectReason.WRONG_SHAPE, "the reveal has buckets, but the plan has none")
+                raise RemoteProtocolError(
+                    RejectReason.WRONG_SHAPE, "the reveal contains buckets, but the plan does not use them"
+                )
             return reveal, decode_masked(reveal.words, self.ring, count=reveal.count)
         size = masked_size(self.ring)
         if reveal.words or any(len(bucket.words) != size for bucket in reveal.buckets):
-            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, f"the reveal must contain only {size}-byte buckets")
+            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, f"each bucket in the reveal must be {size} bytes")
         if any(bucket.count < self.secure.minimum_cohort for bucket in reveal.buckets):
             detail = f"a bucket has fewer than {self.secure.minimum_cohort} contributors"
             raise RemoteProtocolError(RejectReason.BELOW_MINIMUM, detail)

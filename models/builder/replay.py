@@ -85,7 +85,7 @@ class Replay:
     def noise(self) -> UniformNoise:
         """The random number source for dropout."""
         if self._noise is None:
-            raise AssertionError("a program with random numbers needs `noise`")
+            raise AssertionError("a program that uses random numbers requires the `noise` argument")
         return self._noise
 
     def within(self, program: Program, read: Callable[[Any], Tensor]) -> Replay:

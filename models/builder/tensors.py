@@ -52,7 +52,7 @@ def build_from_tensors(
             if np.issubdtype(value.dtype, np.floating) and value.size
         }
     if not weights:
-        raise ConfigError("there are no weights: no tensor contains floating-point numbers")
+        raise ConfigError("the model has no weights, because none of its tensors is floating-point")
     for key, value in weights.items():
         if not np.isfinite(value).all():
             raise ConfigError(f"tensor {key!r} contains NaN, infinity or a number that is too large for float32")

@@ -204,7 +204,7 @@ class ControlClient:
         data = message.encode()
         if len(data) > limits.MAX_SMALL_MESSAGE:
             raise ConfigError(
-                f"the {command} request has {len(data)} bytes, but the limit is {limits.MAX_SMALL_MESSAGE}"
+                f"the {command} request is {len(data)} bytes, but the limit is {limits.MAX_SMALL_MESSAGE}"
             )
         pending = self._pending[message.id] = _Pending(asyncio.get_running_loop().create_future(), asyncio.Event())
         sending = asyncio.create_task(self._send(data, pending.repeat))

@@ -81,7 +81,7 @@ def decode_body(
     (peak,) = _PEAK.unpack_from(body)
     if peak > min(limit, _MAX_PEAK):
         raise RemoteProtocolError(
-            RejectReason.OUT_OF_RANGE, f"the declared peak of {peak} exceeds the limit of {limit}"
+            RejectReason.OUT_OF_RANGE, f"the declared maximum magnitude ({peak}) exceeds the limit of {limit}"
         )
     size = 8 * meta_words + packed_size(dimension, peak)
     content = decompress(memoryview(body)[_PEAK.size :], size=size)
@@ -152,7 +152,9 @@ def unpack_symbols(packed: Bytes, peak: int, dimension: int) -> Values:
         zigzag &= kind(np.iinfo(kind).max)
         zigzag ^= sign
         if _peak(zigzag) > peak:
-            raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, f"a value exceeds the declared peak of {peak}")
+            raise RemoteProtocolError(
+                RejectReason.OUT_OF_RANGE, f"a value exceeds the declared maximum magnitude ({peak})"
+            )
         return zigzag
     m, base = _per_byte(peak), 2 * peak + 1
     if int(packed.max()) >= base**m:

@@ -212,7 +212,7 @@ class MetaLayout:
         if len(c.clipped) != t or len(c.log2_rms) != t:
             raise ValueError(f"expected {t} clip counts and {t} RMS values, got {len(c.clipped)} and {len(c.log2_rms)}")
         if any(not 0 <= n <= size for n, size in zip(c.clipped, self.sizes, strict=True)):
-            raise ValueError("a clip count exceeds the size of its tensor")
+            raise ValueError("the number of clipped values exceeds the size of the tensor")
         words = [
             1,
             c.weight,

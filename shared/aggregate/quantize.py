@@ -68,7 +68,7 @@ class Grid:
         levels(self.bits)
         if not self.sizes or min(self.sizes) < 1 or len(self.sizes) != len(self.clips):
             raise ValueError(
-                f"a grid needs one clip per nonempty tensor, got {len(self.clips)} clips for {len(self.sizes)} tensors"
+                f"each tensor must be nonempty and have a clip (got {len(self.clips)} clips, {len(self.sizes)} tensors)"
             )
         if self.weight_cap < 1:
             raise ValueError(f"weight_cap must be at least 1, not {self.weight_cap}")

@@ -59,7 +59,7 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
                 f"the statistics tensors {quantization.statistics} are invalid for a model with {len(sizes)} tensors"
             )
         if (plan.mode is Mode.SECURE) != (plan.secure is not None):
-            raise ValueError(f"a plan in {plan.mode} mode {'must' if plan.secure is None else 'must not'} have masks")
+            raise ValueError(f"a plan in {plan.mode} mode {'must' if plan.secure is None else 'must not'} use masking")
         noise = _checked_noise(plan)
         if plan.evaluation and (plan.projection is not None or quantization.error_feedback):
             raise ValueError("an evaluation cannot be combined with a projection or with error feedback")

@@ -209,7 +209,9 @@ def read_info(patch: bytes | bytearray | memoryview) -> PatchInfo:
         detail = f"the patch's sizes are out of range: {tensors} tensors, {dimension} weights, {size} bytes"
         raise RemoteProtocolError(RejectReason.TOO_LARGE, detail)
     if peak > levels(bits):
-        raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, f"peak {peak} is out of range for {bits} bits")
+        raise RemoteProtocolError(
+            RejectReason.OUT_OF_RANGE, f"the maximum magnitude ({peak}) is out of range for {bits} bits"
+        )
     return PatchInfo(
         bits=bits,
         tensors=tensors,

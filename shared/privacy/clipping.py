@@ -58,7 +58,7 @@ def unrounded_norm(clip: float, dimension: int) -> float:
     norm = max(clip - root, math.sqrt(inner) - 0.5 if inner > 0 else 0.0)
     if norm < 1:
         raise ValueError(
-            f"a clip of {clip:g} levels is too small for {dimension} values: rounding alone would exceed it"
+            f"the clipping norm ({clip:g} levels) is smaller than the rounding error of {dimension} values"
         )
     return norm
 
@@ -99,7 +99,9 @@ def clip_and_round(delta: Floats, grid: Grid, *, clip: float, rng: np.random.Gen
     # Rounding toward zero never increases the norm. It is biased, but only one device in 10**14 gets here. This is not
     # an assertion, because `python -O` would remove the call.
     if _round(delta, grid, scale, values, None) > most:
-        raise LocalProtocolError(f"a delta scaled to {allowed:g} still exceeds the clip of {clip:g} levels")
+        raise LocalProtocolError(
+            f"the rounded delta exceeds the clipping norm ({clip:g}) even when scaled to norm {allowed:g}"
+        )
     return Clipped(values=values, beyond=norm > allowed)
 
 

@@ -127,7 +127,7 @@ def check_privacy(plan: Plan) -> None:
             raise ValueError(f"band ({privacy.band}) must not exceed min_separation ({privacy.min_separation})")
         if privacy.flag_noise:
             raise ValueError(
-                "the matrix mechanism needs a fixed clip, because its noise cancels only if the scale is constant"
+                "the matrix mechanism needs a fixed clipping norm, because its noise cancels only at a constant scale"
             )
     elif privacy.band != 1:
         raise ValueError(f"the {privacy.mechanism} mechanism requires band = 1, not {privacy.band}")
@@ -178,7 +178,7 @@ def add_gateway_noise(partial: PartialSum, secret: bytes) -> PartialSum:
     if ring.noise is None or not ring.noise.released:
         return partial
     if len(secret) < KEY_SIZE:
-        raise LocalProtocolError("the sum needs noise, but there is no secret to derive it from")
+        raise LocalProtocolError("cannot add noise to the sum, because the noise key is missing")
     key = key_for(secret, partial.count.to_bytes(8, "little"), partial.words.data.cast("B"))
     values = gaussian(ring.layout.dimension, ring.noise.released, key)
     # Add the noise as drawn. Truncating it to its lane first would lose the carry into the next lane. The output would

@@ -77,7 +77,7 @@ def _table(weights: list[int]) -> ThresholdTable:
 
 def _check(sigma: float) -> None:
     if not LEAST_SIGMA <= sigma <= MOST_SIGMA:
-        raise ValueError(f"a noise table needs a sigma between {LEAST_SIGMA:g} and {MOST_SIGMA:g}, not {sigma}")
+        raise ValueError(f"sigma must be between {LEAST_SIGMA:g} and {MOST_SIGMA:g}, not {sigma}")
 
 
 @lru_cache(maxsize=8)

@@ -93,10 +93,14 @@ class SealSecret:
                 return hybrid.decrypt(box, self._key, _info(reader, binding))
             plain = SealedBox(self._key).decrypt(box)
         except (CryptoError, ValueError, TypeError) as error:
-            raise RemoteProtocolError(RejectReason.BAD_BOX, f"cannot open the {reader.name.lower()}'s box") from error
+            raise RemoteProtocolError(
+                RejectReason.BAD_BOX, f"cannot decrypt the {reader.name.lower()}'s sealed box"
+            ) from error
         tag, key, bound = plain[:1], plain[1 : 1 + KEY_SIZE], plain[1 + KEY_SIZE :]
         if tag != reader.value or bound != binding:
-            raise RemoteProtocolError(RejectReason.BAD_BOX, "the box was sealed for another reader or another message")
+            raise RemoteProtocolError(
+                RejectReason.BAD_BOX, "the sealed box is for another recipient or another message"
+            )
         return key
 
 

@@ -81,7 +81,7 @@ def decrypt(box: bytes, private_key: Any, info: bytes) -> bytes:
     try:
         return bytes(library.suite.decrypt(box, private_key, info))
     except library.invalid as error:
-        raise ValueError("cannot open the box") from error
+        raise ValueError("cannot decrypt the sealed box") from error
 
 
 class _Library:

@@ -123,5 +123,5 @@ def mask_key(seed: bytes, bound: Digest) -> bytes:
 def _box(header: SignedHeader, reader: Recipient) -> bytes:
     boxes = UpdateExtension.decode(header).boxes
     if reader.place >= len(boxes):
-        raise RemoteProtocolError(RejectReason.MALFORMED, f"the update has no box for the {reader.name.lower()}")
+        raise RemoteProtocolError(RejectReason.MALFORMED, f"the update has no sealed box for the {reader.name.lower()}")
     return boxes[reader.place]

@@ -43,7 +43,7 @@ def add_masks(words: Words, keys: Iterable[bytes], *, negate: bool = False) -> N
     while batch := list(itertools.islice(rest, _BATCH)):
         for key in batch:
             if len(key) != KEY_SIZE or 8 * words.size > _MOST:
-                raise ValueError(f"cannot expand a key of {len(key)} bytes into {words.size} words")
+                raise ValueError(f"cannot derive a mask of {words.size} words from a key of {len(key)} bytes")
         if _library() is None:
             for key in batch:
                 stream = np.frombuffer(randombytes_deterministic(8 * words.size, key), dtype="<u8")

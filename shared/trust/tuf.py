@@ -154,7 +154,7 @@ def check_file(file: BaseFile, data: bytes, what: str) -> None:
     assert isinstance(file, MetaFile | TargetFile)
     try:
         if file.length is None or not file.hashes or "sha256" not in file.hashes:
-            raise bad(f"the reference to {what} has no length or no SHA-256")
+            raise bad(f"the reference to {what} is missing its length or SHA-256 hash")
         file.verify_length_and_hashes(data)
     except (RepositoryError, ValueError, TypeError) as error:
         raise bad(f"{what}: {error}") from error

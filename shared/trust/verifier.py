@@ -325,7 +325,7 @@ class Verifier:
         if certificate.role not in authority.roles:
             raise RemoteProtocolError(
                 RejectReason.BAD_CERTIFICATE,
-                f"the certificate's issuer may not certify the role {certificate.role.name}",
+                f"the issuer is not allowed to certify the role {certificate.role.name}",
             )
         return certificate
 
@@ -351,14 +351,16 @@ class Verifier:
             raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the certificate belongs to a different key")
         if certificate.role not in ALLOWED_SENDERS[kind]:
             raise RemoteProtocolError(
-                RejectReason.WRONG_ROLE, f"the role {certificate.role.name} may not send {kind.name}"
+                RejectReason.WRONG_ROLE, f"the role {certificate.role.name} may not send {kind.name} messages"
             )
         if certificate.role is Role.COORDINATOR and not self.is_coordinator(certificate.key_id):
             raise RemoteProtocolError(
                 RejectReason.WRONG_ROLE, f"the trust metadata does not list {certificate.id} as a coordinator"
             )
         if sender is not None and sender != certificate.id:
-            raise RemoteProtocolError(RejectReason.WRONG_SENDER, f"{certificate.id} published on the topic of {sender}")
+            raise RemoteProtocolError(
+                RejectReason.WRONG_SENDER, f"{certificate.id} published to a topic that belongs to {sender}"
+            )
         if not signature_is_good(certificate.public_key, signed_bytes(kind, header.signed), header.signature):
             raise RemoteProtocolError(RejectReason.BAD_SIGNATURE, f"{certificate.id} did not sign this message")
         if fields.expires_at and now > fields.expires_at:

@@ -112,7 +112,7 @@ def _check_blocks(raw: memoryview, at: int, checksum: bool, most: int) -> None:
     """Follow the block headers (RFC 8878, 3.1.1.2) to the frame's end and compare it with the end of the bytes."""
     for _ in range(most):
         if at + _BLOCK_HEADER > len(raw):
-            raise RemoteProtocolError(RejectReason.TRUNCATED, "the frame is truncated between two blocks")
+            raise RemoteProtocolError(RejectReason.TRUNCATED, "the frame ends before its last block")
         header = int.from_bytes(raw[at : at + _BLOCK_HEADER], "little")
         last, kind, length = header & 1, header >> 1 & 3, header >> 3
         at += _BLOCK_HEADER + (1 if kind == _RLE_BLOCK else length)

@@ -77,5 +77,5 @@ def test_the_plot_counts_the_traffic_of_rounds_without_a_score() -> None:
     run_with(row(1, accuracy=0.5), row(2), row(3, accuracy=0.75)).plot(axes, label="first")
     assert axes.lines[0].get_xydata().tolist() == [[2, 0.5], [6, 0.75]]
     assert [text.get_text() for text in axes.get_legend().get_texts()] == ["first"]
-    with pytest.raises(ConfigError, match="no round has a score"):
+    with pytest.raises(ConfigError, match="no round has been evaluated"):
         run_with(row(1)).plot(axes)

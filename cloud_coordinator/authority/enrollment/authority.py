@@ -97,7 +97,7 @@ def sign_metadata(enroller: Enroller, *, now: int, days: int) -> bytes:
         raise ConfigError(f"{path}: {error}; run `fleetfed-enroll import` again") from error
     if enroller.identity.key.id not in listed:
         raise ConfigError(
-            "the trust metadata does not list this service yet. Have the owners run `fleetfed keys sign`, then run "
+            "the trust metadata does not list this service yet. Ask the owners to run `fleetfed keys sign`, then run "
             "`fleetfed-enroll import`"
         )
     latest = Directory(revocations=enroller.revocations_version())

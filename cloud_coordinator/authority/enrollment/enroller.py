@@ -152,7 +152,7 @@ class Enroller:
         )
         with self._writing():
             if device and self._store.device(id=device) is not None:
-                raise ConfigError(f"{device} was enrolled before, and IDs are never reused")
+                raise ConfigError(f"{device} has already been enrolled, and IDs are never reused")
             self._store.add(token)
             self._audit.append(self._deed("token.create", token=token.label, owner=owner, site=site), now=now)
         return NewToken(enrollment.format_token(owner, secret), token)
@@ -217,7 +217,7 @@ class Enroller:
         if self._store.device(public_key=request.key) is not None or self._store.knows_tls_key(tls_key):
             raise RemoteProtocolError(
                 RejectReason.CLONED_KEY,
-                "this key was enrolled before, and two devices cannot share a key; generate new keys",
+                "this key has already been enrolled, and two devices cannot share a key; generate new keys",
             )
         if self._store.device(id=id_) is not None:
             raise RemoteProtocolError(RejectReason.CLONED_KEY, f"{id_} is already enrolled; request a new token")

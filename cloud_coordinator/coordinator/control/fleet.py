@@ -83,7 +83,8 @@ class FleetCommands:
             facts |= to_table(known)
         if not facts:
             raise CommandError(
-                "no_such_member", f"no gateway lists {name}, and it has never contributed. See `fleetfed fleet list`."
+                "no_such_member",
+                f"{name} is not in any gateway's device list and has never contributed. See `fleetfed fleet list`.",
             )
         return schema.build(DeviceDetails, facts | {"kind": "device", "gateway": gateway})
 

@@ -106,7 +106,7 @@ def open_revocations(message: bytes, verifier: Verifier, *, now: int) -> tuple[R
         before, after = set(current.serials), set(revocations.serials)
         if missing := before - after:
             raise CommandError(
-                "unrevokes", f"the list omits {len(missing)} of the serial numbers that are already revoked"
+                "unrevokes", f"the new revocation list omits {len(missing)} of the revoked serial numbers"
             )
         if any(serial // SERIALS != by.serial for serial in after - before):
             raise CommandError("not_its_devices", f"{by.id} may revoke only the devices that it enrolled")

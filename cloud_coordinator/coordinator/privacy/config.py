@@ -84,19 +84,21 @@ class PrivacyConfig:
                 "number of devices per round."
             )
         if self.flag_noise and not self.quantile:
-            raise ConfigError("flag_noise has no effect without quantile. Set both, or set neither for a fixed clip.")
+            raise ConfigError(
+                "flag_noise has no effect without quantile. Set both, or neither for a fixed clipping norm."
+            )
         if self.mechanism is Mechanism.MATRIX:
             if not 2 <= self.band <= self.separation:
                 raise ConfigError(
                     f"the matrix mechanism needs a band between 2 and separation ({self.separation}), not {self.band}"
                 )
             if self.quantile:
-                raise ConfigError("the matrix mechanism needs a fixed clip. Remove quantile.")
+                raise ConfigError("the matrix mechanism needs a fixed clipping norm. Remove quantile.")
         elif self.band != 1:
             raise ConfigError("band applies only to the matrix mechanism. Remove it, or set mechanism = 'matrix'.")
         if self.mechanism is Mechanism.SKELLAM and self.honest < 2:
             raise ConfigError(
-                "the skellam mechanism needs honest to be at least 2. Set it to the number of devices per sum that "
+                "the skellam mechanism needs honest >= 2. Set it to the number of devices per sum that "
                 "you trust to add noise."
             )
         if self.honest and self.mechanism is not Mechanism.SKELLAM:

@@ -118,7 +118,7 @@ class Helpers:
             raise RemoteProtocolError(RejectReason.TOO_LARGE, detail)
         body, header, _ = self._verifier.open(message, SealKey, kind=MessageKind.SEAL_KEY, now=now, sender=helper)
         if body.helper != helper:
-            raise RemoteProtocolError(RejectReason.WRONG_SENDER, f"{helper} sent the key of {body.helper}")
+            raise RemoteProtocolError(RejectReason.WRONG_SENDER, f"{helper} sent a key that belongs to {body.helper}")
         key = HelperKey(
             helper=helper,
             message=message,

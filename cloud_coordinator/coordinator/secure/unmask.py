@@ -86,7 +86,9 @@ def read_sums(
     """
     if not plan.bucket:
         if reveal.buckets:
-            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, "the reveal has buckets, but the plan has none")
+            raise RemoteProtocolError(
+                RejectReason.WRONG_SHAPE, "the reveal contains buckets, but the plan does not use them"
+            )
         return {("", 0): RevealedSum(tuple(members), read_words(reveal.words, ring))}
     if reveal.words:
         detail = "the reveal has a single sum, but the plan requires buckets"

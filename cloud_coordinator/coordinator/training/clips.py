@@ -126,7 +126,7 @@ def next_clips(
         ValueError: ``meta`` has another number of tensors.
     """
     if len(meta.clipped) != len(state.clips):
-        raise ValueError(f"the report covers {len(meta.clipped)} tensors, but there are {len(state.clips)} clips")
+        raise ValueError(f"expected clipping counts for {len(state.clips)} tensors, found {len(meta.clipped)}")
     clips, multipliers, bits = [], [], config.bits
     for i, (clip, multiplier, clipped, log2_rms) in enumerate(
         zip(state.clips, state.multipliers, meta.clipped, meta.log2_rms, strict=True)

@@ -271,7 +271,7 @@ class Versions:
         if record.card != latest.card:
             # Otherwise, switching to another architecture and back would allow arbitrary weights.
             if bounded and not is_rollback and policy.other_cards is not OtherCards.ANY:
-                raise RemoteProtocolError(RejectReason.LARGE_STEP, f"the policy does not list the weights of {what}")
+                raise RemoteProtocolError(RejectReason.LARGE_STEP, f"the policy does not allow the weights of {what}")
             return record
         before, after, card = self._blobs.get(latest.file), self._blobs.get(record.file), self.card(record)
         if bounded:
@@ -390,7 +390,7 @@ class Versions:
                 return patches > self._config.storage.full_every or size > record.full_ref.size
             assert record.patch_ref is not None
             size += record.patch_ref.size
-        raise AssertionError("no version was ever published as a full file")
+        raise AssertionError("no model version has been published as a complete file")
 
 
 def _leads(patch: bytes, before: bytes, after: bytes, table: WeightTable) -> bool:

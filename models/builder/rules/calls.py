@@ -62,7 +62,7 @@ def _branches(node: Node) -> list[Program]:
 
 def _called(node: Node, function: str) -> Program:
     if any(tensor.dtype == tf.resource for tensor in node.operation.inputs):
-        raise node.rejection("a function within the model has its own variables")
+        raise node.rejection("a nested function in the model must not have its own variables")
     return node.replay.program.called(node.attribute(function).name)
 
 

@@ -218,7 +218,7 @@ def _named(node: Node, inputs: list[str], tensors: list[Tensor]) -> list[tuple[s
         hidden = len(tensor.shape) - len(names.replace("...", ""))
         names = names.replace("...", _ELLIPSIS[len(_ELLIPSIS) - hidden :])
         if len(set(names)) < len(names):
-            raise node.rejection("diagonals are not supported")
+            raise node.rejection("matrix diagonal operations are not supported")
         named.append((names, tensor))
     sizes: dict[str, int] = {}
     for names, tensor in named:

@@ -37,7 +37,7 @@ def bitwise_and(node: Node) -> Tensor:
     """Take the sign out of a number's bits, as Keras's argmax does to tell -0.0 from 0.0."""
     sign = node.operation.inputs[0].dtype.min
     if sign == 0 or not np.all(node.constant(1) == sign):
-        raise node.rejection("only the sign bit can be extracted")
+        raise node.rejection("this operation is supported only for extracting the sign bit")
     return tf.where(node[0] < 0, sign, 0)
 
 

@@ -73,7 +73,7 @@ def test_other_weights_than_the_models_are_rejected(change: dict[str, np.ndarray
 @pytest.mark.parametrize(
     ("tensors", "says"),
     [
-        ({"n": np.array([1, 2])}, "there are no weights"),
+        ({"n": np.array([1, 2])}, "has no weights"),
         ({"w": np.array([np.nan])}, "'w' contains NaN"),
         ({"w": np.array([1e300])}, "'w' contains NaN"),
     ],

@@ -43,7 +43,7 @@ QUANTIZATION = plan().quantization
         ({"quantization": replace(QUANTIZATION, clips=(1.0,))}, "1 clips, but the model has"),
         ({"quantization": replace(QUANTIZATION, statistics=(3,))}, "statistics"),
         ({"quantization": replace(QUANTIZATION, statistics=(0, 1, 2))}, "statistics"),
-        ({"mode": Mode.SECURE}, "secure mode must have masks"),
+        ({"mode": Mode.SECURE}, "secure mode must use masking"),
         ({"evaluation": True, "projection": PROJECTION}, "an evaluation cannot be combined"),
         ({"quorum": Quorum(cohort_cap=100_000)}, "exceeds the ring's capacity"),
     ],

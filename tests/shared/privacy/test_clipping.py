@@ -56,7 +56,7 @@ def test_the_published_inflations() -> None:
 
 
 def test_a_clip_that_rounding_would_exceed_is_rejected() -> None:
-    with pytest.raises(ValueError, match="rounding alone"):
+    with pytest.raises(ValueError, match="rounding error"):
         unrounded_norm(10.0, 2**20)
 
 

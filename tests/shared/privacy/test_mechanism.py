@@ -161,7 +161,7 @@ def test_one_sum_has_one_noise_and_another_sum_or_secret_another() -> None:
     other[0] += np.uint64(1)
     for changed in (noise_on(other, 1, SECRET), noise_on(words, 2, SECRET), noise_on(words, 1, b"t" * 32)):
         assert np.count_nonzero(first != changed) > 900
-    with pytest.raises(LocalProtocolError, match="no secret"):
+    with pytest.raises(LocalProtocolError, match="noise key is missing"):
         noise_on(words, 1, b"")
 
 
@@ -247,7 +247,7 @@ def test_a_claim_beyond_what_the_noise_explains_is_rejected() -> None:
         ({"weighting": Weighting.EXAMPLES}, "uniform"),
         ({"defense": Defense(rule=Rule.MEDIAN)}, "other devices' updates"),
         ({"defense": Defense(outlier_score=3.5)}, "other devices' updates"),
-        ({"privacy": privacy(clip=5.0)}, "rounding alone"),
+        ({"privacy": privacy(clip=5.0)}, "rounding error"),
         ({"privacy": privacy(noise_multiplier=0.01)}, "supported range"),
         ({"privacy": privacy(clip=1e12, noise_multiplier=1e4)}, "supported range"),
         ({"defense": Defense(norm_bound=299.0)}, "based on their data"),

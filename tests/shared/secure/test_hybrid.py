@@ -75,7 +75,7 @@ def test_a_hybrid_box_for_another_reader_or_header_does_not_open() -> None:
     assert reason_of(lambda: new_secret(HYBRID).open(box, Recipient.HELPER, BOUND)) is RejectReason.BAD_BOX
     for junk in (b"", box[:-1], bytes(len(box)), box + b"x", box[:113]):
         assert reason_of(partial(secret.open, junk, Recipient.HELPER, BOUND)) is RejectReason.BAD_BOX
-    with pytest.raises(ValueError, match="cannot open"):
+    with pytest.raises(ValueError, match="cannot decrypt"):
         hybrid.decrypt(box, hybrid.key_pair(secret.encode())[0], b"other")
 
 
@@ -86,7 +86,7 @@ def test_every_byte_of_a_hybrid_box_is_authenticated() -> None:
     for place, mask in itertools.product(range(len(box)), (0x01, 0x80)):
         changed = bytearray(box)
         changed[place] ^= mask
-        with pytest.raises(RemoteProtocolError, match="cannot open"):
+        with pytest.raises(RemoteProtocolError, match="cannot decrypt"):
             secret.open(bytes(changed), Recipient.GATEWAY, BOUND)
 
 

@@ -57,7 +57,7 @@ def test_a_version_fits_into_63_bits(name: str | None) -> None:
 @pytest.mark.parametrize(("length", "algorithm"), [(None, "sha256"), (4, "sha512"), (4, None)])
 def test_a_file_needs_a_length_and_a_sha256(length: int | None, algorithm: str | None) -> None:
     hashes = tuf.MetaFile.from_data(1, b"data", [algorithm]).hashes if algorithm else None
-    with pytest.raises(RemoteProtocolError, match="no length or no SHA-256"):
+    with pytest.raises(RemoteProtocolError, match="missing its length or SHA-256"):
         tuf.check_file(tuf.MetaFile(1, length, hashes), b"data", "file")
 
 
