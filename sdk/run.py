@@ -120,7 +120,7 @@ class Run:
 
     def to_pandas(self) -> Any:
         """Return the history as a ``pandas.DataFrame`` with the round as its index."""
-        extras.require("notebook", "pandas", purpose="to_pandas")
+        extras.require("notebook", "pandas", purpose="to_pandas()")
         import pandas
 
         return pandas.DataFrame(self.history, columns=COLUMNS).set_index("round")
@@ -133,7 +133,7 @@ class Run:
         Raises:
             ConfigError: No round has a score.
         """
-        extras.require("notebook", "matplotlib", purpose="plot")
+        extras.require("notebook", "matplotlib", purpose="plot()")
         from matplotlib import pyplot
 
         megabytes = accumulate((row["bytes_up"] + row["bytes_down"]) / 1e6 for row in self.history)

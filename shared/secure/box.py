@@ -74,7 +74,7 @@ class SealSecret:
             private, public = hybrid.key_pair(secret)
             return cls(secret, private, suite, public)
         if suite != SEALED_BOX:
-            raise RemoteProtocolError(RejectReason.UNKNOWN_SUITE, f"suite {suite} is not supported")
+            raise RemoteProtocolError(RejectReason.UNKNOWN_SUITE, f"cipher suite {suite} is not supported")
         key = PrivateKey(secret)
         return cls(secret, key, suite, bytes(key.public_key))
 
@@ -98,9 +98,7 @@ class SealSecret:
             ) from error
         tag, key, bound = plain[:1], plain[1 : 1 + KEY_SIZE], plain[1 + KEY_SIZE :]
         if tag != reader.value or bound != binding:
-            raise RemoteProtocolError(
-                RejectReason.BAD_BOX, "the sealed box is for another recipient or another message"
-            )
+            raise RemoteProtocolError(RejectReason.BAD_BOX, "the sealed box is for a different recipient or message")
         return key
 
 
@@ -113,7 +111,7 @@ def check_suite(suite: int) -> None:
     if suite == HYBRID:
         hybrid.check_available()
     elif suite != SEALED_BOX:
-        raise RemoteProtocolError(RejectReason.UNKNOWN_SUITE, f"suite {suite} is not supported")
+        raise RemoteProtocolError(RejectReason.UNKNOWN_SUITE, f"cipher suite {suite} is not supported")
 
 
 def seal(key: bytes, reader: Recipient, binding: Digest, public_key: bytes, suite: int = SEALED_BOX) -> bytes:

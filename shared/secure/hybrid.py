@@ -31,7 +31,7 @@ def check_available() -> None:
     """
     if _library() is None:
         raise RemoteProtocolError(
-            RejectReason.UNKNOWN_SUITE, f"suite {HYBRID} needs cryptography 47 or newer: {HOW_TO_INSTALL}"
+            RejectReason.UNKNOWN_SUITE, f"cipher suite {HYBRID} needs `cryptography` 47 or newer: {HOW_TO_INSTALL}"
         )
 
 

@@ -99,7 +99,7 @@ def open_words(header: SignedHeader, body: bytes | memoryview, *, secret: SealSe
     check_body(header.fields, body)
     if len(body) != body_size(n_words):
         raise RemoteProtocolError(
-            RejectReason.WRONG_SHAPE, f"the body is {len(body)} bytes, expected {body_size(n_words)}"
+            RejectReason.WRONG_SHAPE, f"the body is {len(body)} bytes, but should be {body_size(n_words)}"
         )
     bound = binding_of(header)
     key = secret.open(_box(header, Recipient.GATEWAY), Recipient.GATEWAY, bound)

@@ -47,7 +47,7 @@ class BlobStore:
         try:
             root.mkdir(parents=True, exist_ok=True)
         except OSError as error:
-            raise StorageError(f"cannot use {root}: {error.strerror}") from error
+            raise StorageError(f"cannot create the directory {root}: {error.strerror}") from error
 
     def path(self, name: bytes) -> Path:
         """Return the path of an object, which need not exist."""
@@ -74,7 +74,9 @@ class BlobStore:
             if written:
                 self._disk.sync(self._root)
         except OSError as error:
-            raise StorageError(f"{self._root}: {error.strerror}; free some disk space and restart") from error
+            raise StorageError(
+                f"{self._root}: {error.strerror}; free some disk space and restart the service"
+            ) from error
         return names
 
     def has(self, name: bytes) -> bool:

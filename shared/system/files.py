@@ -135,7 +135,7 @@ def lock_directory(directory: Path) -> Iterator[None]:
             stack.enter_context(lock_file(directory / "lock"))
         except BlockingIOError as error:
             raise DirectoryInUseError(
-                f"state directory {directory} is in use by another process; stop that process first"
+                f"the state directory {directory} is in use by another process; stop that process first"
             ) from error
         except OSError as error:
             raise ConfigError(f"cannot write to the state directory {directory}: {error.strerror}") from error

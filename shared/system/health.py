@@ -51,7 +51,9 @@ def read(path: Path) -> dict[str, Any]:
     except OSError as error:
         raise ConfigError(f"{path}: {error.strerror}; the service creates this file when it starts") from error
     except ValueError as error:
-        raise StorageError(f"{path} is corrupt: {error}; the service will rewrite it when it runs") from error
+        raise StorageError(
+            f"{path} is corrupt: {error}; the service will rewrite this file once it is running"
+        ) from error
     if not isinstance(table, dict):
         raise StorageError(f"{path} is not a status file")
     return table

@@ -33,7 +33,7 @@ def load_function(reference: str) -> Callable[..., Any]:
     try:
         module = importlib.import_module(module_name)
     except ImportError as error:
-        raise ConfigError(f"{reference}: {error}; install it, or add its directory to PYTHONPATH") from error
+        raise ConfigError(f"{reference}: {error}; install the module, or add its directory to PYTHONPATH") from error
     # The module is the user's own and may raise anything, or try to exit the process.
     except (Exception, SystemExit) as error:
         raise ConfigError(f"{reference}: importing {module_name} failed: {type(error).__name__}: {error}") from error

@@ -80,14 +80,16 @@ class Seal(Generic[T]):
             raise RemoteProtocolError(RejectReason.TRUNCATED, f"the message is too short ({len(data)} bytes)")
         if data[:4] != self.magic:
             raise RemoteProtocolError(
-                RejectReason.UNKNOWN_VERSION, f"the message starts with {data[:4]!r}, expected {self.magic!r}"
+                RejectReason.UNKNOWN_VERSION, f"the message starts with {data[:4]!r} instead of {self.magic!r}"
             )
         named = data[4 : 4 + _KEY_SIZE]
         if key is not None and named != key:
             raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the message was signed by an unexpected key")
         signature, encoded = data[4 + _KEY_SIZE : _OVERHEAD], data[_OVERHEAD:]
         if not signature_is_good(named, self._signed(named, encoded), signature):
-            raise RemoteProtocolError(RejectReason.BAD_SIGNATURE, "the message was not signed by the key that it names")
+            raise RemoteProtocolError(
+                RejectReason.BAD_SIGNATURE, "the message was not signed by the key specified in it"
+            )
         return OpenedMessage(codec.decode(self.cls, encoded, limit=self.limit), named, digest(data))
 
     def _signed(self, key: bytes, encoded: bytes) -> bytes:
@@ -137,7 +139,7 @@ def parse_token(text: str) -> tuple[str, bytes]:
     for letter in letters:
         number = number << 5 | _ALPHABET.index(letter)
     if number >> 8 * TOKEN_SIZE:
-        raise ValueError("this token was mistyped")
+        raise ValueError("this token contains a typo")
     return owner, number.to_bytes(TOKEN_SIZE)
 
 

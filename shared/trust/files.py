@@ -96,7 +96,9 @@ def render_authorities(listed: dict[str, Authority]) -> str:
 
 def _hashes(found: Any, where: str) -> tuple[bytes, ...]:
     if not isinstance(found, list) or not all(isinstance(each, str) and len(each) == 64 for each in found):
-        raise ConfigError(f"{where}: expected hashes of 64 hex digits; `fleetfed keys policy allow-model` adds one")
+        raise ConfigError(
+            f"{where}: expected hashes (64 hex digits each); add one with `fleetfed keys policy allow-model`"
+        )
     if len(found) > _MOST_HASHES:
         raise ConfigError(
             f"{where}: at most {_MOST_HASHES} hashes are allowed; remove those that no device needs anymore"

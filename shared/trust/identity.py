@@ -93,11 +93,11 @@ class Identity:
             raise ConfigError(f"{directory}: the certificate does not match the key; issue the identity again")
         if role is not None and certificate.role is not role:
             raise ConfigError(
-                f"{directory}: {certificate.id} has the role {certificate.role.name.lower()}, but this command needs "
-                f"{role.name.lower()}"
+                f"{directory}: {certificate.id} has the {certificate.role.name.lower()} role, but this command needs "
+                f"{role.name.lower()} credentials"
             )
         if issuer and certificate.role is not Role.DEVICE:
-            raise ConfigError(f"{directory}: an enrollment service may certify only devices; issue the identity again")
+            raise ConfigError(f"{directory}: an enrollment service can only certify devices; issue the identity again")
         return cls(
             key=key,
             certificate=certificate,

@@ -159,7 +159,7 @@ def _rules(plan: Plan, policy: Policy) -> Iterator[tuple[bool, str, str, str]]:
         yield least("minimum_owners", secure.minimum_owners, policy.minimum_owners, _SMALL_SUMS)
         if 0 < secure.bucket < secure.minimum_cohort:
             raise RemoteProtocolError(
-                RejectReason.BELOW_POLICY, f"the bucket size {secure.bucket} is below minimum_cohort"
+                RejectReason.BELOW_POLICY, f"the bucket size ({secure.bucket}) is less than minimum_cohort"
             )
     if policy.same_work:
         for differs, found in (

@@ -94,7 +94,7 @@ class Ed25519Key(Key):
         except (ValueError, TypeError):
             raw = b""
         if len(raw) != SIGNATURE_SIZE or not signature_is_good(self.public, data, raw):
-            raise UnverifiedSignatureError(f"the metadata is not signed by {self.keyid}")
+            raise UnverifiedSignatureError(f"the metadata is not signed by key {self.keyid}")
 
 
 KEY_FOR_TYPE_AND_SCHEME[ED25519, ED25519] = Ed25519Key
@@ -129,7 +129,7 @@ def parse(cls: type[S], data: bytes) -> Metadata[S]:
             raise bad(f"the {cls.type} metadata has an invalid version ({version!r:.40})")
     for each in keys.values():
         if type(each) is not Ed25519Key:
-            raise bad(f"{cls.type}: key {each.keyid!r:.40} is not an Ed25519 key")
+            raise bad(f"{cls.type} metadata: key {each.keyid!r:.40} is not an Ed25519 key")
     return metadata
 
 
@@ -142,7 +142,7 @@ def verify(metadata: Metadata[S], by: Root | Targets, role: str) -> None:
     try:
         by.verify_delegate(role, metadata.signed_bytes, metadata.signatures)
     except (RepositoryError, SerializationError, ValueError, TypeError, AttributeError) as error:
-        raise bad(f"{role} {metadata.signed.version}: {error}") from error
+        raise bad(f"{role} metadata (version {metadata.signed.version}): {error}") from error
 
 
 def check_file(file: BaseFile, data: bytes, what: str) -> None:

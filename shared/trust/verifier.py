@@ -184,7 +184,9 @@ class Verifier:
                 )
             every = self._revoked.union(revocations.serials)
             if len(every) > 2 * MAX_REVOKED:
-                raise RemoteProtocolError(RejectReason.TOO_LARGE, f"too many serial numbers are revoked ({len(every)})")
+                raise RemoteProtocolError(
+                    RejectReason.TOO_LARGE, f"there are too many revoked serial numbers ({len(every)})"
+                )
             needed = every.intersection((*self._revocations.for_devices, *revocations.for_devices))
             revocations = replace(revocations, serials=tuple(sorted(every)), for_devices=tuple(sorted(needed)))
         self._revocations = revocations
@@ -239,7 +241,7 @@ class Verifier:
             certificate = self._issued(encoded)
             if certificate.fleet != self.fleet:
                 raise RemoteProtocolError(
-                    RejectReason.WRONG_FLEET, f"the sender belongs to another fleet ({certificate.fleet})"
+                    RejectReason.WRONG_FLEET, f"the sender belongs to a different fleet ({certificate.fleet})"
                 )
             self._known[encoded] = certificate
             if len(self._known) > self._cache:
@@ -280,7 +282,7 @@ class Verifier:
             if directory is not None and self._revocations.version < directory.revocations:
                 raise RemoteProtocolError(
                     RejectReason.STALE_TRUST,
-                    f"the trust metadata requires revocation list {directory.revocations}, which has not arrived",
+                    f"the trust metadata requires revocation list v{directory.revocations}, which has not arrived",
                 )
         check_plan(plan, self.policy)
 
@@ -325,7 +327,7 @@ class Verifier:
         if certificate.role not in authority.roles:
             raise RemoteProtocolError(
                 RejectReason.BAD_CERTIFICATE,
-                f"the issuer is not allowed to certify the role {certificate.role.name}",
+                f"the issuer is not allowed to grant the {certificate.role.name} role",
             )
         return certificate
 
@@ -343,7 +345,9 @@ class Verifier:
         """
         fields = header.fields
         if fields.kind is not kind:
-            raise RemoteProtocolError(RejectReason.MALFORMED, f"received {fields.kind.name}, expected {kind.name}")
+            raise RemoteProtocolError(
+                RejectReason.MALFORMED, f"expected message kind {kind.name}, but received {fields.kind.name}"
+            )
         if fields.fleet != self._fleet_id:
             raise RemoteProtocolError(RejectReason.WRONG_FLEET)
         certificate = self.certificate(header.certificate, now=now)
@@ -351,7 +355,7 @@ class Verifier:
             raise RemoteProtocolError(RejectReason.BAD_CERTIFICATE, "the certificate belongs to a different key")
         if certificate.role not in ALLOWED_SENDERS[kind]:
             raise RemoteProtocolError(
-                RejectReason.WRONG_ROLE, f"the role {certificate.role.name} may not send {kind.name} messages"
+                RejectReason.WRONG_ROLE, f"the {certificate.role.name} role may not send {kind.name} messages"
             )
         if certificate.role is Role.COORDINATOR and not self.is_coordinator(certificate.key_id):
             raise RemoteProtocolError(

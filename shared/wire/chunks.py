@@ -52,7 +52,9 @@ def split(message_id: bytes, message: bytes, *, chunk: int = limits.CHUNK_DATA) 
     """
     count = max(1, -(-len(message) // chunk))
     if count > limits.MAX_CHUNKS:
-        raise LocalProtocolError(f"{len(message)} bytes need {count} chunks, but the limit is {limits.MAX_CHUNKS}")
+        raise LocalProtocolError(
+            f"a {len(message)}-byte message needs {count} chunks, but the limit is {limits.MAX_CHUNKS}"
+        )
     view = memoryview(message)
     return [
         _FRAME.pack(_MAGIC, message_id, index, count, len(message)) + view[index * chunk : (index + 1) * chunk]
@@ -198,7 +200,7 @@ class Assembler:
         expected = min(self._stride, len(self._buffer) - start)
         if chunk.count != self._count or chunk.size != len(self._buffer) or len(chunk.data) != expected:
             raise RemoteProtocolError(
-                RejectReason.MALFORMED, f"chunk {chunk.index} does not match its message's size or chunk count"
+                RejectReason.MALFORMED, f"chunk {chunk.index} is inconsistent with the message's size or chunk count"
             )
         self._buffer[start : start + expected] = chunk.data
         self._missing.discard(chunk.index)

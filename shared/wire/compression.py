@@ -125,4 +125,4 @@ def _check_blocks(raw: memoryview, at: int, checksum: bool, most: int) -> None:
         detail = f"the frame needs {at} bytes, but only {len(raw)} are present"
         raise RemoteProtocolError(RejectReason.TRUNCATED, detail)
     if at < len(raw):
-        raise RemoteProtocolError(RejectReason.MALFORMED, f"the frame has {len(raw) - at} trailing bytes")
+        raise RemoteProtocolError(RejectReason.MALFORMED, f"the frame has trailing bytes ({len(raw) - at})")

@@ -257,7 +257,7 @@ def parse_header(data: bytes | memoryview) -> SignedHeader:
     except ValueError as error:
         raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, f"message kind {kind_code} is unknown") from error
     if flags & ~_FLAG_ZSTD or reserved:
-        raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, "the header sets unknown flags or reserved bits")
+        raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, "the header has unknown flags or reserved bits set")
     limit = BODY_LIMITS[kind]
     if body_size > limit or raw_size > limit * _RAW_FACTOR:
         detail = f"the {kind.name} body is {body_size} bytes ({raw_size} uncompressed), but the limit is {limit}"

@@ -88,7 +88,7 @@ def split_fraction(payload: bytes) -> tuple[bytes, float]:
         return payload, 1.0
     fraction = _NARROWED.unpack_from(payload)[1] if len(payload) > _NARROWED.size else math.nan
     if not 0 < fraction <= 1:
-        raise RemoteProtocolError(RejectReason.MALFORMED, f"the selection fraction {fraction} is not in (0, 1]")
+        raise RemoteProtocolError(RejectReason.MALFORMED, f"the selection fraction must be in (0, 1], not {fraction}")
     return payload[_NARROWED.size :], fraction
 
 

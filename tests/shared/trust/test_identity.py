@@ -106,10 +106,10 @@ def test_a_certificate_of_another_authority_is_rejected(saved: Path) -> None:
     text = (saved / FLEET_FILE).read_text()
     authority = Identity.load(saved).authority_key.hex()
     (saved / FLEET_FILE).write_text(text.replace(authority, SigningKey.generate().public.hex()))
-    with pytest.raises(ConfigError, match="another authority"):
+    with pytest.raises(ConfigError, match="a different authority"):
         Identity.load(saved)
 
 
 def test_the_wrong_role_is_rejected_by_name(saved: Path) -> None:
-    with pytest.raises(ConfigError, match="has the role device, but this command needs gateway"):
+    with pytest.raises(ConfigError, match="has the device role, but this command needs gateway credentials"):
         Identity.load(saved, role=Role.GATEWAY)
