@@ -62,7 +62,7 @@ class ActiveRound:
         try:
             quarantined = quarantined_by(plan, self.store.document(PLAN_QUARANTINE) or b"")
         except RemoteProtocolError as error:
-            raise CorruptStateError(f"the open round {plan.round} cannot continue: {error}") from error
+            raise CorruptStateError(f"round {plan.round} is open but cannot be resumed: {error}") from error
         if plan.secure is None:
             self.updates = PlainUpdates(plan, plan_hash, ring, secret)
         else:
@@ -104,7 +104,7 @@ class ActiveRound:
         try:
             secret = None if stored is None else SealSecret.from_bytes(stored, config.suite)
         except RemoteProtocolError as error:
-            raise CorruptStateError(f"the open round {record.number} cannot continue: {error}") from error
+            raise CorruptStateError(f"round {record.number} is open but cannot be resumed: {error}") from error
         round_ = self.enter(plan, header.hash, record, secret, config)
         assert self.updates is not None
         if secret is None and self.keeps_secret(record):
@@ -123,7 +123,9 @@ class ActiveRound:
                 try:
                     parts = self.updates.stored_parts(self.store.words(record.number, each.gateway), each)
                 except RemoteProtocolError as error:
-                    raise CorruptStateError(f"the stored partial sum of {each.gateway} is corrupt: {error}") from error
+                    raise CorruptStateError(
+                        f"the stored partial sum from {each.gateway} is corrupt: {error}"
+                    ) from error
                 self.add(each.gateway, parts)
         _log.info("round %d: resumed with %d committed devices", record.number, round_.committed)
         return round_

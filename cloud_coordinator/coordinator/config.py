@@ -201,17 +201,18 @@ class RoundConfig:
     def __post_init__(self) -> None:
         if self.expires <= self.deadline:
             raise ConfigError(
-                f"expires ({self.expires:g} s) must be later than deadline ({self.deadline:g} s), because gateways "
-                "send their partial sums in between. Raise expires."
+                f"`expires` ({self.expires:g} s) must be later than `deadline` ({self.deadline:g} s), because gateways "
+                "send their partial sums in between. Raise `expires`."
             )
         if self.training.seconds * TRAINING_MARGIN > self.deadline:
             raise ConfigError(
-                f"training.seconds ({self.training.seconds:g} s) leaves no time to send the updates before deadline "
-                f"({self.deadline:g} s). Raise deadline to {self.training.seconds * TRAINING_MARGIN:g} or more."
+                f"training.seconds ({self.training.seconds:g} s) leaves too little time to send updates before "
+                f"`deadline` ({self.deadline:g} s). Raise `deadline` to {self.training.seconds * TRAINING_MARGIN:g} or "
+                "more."
             )
         if self.quorum_minimum > self.cohort_cap:
             raise ConfigError(
-                f"quorum_minimum {self.quorum_minimum} exceeds cohort_cap {self.cohort_cap}. Lower quorum_minimum."
+                f"quorum_minimum ({self.quorum_minimum}) exceeds cohort_cap ({self.cohort_cap}). Lower quorum_minimum."
             )
         if self.update_bytes and self.error_feedback:
             raise ConfigError("update_bytes cannot be combined with error_feedback. Remove one of them.")
@@ -222,7 +223,7 @@ class RoundConfig:
             )
         if self.drift is not None and self.privacy is not None:
             raise ConfigError(
-                "drift needs data statistics that the privacy budget does not cover. Remove drift or privacy."
+                "`drift` needs data statistics that the privacy budget does not cover. Remove `drift` or `privacy`."
             )
         if self.minimum_sums == 2:
             raise ConfigError("minimum_sums = 2 allows tied votes. Set it to 3 or more, or to 1 to trust every sum.")
@@ -239,35 +240,37 @@ class RoundConfig:
                 ("robust", self.robust is not Robust.NONE, "'none'"),
             ):
                 if given:
-                    raise ConfigError(f"{name} needs secure aggregation. Set {name} = {none}, or set mode = 'secure'.")
+                    raise ConfigError(
+                        f"`{name}` needs secure aggregation. Set {name} = {none}, or set mode = 'secure'."
+                    )
             return
         if self.defense is not None:
             raise ConfigError(
-                "defense inspects individual updates, which secure aggregation hides. Set bucket and robust "
-                "instead, or set mode = 'plain'"
+                "`defense` inspects individual updates, which secure aggregation hides. Set `bucket` and `robust` "
+                "instead, or set mode = 'plain'."
             )
         if self.suite not in KEY_SIZES:
-            raise ConfigError(f"suite {self.suite} is unknown. Set it to 1 (X25519) or 3 (X25519 and ML-KEM-768).")
+            raise ConfigError(f"suite {self.suite} is unknown. Set `suite` to 1 (X25519) or 3 (X25519 and ML-KEM-768).")
         if self.minimum_cohort > self.cohort_cap:
             raise ConfigError(
-                f"minimum_cohort {self.minimum_cohort} exceeds cohort_cap {self.cohort_cap}, so no sum could ever be "
-                "revealed. Raise cohort_cap."
+                f"minimum_cohort ({self.minimum_cohort}) exceeds cohort_cap ({self.cohort_cap}), so no sum could ever "
+                "be revealed. Raise cohort_cap."
             )
         if self.minimum_owners > self.minimum_cohort:
             raise ConfigError(
-                f"minimum_owners {self.minimum_owners} exceeds minimum_cohort {self.minimum_cohort}, but a cohort "
+                f"minimum_owners ({self.minimum_owners}) exceeds minimum_cohort ({self.minimum_cohort}), but a cohort "
                 "cannot have more owners than members. Raise minimum_cohort."
             )
         if 0 < self.bucket < self.minimum_cohort:
             raise ConfigError(
-                f"bucket {self.bucket} is less than minimum_cohort {self.minimum_cohort}, but the sum of every bucket "
-                "is revealed. Raise bucket, or set it to 0 for a single sum."
+                f"`bucket` ({self.bucket}) must be at least minimum_cohort ({self.minimum_cohort}), because each "
+                "bucket's sum is revealed. Raise `bucket`, or set it to 0 for a single sum."
             )
         if self.bucket > self.cohort_cap:
-            raise ConfigError(f"bucket {self.bucket} exceeds cohort_cap {self.cohort_cap}. Lower bucket.")
+            raise ConfigError(f"`bucket` ({self.bucket}) exceeds cohort_cap ({self.cohort_cap}). Lower `bucket`.")
         if self.robust is not Robust.NONE and not self.bucket:
             raise ConfigError(
-                f"robust = '{self.robust}' compares the sums of buckets, but bucket is 0. Set bucket to at least "
+                f"robust = '{self.robust}' compares per-bucket sums, but `bucket` is 0. Set `bucket` to at least "
                 f"{self.minimum_cohort}."
             )
 
@@ -277,33 +280,35 @@ class RoundConfig:
         if privacy is None:
             return
         if self.update_bytes:
-            raise ConfigError("update_bytes cannot be combined with privacy. Remove privacy, or set update_bytes = 0.")
+            raise ConfigError(
+                "update_bytes cannot be combined with `privacy`. Remove `privacy`, or set update_bytes = 0."
+            )
         if self.defense is not None:
             raise ConfigError(
-                "privacy cannot be combined with defense, because the noise does not hide which outliers are "
-                "excluded. Remove one of them."
+                "`privacy` cannot be combined with `defense`, because the noise does not hide which outliers are "
+                "excluded. Remove one of the two settings."
             )
         if self.weighting is not Weighting.UNIFORM:
             raise ConfigError(
-                "privacy needs weighting = 'uniform', because a weight reveals how much data a device has"
+                "`privacy` requires weighting = 'uniform', because a weight reveals how much data a device has"
             )
         if self.error_feedback:
             raise ConfigError(
-                "privacy cannot be combined with error_feedback, which would add the clipped part to the next "
-                "update. Set error_feedback = false."
+                "`privacy` cannot be combined with error_feedback, which would carry the clipped part of one update "
+                "over to the next. Set error_feedback = false."
             )
         if privacy.mechanism in (Mechanism.SKELLAM, Mechanism.SECURE_CENTRAL) and self.mode is not Mode.SECURE:
             raise ConfigError(f"the {privacy.mechanism} mechanism needs secure aggregation. Set mode = 'secure'.")
         if privacy.mechanism is Mechanism.SKELLAM:
             if privacy.honest > self.minimum_cohort:
                 raise ConfigError(
-                    f"privacy.honest {privacy.honest} exceeds minimum_cohort {self.minimum_cohort}, so the smallest "
-                    "sums would have too little noise. Raise minimum_cohort."
+                    f"privacy.honest ({privacy.honest}) exceeds minimum_cohort ({self.minimum_cohort}), so sums from "
+                    "the smallest cohorts would have too little noise. Raise minimum_cohort."
                 )
         elif self.robust is not Robust.NONE:
             raise ConfigError(
                 f"robust = '{self.robust}' cannot be combined with the {privacy.mechanism} mechanism, whose noise is "
-                "calibrated for plain sums. Remove robust, or use the skellam mechanism."
+                "calibrated for plain sums. Remove `robust`, or use the skellam mechanism."
             )
 
 
@@ -359,11 +364,15 @@ class OptimizerConfig:
 
     def __post_init__(self) -> None:
         if not (math.isfinite(self.learning_rate) and self.learning_rate > 0):
-            raise ConfigError(f"server learning_rate must be a positive number, not {self.learning_rate}")
+            raise ConfigError(
+                f"the server optimizer's learning_rate must be a positive number, not {self.learning_rate}"
+            )
         if not (0 <= self.beta1 < 1 and 0 <= self.beta2 < 1):
-            raise ConfigError(f"server beta1 and beta2 must be in [0, 1), not {self.beta1} and {self.beta2}")
+            raise ConfigError(
+                f"the server optimizer's beta1 and beta2 must be in [0, 1), not {self.beta1} and {self.beta2}"
+            )
         if not (math.isfinite(self.tau) and self.tau > 0):
-            raise ConfigError(f"server tau must be a positive number, not {self.tau}")
+            raise ConfigError(f"the server optimizer's tau must be a positive number, not {self.tau}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -387,9 +396,13 @@ class ClipConfig:
 
     def __post_init__(self) -> None:
         if not (2 <= self.bits <= 16 and 2 <= self.first_bits <= 16):
-            raise ConfigError(f"bits and first_bits must be between 2 and 16, not {self.bits} and {self.first_bits}")
+            raise ConfigError(
+                f"`bits` and `first_bits` must be between 2 and 16, not {self.bits} and {self.first_bits}"
+            )
         if not (0.5 <= self.multiplier <= 64 and 0 < self.target < 1 and 1e-3 <= self.first_share <= 100):
-            raise ConfigError("clip multiplier must be in [0.5, 64], target in (0, 1), and first_share in [0.001, 100]")
+            raise ConfigError(
+                "`multiplier` must be in [0.5, 64], `target` in (0, 1), and `first_share` in [0.001, 100]"
+            )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -409,7 +422,7 @@ class PatchConfig:
 
     def __post_init__(self) -> None:
         if 8 < self.bits < 16:
-            raise ConfigError(f"bits must be 16 or between 2 and 8, not {self.bits}")
+            raise ConfigError(f"`bits` must be 16 or between 2 and 8, not {self.bits}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -531,12 +544,12 @@ class CoordinatorConfig:
 
     def __post_init__(self) -> None:
         if self.validation is not None and self.evaluator:
-            raise ConfigError("validation and evaluator are both set. Remove one of them.")
+            raise ConfigError("`validation` and `evaluator` are both set. Remove one of them.")
         for bits in (self.clips.bits, self.clips.first_bits):
             try:
                 choose_lane_bits(bits, self.rounds.cohort_cap)
             except ValueError as error:
-                raise ConfigError(f"clips and rounds.cohort_cap are incompatible: {error}") from error
+                raise ConfigError(f"the [clips] settings are incompatible with rounds.cohort_cap: {error}") from error
 
     @classmethod
     def load(cls, path: Path) -> CoordinatorConfig:

@@ -170,7 +170,7 @@ class Enroller:
         """
         with self._writing():
             if not self._store.revoke_token(label, now):
-                raise ConfigError(f"there is no unused token {label}; see `fleetfed-enroll token list`")
+                raise ConfigError(f"there is no unused token labeled {label}; see `fleetfed-enroll token list`")
             self._audit.append(self._deed("token.revoke", token=label), now=now)
 
     # --- Requests -----------------------------------------------------------------------------------------------------
@@ -250,9 +250,13 @@ class Enroller:
         if token is None:
             raise RemoteProtocolError(RejectReason.BAD_TOKEN, "the token is unknown")
         if token.revoked:
-            raise RemoteProtocolError(RejectReason.BAD_TOKEN, f"token {token.label} is revoked; request a new token")
+            raise RemoteProtocolError(
+                RejectReason.BAD_TOKEN, f"token {token.label} has been revoked; request a new token"
+            )
         if token.used:
-            raise RemoteProtocolError(RejectReason.SPENT_TOKEN, f"token {token.label} was used by {token.used_by}")
+            raise RemoteProtocolError(
+                RejectReason.SPENT_TOKEN, f"token {token.label} was already used by {token.used_by}"
+            )
         if now >= token.expires:
             raise RemoteProtocolError(RejectReason.EXPIRED, f"token {token.label} has expired")
         if ask.owner != token.owner:
@@ -274,7 +278,7 @@ class Enroller:
         if now > latest.not_after + self.settings.grace_days * DAY:
             raise RemoteProtocolError(
                 RejectReason.NOT_ENROLLED,
-                f"the certificate of {device.id} expired too long ago; enroll the device again",
+                f"the certificate for {device.id} expired too long ago; enroll the device again",
             )
         is_own = latest.serial // SERIALS == self.identity.certificate.serial
         if is_own and now < latest.not_before + (latest.not_after - latest.not_before) // _RENEWABLE:
@@ -370,7 +374,7 @@ class Enroller:
                     raise ConfigError(f"{name} is not enrolled here; see `fleetfed-enroll list`")
                 if device.revoked:
                     raise ConfigError(
-                        f"{name} is already revoked; to resend the list, run the command without arguments"
+                        f"{name} is already revoked; to resend the revocation list, run the command without arguments"
                     )
                 chosen[device.id] = device
             serials: list[int] = []

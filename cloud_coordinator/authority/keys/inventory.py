@@ -33,7 +33,7 @@ def inventory_of(keyring: Keyring, *, sites: Collection[str] | None = None, list
         nodes[CLOUD_SITE] = coordinators[0]
     if sites is not None:
         if missing := sorted(set(sites) - nodes.keys()):
-            raise ConfigError(f"site {missing[0]!r} has no gateway; issue its identity first")
+            raise ConfigError(f"site {missing[0]!r} has no gateway; issue a gateway identity for the site first")
         nodes = {site: node for site, node in nodes.items() if site in sites}
     members, bridges, uplinks = {}, {}, {}
     for member in live:

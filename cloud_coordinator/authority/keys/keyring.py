@@ -93,15 +93,17 @@ class NewMember:
         if sited and self.site == CLOUD_SITE:
             raise ConfigError(f"{self.id}: a {self.role} must belong to a site; specify --site NAME")
         if not sited and self.site != CLOUD_SITE:
-            raise ConfigError(f"{self.id}: the role {self.role} always belongs to the site {CLOUD_SITE!r}; omit --site")
+            raise ConfigError(
+                f"{self.id}: {self.role} identities always belong to the site {CLOUD_SITE!r}; omit --site"
+            )
         if self.role is MemberRole.GATEWAY and self.upstream == self.site:
-            raise ConfigError(f"{self.id}: a gateway cannot be upstream of itself; set --upstream to another site")
+            raise ConfigError(f"{self.id}: a gateway cannot be upstream of itself; set --upstream to a different site")
         if self.role is not MemberRole.GATEWAY and self.upstream != CLOUD_SITE:
             raise ConfigError(f"{self.id}: only a gateway can have an upstream site; omit --upstream")
         if self.role.is_server and not self.hosts:
             raise ConfigError(f"{self.id}: a server certificate needs a hostname; specify --host NAME")
         if not 1 <= self.days <= 36_500:
-            raise ConfigError(f"{self.id}: a validity of {self.days} days is out of range; expected 1 to 36500")
+            raise ConfigError(f"{self.id}: the validity period must be between 1 and 36500 days, not {self.days}")
         return self
 
 
@@ -374,8 +376,8 @@ class Keyring:
             return None if encoded is None else decode_message(Revocations, encoded)[0]
         except RemoteProtocolError as error:
             raise StorageError(
-                f"{self.directory / 'revocations.bin'}: {error}. Delete it, then run `fleetfed keys revoke --config "
-                "operator.toml` to sign the list again"
+                f"{self.directory / 'revocations.bin'}: {error}. Delete the file, then run "
+                "`fleetfed keys revoke --config operator.toml` to sign the list again"
             ) from error
 
     def _revocation_lists(self, members: Sequence[IssuedIdentity], *, now: int, active: Revocations | None) -> None:
@@ -422,7 +424,7 @@ class Keyring:
         for request in requests:
             request.check()
             if request.id in live:
-                raise ConfigError(f"{request.id} already has an identity; revoke it first, or choose another ID")
+                raise ConfigError(f"{request.id} already has an identity; revoke it first, or choose a different ID")
             if request.role is MemberRole.GATEWAY and request.site in served:
                 raise ConfigError(f"{request.id}: site {request.site} is already served by {served[request.site]}")
             if request.role is MemberRole.BRIDGE and request.site in bridged:
@@ -430,7 +432,8 @@ class Keyring:
             directory = self.identity_directory(request.id)
             if directory.exists():
                 raise ConfigError(
-                    f"{directory} already exists, and identities are never overwritten; move it elsewhere first"
+                    f"{directory} already exists, and identities are never overwritten; rename or move that directory "
+                    "first"
                 )
             live.add(request.id)
             if request.role is MemberRole.GATEWAY:

@@ -43,18 +43,18 @@ def _members(table: TextTable, defaults: dict[str, Any]) -> list[NewMember]:
     for line, cells in table.rows():
         values: dict[str, Any] = {name: cell.strip() for name, cell in zip(names, cells, strict=True) if cell.strip()}
         if "" in values:
-            raise table.error(line, f"{values['']!r} is in a column without a name; add a name to the header")
+            raise table.error(line, f"{values['']!r} is in a column without a name; name the column in the header row")
         if "role" in values:
             values["role"] = values["role"].lower()
         if "days" in values:
             days = values["days"].removesuffix(".0")
             if not days.isdecimal():
-                raise table.error(line, f"{values['days']!r} is not a number of days", names.index("days"))
+                raise table.error(line, f"{values['days']!r} is not a valid number of days", names.index("days"))
             values["days"] = int(days)
         if "hosts" in values:
             values["hosts"] = values["hosts"].split()
         if "id" not in values:
-            raise table.error(line, "the id is missing; fill it in, or remove the line")
+            raise table.error(line, "the ID is missing; fill it in, or remove the line")
         try:
             member = config.build(NewMember, {**defaults, **values}, where=f"{table.where}: line {line}")
             member.check()
@@ -63,7 +63,7 @@ def _members(table: TextTable, defaults: dict[str, Any]) -> list[NewMember]:
             raise ConfigError(str(error) if str(error).startswith(place) else f"{place}: {error}") from error
         if member.id in lines:
             raise table.error(
-                line, f"{member.id} already appears on line {lines[member.id]}; change or remove one of them"
+                line, f"{member.id} already appears on line {lines[member.id]}; change or remove one of the two lines"
             )
         lines[member.id] = line
         members.append(member)

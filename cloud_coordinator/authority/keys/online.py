@@ -97,7 +97,7 @@ class OnlineTrust:
         if len(new.roots) < len(old.roots):
             new = replace(new, roots=old.roots)
         if new.roots[: len(old.roots)] != old.roots:
-            raise tuf.bad("the root metadata belongs to another fleet")
+            raise tuf.bad("the root metadata belongs to a different fleet")
         newer = bool(new.devices) and (not old.devices or _version(new.devices) >= _version(old.devices))
         if _version(new.targets) < _version(old.targets):
             if not newer:
@@ -145,7 +145,7 @@ class OnlineTrust:
         signed = replace(parts, snapshot=snapshot, timestamp=stamp.to_bytes())
         data = codec.encode(signed)
         if len(data) > MAX_BUNDLE:
-            raise tuf.bad(f"the trust metadata is {len(data)} bytes, but the limit is {MAX_BUNDLE}")
+            raise tuf.bad(f"the trust metadata is {len(data)} bytes, but the limit is {MAX_BUNDLE} bytes")
         self.store.take(data, now=now)
         self._parts = signed
         self.due = now + TIMESTAMP_LIFETIME // 2
@@ -164,8 +164,8 @@ class OnlineTrust:
             if key.id in wanted:
                 return key
         raise ConfigError(
-            f"{self._directory} contains none of the {role} keys listed in the root metadata; copy it from the owners' "
-            f"keys/trust/online as {role}.key"
+            f"{self._directory} contains none of the {role} keys listed in the root metadata; copy the current key "
+            f"from the owners' keys/trust/online directory and name it {role}.key"
         )
 
 

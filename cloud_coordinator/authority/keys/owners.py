@@ -81,10 +81,13 @@ class Owners:
         directory = self.directory
         numbers = sorted(int(path.stem) for path in (directory / "roots").glob("*.json") if path.stem.isdigit())
         if not numbers:
-            raise ConfigError(f"{directory} has no trust metadata; `fleetfed keys init` creates it with a new fleet")
+            raise ConfigError(
+                f"{directory} has no trust metadata; `fleetfed keys init` creates it when you set up a new fleet"
+            )
         if numbers != list(range(1, len(numbers) + 1)):
             raise StorageError(
-                f"{directory}/roots: a version is missing (found versions {numbers}); restore it from a backup"
+                f"{directory}/roots: a version is missing (found versions {numbers}); restore the directory from a "
+                "backup"
             )
         self.roots = tuple((directory / "roots" / f"{number}.json").read_bytes() for number in numbers)
         self.root = _parsed(Root, self.roots[-1], directory)

@@ -149,8 +149,8 @@ class Pki:
             path = directory / f"{name}.key"
             if path.exists():
                 raise ConfigError(
-                    f"{path} already contains an authority. Replacing it would invalidate every certificate that it "
-                    "issued. Use the existing authority, or choose another directory"
+                    f"{path} already contains a certificate authority's key. Replacing the key would invalidate every "
+                    "certificate signed with it. Use the existing authority, or choose a different directory."
                 )
         directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         authorities = {
@@ -229,7 +229,7 @@ class Pki:
         """
         found = [each for each in self.ledger.values() if member_of(each.name) == name]
         if not found:
-            raise LocalProtocolError(f"no certificate was issued here for {name!r}")
+            raise LocalProtocolError(f"this authority has not issued a certificate for {name!r}")
         for each in found:
             if not each.revoked and each.not_after > now:
                 at = datetime.fromtimestamp(now / 1000, UTC)

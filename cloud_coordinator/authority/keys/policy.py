@@ -52,7 +52,7 @@ def with_model(policy: Policy, model: Path) -> Policy:
             f"{error.filename}: {error.strerror}; create the .tflite file and its .card with `fleetfed model build`"
         ) from error
     except RemoteProtocolError as error:
-        raise ConfigError(f"the card of {model} is invalid: {error}; build the model again") from error
+        raise ConfigError(f"the model card for {model} is invalid: {error}; build the model again") from error
     cards, models = (*policy.cards, publishable_card(card).ref.digest), (*policy.models, hashlib.sha256(data).digest())
     return replace(policy, cards=tuple(dict.fromkeys(cards)), models=tuple(dict.fromkeys(models)))
 
@@ -69,9 +69,9 @@ def with_settings(policy: Policy, assignments: Iterable[str]) -> Policy:
     for assignment in assignments:
         name, is_assignment, text = (part.strip() for part in assignment.partition("="))
         if not is_assignment:
-            raise ConfigError(f"{assignment}: expected NAME=VALUE, such as minimum_cohort=10, or a single policy file")
+            raise ConfigError(f"{assignment}: expected NAME=VALUE (such as minimum_cohort=10) or a single policy file")
         if name == "version":
-            raise ConfigError("version cannot be set, because policies are numbered automatically")
+            raise ConfigError("`version` cannot be set, because policies are numbered automatically")
         if name == "privacy" and text == "none":
             table.pop(name, None)
             continue

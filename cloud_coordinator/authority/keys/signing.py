@@ -72,7 +72,7 @@ def sign_file(path: Path, keys: Sequence[SigningKey]) -> list[str]:
             done.append(f"targets {targets.signed.version}, which expires on {targets.signed.expires:%Y-%m-%d}")
         if not done:
             raise ConfigError(
-                f"{path}: key {key.id.hex()} is not authorized to sign any of this metadata; use another key"
+                f"{path}: key {key.id.hex()} is not authorized to sign any of this metadata; use a different key"
             )
         signed_parts += done
     for part in (root, targets):
@@ -100,8 +100,8 @@ def _merge(owners: Owners, cls: type[tuf.S], request: dict[str, Any], path: Path
         return
     if staged is None or came.signed_bytes != staged.signed_bytes:
         raise ConfigError(
-            f"{path}: its {cls.type} metadata no longer matches the staged version; export it again and have the new "
-            "file signed"
+            f"{path}: its {cls.type} metadata no longer matches the staged version; export a new file and have it "
+            "signed"
         )
     staged.signatures |= came.signatures
     write_atomic(owners.directory / "staged" / f"{cls.type}.json", staged.to_bytes())

@@ -147,5 +147,5 @@ def _place(after: str) -> Key | None:
     rank, _, place = after.partition("/")
     site, slash, device = place.partition("/")
     if rank not in ("0", "1") or not slash:
-        raise CommandError("invalid", f"after: {after!r} is not the `next` value of a previous page")
+        raise CommandError("invalid", f"`after` must be the `next` value from a previous page, not {after!r}")
     return int(rank), site, device

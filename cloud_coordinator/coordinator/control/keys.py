@@ -69,8 +69,8 @@ class KeyCommands:
         if size > self.largest_retained:
             raise CommandError(
                 RejectReason.TOO_LARGE.value,
-                f"{what} needs {size} bytes, but [broker] profile and chunk_kib limit a retained message to "
-                f"{self.largest_retained:.0f} bytes. Nothing has changed.",
+                f"{what} needs {size} bytes, but the `profile` and `chunk_kib` settings in [broker] limit a retained "
+                f"message to {self.largest_retained:.0f} bytes. Nothing has changed.",
             )
 
 
@@ -94,14 +94,15 @@ def open_revocations(message: bytes, verifier: Verifier, *, now: int) -> tuple[R
     if revocations.version < current.version or (revocations.version == current.version and differs):
         raise CommandError(
             "older_list",
-            f"revocation list {revocations.version} is not newer than the current list ({current.version}). "
+            f"revocation list {revocations.version} is not newer than the current list (version {current.version}). "
             "Sign it again with --config, or use the latest copy of the authority's directory.",
         )
     if by.role is Role.ENROLLER:
         if revocations.version - current.version > MAX_VERSION_STEP:
             raise CommandError(
                 "too_far",
-                f"revocation list {revocations.version} is too far ahead of the current list ({current.version})",
+                f"revocation list {revocations.version} is too far ahead of the current list (version "
+                f"{current.version})",
             )
         before, after = set(current.serials), set(revocations.serials)
         if missing := before - after:

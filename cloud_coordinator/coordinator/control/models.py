@@ -138,7 +138,7 @@ class ModelCommands:
         if self.lag.behind not in ("", READING) or record.parent != self.versions.latest_number:
             raise CommandError(
                 "catching_up",
-                f"`{what}` is not possible while the coordinator is catching up with the fleet. See `fleetfed "
+                f"`{what}` cannot run while the coordinator is catching up with the fleet. See `fleetfed "
                 "round status`.",
             )
 

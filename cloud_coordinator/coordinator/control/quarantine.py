@@ -44,7 +44,8 @@ class QuarantineCommands:
         if len(quarantined) >= limits.MAX_QUARANTINED:
             raise CommandError(
                 "quarantine_full",
-                f"the quarantine list is full ({len(quarantined)} devices). Revoke and unquarantine some of them.",
+                f"the quarantine list is full ({len(quarantined)} devices). Revoke some of these devices, then remove "
+                "them from quarantine.",
             )
 
         def apply() -> Quarantined:

@@ -115,7 +115,7 @@ class ReleaseCommands:
             raise CommandError(
                 "no_releases",
                 "releases are disabled, so applications use each new version immediately. "
-                "To enable them, set [release] every in coordinator.toml.",
+                "To enable them, set `every` in the [release] section of coordinator.toml.",
             )
 
     def _row(self, record: ReleaseRecord) -> ReleaseRow:

@@ -36,7 +36,7 @@ def check_no_round(machine: CoordinatorMachine, what: str) -> None:
     if machine.state not in _BETWEEN_ROUNDS:
         raise CommandError(
             "round_open",
-            f"`{what}` is not possible while a round is open. "
+            f"`{what}` cannot run while a round is open. "
             "Run `fleetfed round pause` and wait for the round to end, or run `fleetfed round abort`.",
         )
 
@@ -86,12 +86,12 @@ class RoundCommands:
         if machine.run.config.privacy is not None:
             raise CommandError(
                 "privacy_budget",
-                "the privacy budget of DP rounds does not cover evaluation on devices. Use a validation set instead.",
+                "the privacy budget for DP rounds does not cover evaluation on devices. Use a validation set instead.",
             )
         await self._check_plan(event.apply(machine.run.config), evaluation=True)
         if machine.run.evaluation:
             raise CommandError(
-                "round_open", "an evaluation is in progress. Wait for it, or run `fleetfed round abort`."
+                "round_open", "an evaluation is in progress. Wait for it to finish, or run `fleetfed round abort`."
             )
 
         def apply() -> EvaluationStarted:
@@ -119,7 +119,7 @@ class RoundCommands:
         state = self.machine.state
         if state is State.STEPPING:
             raise CommandError(
-                "too_late", "the round is already closed. To undo its version, run `fleetfed model rollback`."
+                "too_late", "the round is already closed. To undo its result, run `fleetfed model rollback`."
             )
         if state is not State.COLLECTING and not self.machine.run.evaluation:
             raise CommandError("no_round", f"no round is open (the coordinator's state is {state})")
@@ -167,9 +167,9 @@ class RoundCommands:
     def _check_paused(self) -> None:
         machine = self.machine
         if machine.run.desired_state is not DesiredState.PAUSE:
-            raise CommandError("not_paused", "the rounds are not paused. Start new ones with `fleetfed round start`.")
+            raise CommandError("not_paused", "rounds are not paused. To start a new run, use `fleetfed round start`.")
         if machine.state is State.PAUSED and 0 < machine.run.config.rounds <= machine.made:
-            raise CommandError("all_made", "this run has no rounds left. Start new ones with `fleetfed round start`.")
+            raise CommandError("all_made", "this run has no rounds left. Start a new run with `fleetfed round start`.")
 
     def _apply(self, event: events.Event) -> RunSummary:
         self.executor.handle(event)

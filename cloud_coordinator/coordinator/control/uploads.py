@@ -24,7 +24,7 @@ class Uploads:
         """
         if part.size > limits.MAX_BLOB:
             raise CommandError(
-                "invalid", f"the {part.name} file is {part.size} bytes, but the limit is {limits.MAX_BLOB}"
+                "invalid", f"the {part.name} file is {part.size} bytes, but the limit is {limits.MAX_BLOB} bytes"
             )
         if part.offset + len(part.data) > part.size:
             raise CommandError(
@@ -51,5 +51,7 @@ class Uploads:
         for path in filter(Path.exists, files):
             found.update(path.read_bytes())
         if found.hexdigest() != sha256:
-            raise CommandError("incomplete", "the upload is incomplete, or another upload replaced it. Publish again.")
+            raise CommandError(
+                "incomplete", "the upload is incomplete, or another upload replaced it. Publish the model again."
+            )
         return files

@@ -38,10 +38,10 @@ def test_the_documented_example_loads(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("[rounds]\nexpires = 5.0\ndeadline = 6.0\n", "must be later than deadline"),
-        ("[rounds]\ndeadline = 6.0\ntraining.seconds = 5.5\n", "Raise deadline to 6.6 or more"),
+        ("[rounds]\nexpires = 5.0\ndeadline = 6.0\n", "must be later than `deadline`"),
+        ("[rounds]\ndeadline = 6.0\ntraining.seconds = 5.5\n", "Raise `deadline` to 6.6 or more"),
         ("[rounds]\nquorum_minimum = 20\ncohort_cap = 10\n", "exceeds cohort_cap"),
-        ("[patch]\nbits = 12\n", "bits must be 16 or between 2 and 8"),
+        ("[patch]\nbits = 12\n", "`bits` must be 16 or between 2 and 8"),
         ("[storage]\nkeep_versions = 1\n", "not between 2 and"),
         ("[rounds.training]\nepoch = 2\n", "did you mean 'epochs'"),
     ],
@@ -75,13 +75,13 @@ SECURE = '[rounds]\nmode = "secure"\n'
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("bucket = 4\n", "bucket 4 is less than minimum_cohort 5, .* Raise bucket"),
-        ("minimum_cohort = 6\ncohort_cap = 5\nquorum_minimum = 5\n", "exceeds cohort_cap 5, .* Raise cohort_cap"),
-        ("minimum_owners = 6\n", "minimum_owners 6 exceeds minimum_cohort 5, .* Raise minimum_cohort"),
-        ("bucket = 200\ncohort_cap = 100\n", "bucket 200 exceeds cohort_cap 100"),
-        ('robust = "trimmed_mean"\n', "bucket is 0. Set bucket to at least 5"),
+        ("bucket = 4\n", r"`bucket` \(4\) must be at least minimum_cohort \(5\), .* Raise `bucket`"),
+        ("minimum_cohort = 6\ncohort_cap = 5\nquorum_minimum = 5\n", r"exceeds cohort_cap \(5\), .* Raise cohort_cap"),
+        ("minimum_owners = 6\n", r"minimum_owners \(6\) exceeds minimum_cohort \(5\), .* Raise minimum_cohort"),
+        ("bucket = 200\ncohort_cap = 100\n", r"`bucket` \(200\) exceeds cohort_cap \(100\)"),
+        ('robust = "trimmed_mean"\n', "`bucket` is 0. Set `bucket` to at least 5"),
         ("seed_holders = 3\n", "not between 1 and 2"),
-        ("suite = 2\n", "suite 2 is unknown. Set it to 1"),
+        ("suite = 2\n", "suite 2 is unknown. Set `suite` to 1"),
         ("minimum_cohort = 1\n", "not between 2 and"),
         ('robust = "mean"\n', "robust"),
     ],

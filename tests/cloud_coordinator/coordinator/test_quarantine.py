@@ -61,5 +61,5 @@ def test_it_survives_the_database() -> None:
 
 
 def test_what_does_not_go_together_is_rejected() -> None:
-    with pytest.raises(ConfigError, match="bucket and robust"):
+    with pytest.raises(ConfigError, match="`bucket` and `robust`"):
         RoundConfig(mode=Mode.SECURE, defense=Defense())

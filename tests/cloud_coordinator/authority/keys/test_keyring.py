@@ -138,7 +138,7 @@ def test_a_crash_between_register_and_lists_is_made_good(keyring: Keyring) -> No
 def test_a_revoked_id_may_be_issued_again_once_its_directory_is_gone(keyring: Keyring) -> None:
     keyring.issue([device("d-0")], now=unix_ms())
     keyring.revoke(["d-0"], now=unix_ms())
-    with pytest.raises(ConfigError, match="move it elsewhere"):
+    with pytest.raises(ConfigError, match="move that directory"):
         keyring.issue([device("d-0")], now=unix_ms())
     directory = keyring.identity_directory("d-0")
     directory.rename(directory.with_name("d-0.old"))

@@ -42,7 +42,7 @@ def test_a_model_needs_its_own_card(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="its card expects"):
         first_policy(model=model)
     model.with_suffix(".card").write_bytes(b"garbage")
-    with pytest.raises(ConfigError, match=r"the card of .* is invalid"):
+    with pytest.raises(ConfigError, match=r"the model card for .* is invalid"):
         first_policy(model=model)
     with pytest.raises(ConfigError, match=r"other\.card: No such file"):
         first_policy(model=other)

@@ -31,7 +31,7 @@ async def test_a_command_of_a_newer_version_is_rejected_by_name(world: World) ->
         ({"fraction": 1.5}, "not between 0 and 1"),
         ({"fraction": "all"}, "expected float, found str"),
         ({"training": {"epochs": 0}}, "training.epochs"),
-        ({"deadline": 10.0, "expires": 5.0}, "must be later than deadline"),
+        ({"deadline": 10.0, "expires": 5.0}, "must be later than `deadline`"),
         ({"rounds": True}, "expected int, found bool"),
         ({"target": 95}, "accuracy cannot exceed 1. Write 0.95 for 95 %"),
     ],
