@@ -178,7 +178,7 @@ class BrokerConfig:
             if not 0 <= port <= 0xFFFF:
                 raise ConfigError(f"port {port} is out of range; expected 0 to 65535")
         if self.tls is None and not is_loopback(self.host):
-            raise ConfigError(f"host {self.host} needs [tls], because it is not a loopback address")
+            raise ConfigError(f"`host` is {self.host}, which is not a loopback address, so [tls] is required")
         if self.tls is None and self.plain_port is not None:
             raise ConfigError(
                 "plain_port is set, but the main listener does not use TLS; remove plain_port or add [tls]"
@@ -203,6 +203,6 @@ def broker_tls(identity: Path) -> TlsFiles:
     tls = (identity / "tls").absolute()
     if not (tls / "crl.pem").exists():
         raise ConfigError(
-            f"{identity} has no broker identity; issue it with `fleetfed keys issue broker --role broker --host NAME`"
+            f"{identity} has no broker identity; issue one with `fleetfed keys issue broker --role broker --host NAME`"
         )
     return TlsFiles(ca=tls / "ca.pem", cert=tls / "cert.pem", key=tls / "key.pem", crl=tls / "crl.pem")

@@ -48,12 +48,12 @@ def probe(program: str | None = None) -> tuple[int, int, int]:
     """
     program = program or find_mosquitto()
     if program is None:
-        raise ConfigError("mosquitto is not installed: install the package `mosquitto`, or use the embedded broker")
+        raise ConfigError("Mosquitto is not installed; install the `mosquitto` package or use the embedded broker")
     # `mosquitto -h` exits with 3 in some versions and 0 in others, so only its text counts.
     result = subprocess.run([program, "-h"], capture_output=True, text=True, timeout=10, check=False)
     match = _VERSION.search(result.stdout + result.stderr)
     if match is None:
-        raise ConfigError(f"`{program} -h` did not print a version; check that it is Mosquitto")
+        raise ConfigError(f"`{program} -h` did not print a version; check that this program is Mosquitto")
     return int(match[1]), int(match[2]), int(match[3])
 
 

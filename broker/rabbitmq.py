@@ -36,7 +36,7 @@ def render_definitions(inventory: Inventory, *, vhost: str = "/") -> dict[str, s
     """
     if "." in inventory.topic_prefix:
         raise ConfigError(
-            f"topic_prefix {inventory.topic_prefix!r} must not contain a dot, the level separator in RabbitMQ"
+            f"topic_prefix {inventory.topic_prefix!r} must not contain a dot, which RabbitMQ uses as a separator"
         )
     users, grants, topics = [], [], []
     for name, rules in sorted(permissions(inventory).items()):

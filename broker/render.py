@@ -192,7 +192,7 @@ def render(
     texts = {"acl": render_acl(inventory, exact=exact)}
     if config is not None:
         if config.port == 0:
-            raise ConfigError("the broker needs a fixed port, because a rendered configuration cannot pick a free one")
+            raise ConfigError("`port` must not be 0, because a rendered configuration requires a fixed port")
         at = at or directory.absolute()
         config = _relocated(config, directory.absolute(), at)
         bridge = "" if config.bridge is None else render_bridge(inventory, config.bridge)

@@ -163,6 +163,6 @@ def _find(named: tuple[Path, ...]) -> dict[Path, Identity | None]:
             settings = tomllib.loads(path.read_text("utf-8-sig"))
             state, identity = path.parent / settings["state"], path.parent / settings["identity"]
         except (OSError, KeyError, TypeError, ValueError) as error:
-            raise ConfigError(f"{path} is not a coordinator or enrollment service configuration: {error}") from error
+            raise ConfigError(f"{path} does not configure a coordinator or an enrollment service: {error}") from error
         found[state / LOG] = Identity.load(identity)
     return found

@@ -143,7 +143,7 @@ def render_(
     if (keys is None) == (inventory is None):
         raise click.UsageError("specify either --keys or --inventory")
     if config_path and identity:
-        raise click.UsageError("specify either --config or --identity")
+        raise click.UsageError("specify either --config or --identity, not both")
     if Engine(engine) is not Engine.MOSQUITTO and (config_path or identity or at):
         raise click.UsageError(
             "--config, --identity and --at apply only to Mosquitto. For other brokers, see deploy/brokers."
@@ -151,7 +151,9 @@ def render_(
     if (Engine(engine) is Engine.AWS_IOT) != bool(arn):
         raise click.UsageError("--for aws-iot and --arn arn:aws:iot:REGION:ACCOUNT must be used together")
     if Engine(engine) in (Engine.RABBITMQ, Engine.NATS) and open_devices:
-        raise click.UsageError(f"--open is not supported for {engine}, which must know each device before it connects")
+        raise click.UsageError(
+            f"--open is not supported for {engine}, which requires all devices to be listed in advance"
+        )
     if open_devices and exact:
         raise click.UsageError("--open and --exact are mutually exclusive")
     members: Inventory

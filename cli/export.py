@@ -77,7 +77,7 @@ def export(
     if bool(file) + bool(version) + latest > 1:
         raise click.UsageError("FILE, --version and --latest are mutually exclusive")
     if int8 and data is None:
-        raise click.UsageError("--int8 needs --data with representative examples to calibrate the value ranges")
+        raise click.UsageError("--int8 needs --data, because calibration requires representative examples")
     # A leftover patch of another file in this directory would be read together with this one.
     for path in (out,) if int8 or source else (out, out.with_suffix(".card"), out.with_suffix(".patch")):
         if path.exists():

@@ -239,7 +239,7 @@ def revoke(names: tuple[str, ...], operator: Path | None, directory: Path, as_js
     revoked = keyring.revoke(names, now=unix_ms(), active=active) if names or active is not None else ()
     signed = keyring.revocations()
     if signed is None:
-        raise ConfigError("no revocation list exists yet. Specify an ID or a serial number to revoke.")
+        raise ConfigError("no revocation list exists yet. Specify the ID or serial number that you want to revoke.")
     delivered, detail = deliver_list(operator, signed, again="fleetfed keys revoke --config operator.toml")
     missing = update_trust(keyring, (), now=unix_ms())
     if as_json:

@@ -117,7 +117,7 @@ def _sign(
     for path, key in zip(keys, signers, strict=True):
         if key.id not in rightful and owners.staged(tuf.Root) is None:
             raise ConfigError(
-                f"{path} cannot sign a policy; use a targets key: {', '.join(each.name for each in rightful.values())}"
+                f"{path} is not a `targets` key; sign with one of: {', '.join(each.name for each in rightful.values())}"
             )
     if is_new := dataclasses.replace(wanted, version=staged.version) != staged:
         owners.stage_targets(now=unix_ms(), policy=wanted)

@@ -65,7 +65,7 @@ def quickstart(
     from fleetfed.shared.data.config import DataConfig
 
     if bool(model) != bool(data):
-        raise click.UsageError("specify both MODEL and DATA, or neither to resume the fleet in --dir")
+        raise click.UsageError("specify both MODEL and DATA to create a fleet, or omit both to resume the one in --dir")
     if not model:
         return _resume(directory, options["rounds"], keep=options["keep"], as_json=options["as_json"])
     if directory.exists() and any(directory.iterdir()) and not FleetDirectory(directory).unfinished:

@@ -125,7 +125,7 @@ def catch_up(
     from fleetfed.cloud_coordinator.coordinator.runtime import run_coordinator
 
     if model and not version:
-        raise click.UsageError("--model needs --version, set to the fleet's latest version")
+        raise click.UsageError("--model needs --version. Specify the fleet's latest version.")
     config = _load(config_path)
     try:
         run_coordinator(config, lambda: CatchUpOnce(config, version=version, last=last, model=model, wait=wait))
@@ -136,7 +136,9 @@ def catch_up(
     status = _await_status(config.state / "status.json", wait)
     result = status["catch_up"] | {"version": status["model_version"], "round": status["round"]}
     if result["waiting_for"]:
-        raise CommandFailedError(f"the catch-up is not complete: it is still waiting for {result['waiting_for']}")
+        raise CommandFailedError(
+            f"the coordinator has not caught up yet: it is still waiting for {result['waiting_for']}"
+        )
     if as_json:
         output.print_json(result)
         return

@@ -239,17 +239,17 @@ def _decode_connect(body: Buffer) -> Connect:
     will_qos, will_retain = flags >> 3 & 3, bool(flags & 0x20)
     if flags & 4:
         if will_qos == 3:
-            raise malformed("the will QoS must be 0, 1 or 2")
+            raise malformed("the Will QoS must be 0, 1 or 2")
         will_properties = NO_PROPERTIES
         if version == V5:
             will_properties, at = read_properties(body, at, _WILL)
         topic, at = read_text(body, at)
         payload, at = read_binary(body, at)
         if not topic or "#" in topic or "+" in topic:
-            raise PacketError(ReasonCode.TOPIC_NAME_INVALID, "the will topic is invalid")
+            raise PacketError(ReasonCode.TOPIC_NAME_INVALID, "the Will Topic is invalid")
         will = WillMessage(topic=topic, payload=payload, qos=will_qos, retain=will_retain, properties=will_properties)
     elif will_qos or will_retain:
-        raise malformed("the CONNECT packet sets will flags but has no will")
+        raise malformed("the CONNECT packet sets Will QoS or Will Retain but has no Will Message")
     username: str | None = None
     password: bytes | None = None
     if flags & 0x80:

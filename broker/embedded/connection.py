@@ -204,7 +204,7 @@ class Connection:
             if stop > end:
                 # The first packet of an unknown client is small, or it is not buffered at all.
                 if self.session is None and data[at] >> 4 != PacketType.CONNECT:
-                    raise PacketError(ReasonCode.PROTOCOL_ERROR, "the first packet is not CONNECT")
+                    raise PacketError(ReasonCode.PROTOCOL_ERROR, "the first packet must be CONNECT")
                 partial = bytearray(stop - at)
                 self._have = end - at
                 partial[: self._have] = view[at:end]
@@ -223,7 +223,7 @@ class Connection:
         kind = first >> 4
         if self.session is None:
             if kind != PacketType.CONNECT:
-                raise PacketError(ReasonCode.PROTOCOL_ERROR, "the first packet is not CONNECT")
+                raise PacketError(ReasonCode.PROTOCOL_ERROR, "the first packet must be CONNECT")
             packet = decode(first, body, V3)
             assert isinstance(packet, Connect)
             self._broker.connect(self, packet)

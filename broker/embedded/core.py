@@ -231,7 +231,7 @@ class Broker:
         if isinstance(asked, int):
             if asked and not session.expiry:
                 raise PacketError(
-                    ReasonCode.PROTOCOL_ERROR, "DISCONNECT must not set a session expiry if it was 0 in CONNECT"
+                    ReasonCode.PROTOCOL_ERROR, "the session expiry was 0 in CONNECT, so DISCONNECT must not change it"
                 )
             session.expiry = float(min(asked, self._limits.max_session_expiry))
         if packet.code != ReasonCode.DISCONNECT_WITH_WILL:

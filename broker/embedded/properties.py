@@ -290,7 +290,9 @@ def write_property_list(properties: Properties) -> bytes:
                 for name, content in value:
                     parts += (tag, write_text(name), write_text(content))
             case _:
-                raise LocalProtocolError(f"property 0x{identifier:02x} cannot have type {type(value).__name__}")
+                raise LocalProtocolError(
+                    f"property 0x{identifier:02x} cannot have a value of type {type(value).__name__}"
+                )
     return b"".join(parts)
 
 

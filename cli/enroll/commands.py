@@ -234,7 +234,7 @@ def revoke(names: tuple[str, ...], operator: Path | None, directory: Path, as_js
         others = tuple(each for each in known if each is not None)
         revoked, signed = enroller.revoke(list(names), now=now, others=others)
         if signed is None:
-            raise ConfigError("no revocation list exists yet. Specify an ID or a serial number to revoke.")
+            raise ConfigError("no revocation list exists yet. Specify the ID or serial number that you want to revoke.")
         write_atomic(config.state / REVOCATIONS, signed)
         try:
             files = None if config.broker is None else write_broker_files(enroller, config.broker, now=now)

@@ -47,7 +47,7 @@ def test_persistence_saves_often_or_not_at_all(tmp_path: Path) -> None:
 
 def test_without_the_program_the_error_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mosquitto, "find_mosquitto", lambda: None)
-    with pytest.raises(ConfigError, match="install the package"):
+    with pytest.raises(ConfigError, match="install the `mosquitto` package"):
         probe()
 
 

@@ -22,7 +22,7 @@ def test_a_policy_goes_round_over_machines(keys: Path, tmp_path: Path, capsys: p
     file, request = tmp_path / "policy.toml", tmp_path / "next.json"
     file.write_text(capsys.readouterr().out.replace("minimum_cohort = 5", "minimum_cohort = 20"))
     wrong = call(capsys, "keys", "policy", "set", file, "--key", away / "root-1.key", "--dir", keys)[1]
-    assert "use a targets key" in wrong["detail"]
+    assert "is not a `targets` key" in wrong["detail"]
     assert call(capsys, "keys", "policy", "set", file, "--dir", keys)[0] == 0
     code, answer = call(capsys, "keys", "policy", "set", f"cards={'12' * 32}", f"models={'cd' * 32}", "--dir", keys)
     assert (code, answer["active"], answer["missing"][0]["needs"]) == (0, False, 2)

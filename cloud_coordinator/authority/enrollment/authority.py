@@ -89,7 +89,7 @@ def sign_metadata(enroller: Enroller, *, now: int, days: int) -> bytes:
     """
     path = enroller.settings.authority / OWNERS
     if not path.exists():
-        raise ConfigError(f"no trust metadata was found at {path}. If the fleet has any, run `fleetfed-enroll import`")
+        raise ConfigError(f"{path} does not exist. If the fleet uses trust metadata, run `fleetfed-enroll import`")
     try:
         bundle = codec.decode(TrustBundle, path.read_bytes(), limit=MAX_BUNDLE)
         listed = tuf.keys_of(tuf.parse(Targets, bundle.targets).signed, tuf.DEVICES)

@@ -93,8 +93,8 @@ def _inventory(base: Inventory, enroller: Enroller, settings: BrokerFiles) -> In
     for device, _ in enroller.devices():
         if device.id in {*base.members, *base.operators, *base.sites.values()}:
             raise ConfigError(
-                f"{device.id} was both enrolled here and issued by the offline authority; revoke one of the two "
-                "identities"
+                f"{device.id} has two identities, one from this enrollment service and one from the offline "
+                "authority; revoke one of them"
             )
         if device.revoked or (listed and device.site not in base.sites):
             denied.add(device.id)

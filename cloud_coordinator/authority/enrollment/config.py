@@ -94,5 +94,7 @@ def load(directory: Path) -> EnrollConfig:
     """
     path = directory / SETTINGS
     if not path.exists():
-        raise ConfigError(f"{directory} has no enrollment service; create it with `fleetfed-enroll init`")
+        raise ConfigError(
+            f"{directory} has no enrollment service configuration; create one with `fleetfed-enroll init`"
+        )
     return config.load(EnrollConfig, path)

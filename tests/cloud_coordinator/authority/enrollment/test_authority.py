@@ -46,7 +46,7 @@ def test_the_coordinator_signs_it_as_current_and_devices_count(enrollment: Enrol
 
 
 def test_a_service_that_the_owners_do_not_list_says_nothing(enrollment: EnrollmentHarness) -> None:
-    with pytest.raises(ConfigError, match="no trust metadata"):
+    with pytest.raises(ConfigError, match="If the fleet uses trust metadata"):
         sign_metadata(enrollment.enroller, now=NOW, days=7)
     enrollment.keyring.revoke(["enroller"], now=NOW)
     make_trust(enrollment.keyring, now=NOW)
