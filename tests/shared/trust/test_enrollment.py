@@ -219,5 +219,5 @@ def test_an_identity_directory_keeps_who_issued_it_and_what_is_spent(tmp_path: P
 
 def test_an_identity_of_another_role_from_an_enroller_is_rejected(tmp_path: Path) -> None:
     identity(DEVICE, Role.GATEWAY, ENROLLER).save(tmp_path)
-    with pytest.raises(ConfigError, match="only devices"):
+    with pytest.raises(ConfigError, match="can only certify devices"):
         Identity.load(tmp_path)
