@@ -61,12 +61,12 @@ def federated_learning(
     settings: dict[str, Any] = others | work
     if fleet is not None and devices is None:
         for given, instead in (
-            (lists or None, "per-device epochs or num_samples. Label the devices, and use training_for"),
+            (lists or None, "per-device `epochs` or `num_samples`. Label the devices, and use training_for"),
             (validation, "a validation set. Set [validation] in coordinator.toml"),
-            (processing, "processing, because devices never run remote code. Set data.processing in device.toml"),
+            (processing, "`processing`, because devices never run remote code. Set data.processing in device.toml"),
             (
                 aggregation,
-                "aggregation, because the coordinator sees only sums. Set optimizer.factory in coordinator.toml",
+                "`aggregation`, because the coordinator sees only sums. Set optimizer.factory in coordinator.toml",
             ),
         ):
             if given is not None:
@@ -81,7 +81,7 @@ def federated_learning(
             running.publish(model)
         return running.fit(loops, **settings)
     if fleet is not None or devices is None:
-        raise ConfigError("pass either devices (for a simulation) or fleet (for a running fleet)")
+        raise ConfigError("pass either `devices` (for a simulation) or `fleet` (for a running fleet)")
     data = by_device(devices)
     if processing is not None:
         data = {name: _process(each, processing) for name, each in data.items()}
@@ -92,14 +92,18 @@ def federated_learning(
 
 def _process(data: Data, processing: Callable[[Any, Any], tuple[Any, Any]]) -> Data:
     if not isinstance(data, tuple):
-        raise ConfigError('processing needs arrays (x, y). For a file, pass {"path": …, "processing": "module:name"}')
+        raise ConfigError(
+            '`processing` requires (x, y) arrays. For a file, pass {"path": …, "processing": "module:name"}'
+        )
     return processing(*data)
 
 
 def _classes(devices: Sequence[str], lists: Mapping[str, Sequence[int]]) -> dict[str, Any]:
     """Return labels and ``training_for`` that give each device its own work."""
     if any(len(each) != len(devices) for each in lists.values()):
-        raise ConfigError(f"a list of epochs or num_samples needs one value for each of the {len(devices)} devices")
+        raise ConfigError(
+            f"if `epochs` or `num_samples` is a list, it must have one value per device ({len(devices)} in total)"
+        )
     rows = list(zip(*lists.values(), strict=True))
     labels = {row: {"work": str(number)} for number, row in enumerate(dict.fromkeys(rows))}
     return {

@@ -103,7 +103,9 @@ class Run:
         """
         path = Path(path)
         if path.suffix != self.card.suffix:
-            raise ConfigError(f"{path}: the file name must end in {self.card.suffix}. For a Keras model, use to_keras")
+            raise ConfigError(
+                f"{path}: the file name must end in {self.card.suffix}. For a Keras model, use to_keras()"
+            )
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_bytes(self.model)
         path.with_suffix(".card").write_bytes(self.card.encode())
@@ -139,7 +141,7 @@ class Run:
         megabytes = accumulate((row["bytes_up"] + row["bytes_down"]) / 1e6 for row in self.history)
         points = [(at, score) for at, score in zip(megabytes, Score.series(self.history), strict=True) if score]
         if not points:
-            raise ConfigError("no round has been evaluated. Pass a validation set, or set holdout above 0")
+            raise ConfigError("no round has been evaluated. Pass a validation set, or set `holdout` to a value above 0")
         axes = axes or pyplot.subplots()[1]
         axes.plot([at for at, _ in points], [score.value for _, score in points], marker=".", label=label)
         axes.set(xlabel="MB of updates and patches", ylabel=str(self.card.metric))

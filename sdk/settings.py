@@ -32,16 +32,16 @@ def rounds_table(rounds: int, settings: Mapping[str, Any]) -> dict[str, Any]:
         ConfigError: a name is unknown, or there is no round.
     """
     if rounds < 1:
-        raise ConfigError(f"rounds must be at least 1, got {rounds}")
+        raise ConfigError(f"`rounds` must be at least 1, got {rounds}")
     for name in settings:
         if name in _ELSEWHERE:
-            raise ConfigError(f"{name} cannot be set here. {_ELSEWHERE[name]}")
+            raise ConfigError(f"`{name}` cannot be set here. {_ELSEWHERE[name]}")
         if name not in _KNOWN:
             close = difflib.get_close_matches(name, _KNOWN, n=1)
             hint = f"Did you mean {close[0]}?" if close else f"Valid settings: {', '.join(_KNOWN)}"
-            raise ConfigError(f"there is no setting {name}. {hint}")
+            raise ConfigError(f"there is no setting named {name}. {hint}")
     if isinstance(rule := settings.get("defense"), str):
-        raise ConfigError(f"defense must be a dictionary. Pass defense={{'rule': {rule!r}}}")
+        raise ConfigError(f"`defense` must be a dictionary. Pass defense={{'rule': {rule!r}}}")
     table: dict[str, Any] = as_toml({"rounds": rounds, **settings})
     training = {name: table.pop(name) for name in _TRAINING & table.keys()}
     return table | {"training": table.get("training", {}) | training}

@@ -78,7 +78,7 @@ def verify_equal(first: bytes, first_card: ModelCard, other: bytes, other_card: 
         error = _distance(packed.infer(x), exact.infer(x), 0.0)
     if not error < _LOSSY:
         raise ConfigError(
-            f"model {first_card.name}: {what} changes its output by {error:.0%}, but the limit is {_LOSSY:.0%}; store "
+            f"model {first_card.name}: {what} changes the output by {error:.0%}, but the limit is {_LOSSY:.0%}; store "
             "the frozen weights in a larger type"
         )
 

@@ -77,7 +77,7 @@ def read_variables(graph: Graph, variables: dict[bytes, NDArray[Any]]) -> None:
     for each in graph.operators(Operator.READ_VARIABLE):
         name = producers[int(each.inputs[0])].builtinOptions.sharedName
         if name not in variables:
-            raise ConfigError(f"the file has no values for its variable {name.decode()}; build the model again")
+            raise ConfigError(f"the file has no values for variable {name.decode()}; rebuild the model")
         graph.make_constant(int(each.outputs[0]), variables[name])
         done.append(each)
     graph.remove([*done, *graph.operators(Operator.VAR_HANDLE)])

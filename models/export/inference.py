@@ -36,7 +36,7 @@ def make_inference_file(data: bytes, *, unpack: bool = False) -> bytes:
     model = parse(data)
     signatures = [each for each in model.signatureDefs or [] if each.signatureKey == _SIGNATURE]
     if not signatures:
-        raise ConfigError("the file has no signature `infer`; use a file created by `fleetfed model build`")
+        raise ConfigError("the file has no `infer` signature; use a file created by `fleetfed model build`")
     variables = folding.variables_of(model)
     _keep(model, signatures[0])
     graphs = [Graph(model, index) for index in range(len(model.subgraphs))]

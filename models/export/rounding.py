@@ -32,5 +32,5 @@ def round_to_patch(previous: bytes, wanted: bytes, table: WeightTable) -> PatchR
             step = read_weights(wanted, table).astype(np.float64) - read_weights(previous, table)
             return make_patch(previous, step, table, bits=_BITS)
     raise ConfigError(
-        "--after: the file is not an earlier export of this model; omit the option or specify another file"
+        "--after: the file is not an earlier export of this model; omit the option or specify a different file"
     )

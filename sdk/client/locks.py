@@ -56,8 +56,8 @@ def own_client_id(config: ConnectionConfig) -> Iterator[ConnectionConfig]:
                 yield replace(config, client_id=name, tls=replace(files, cert=cert))
                 return
     raise NoFreeSlotError(
-        f"other processes on this machine are using all {len(slots)} connections of {config.client_id}. "
-        "Stop one of them, or create another operator with `fleetfed keys issue`."
+        f"other processes on this machine are using all {len(slots)} connections for {config.client_id}. "
+        "Stop one of those processes, or create another operator with `fleetfed keys issue`."
     )
 
 

@@ -168,7 +168,7 @@ async def fetch_model(config: OperatorConfig, *, timeout: float, released: bool 
                 raise NoAnswerError(await session.diagnose())
             raise NoAnswerError(
                 f"the broker at {connection.host}:{connection.port} sent no model data for {timeout:g} s. "
-                "Check with `fleetfed model list` that the coordinator has a model."
+                "Run `fleetfed model list` to check that the coordinator has a model."
             )
         return fetching.result()
     except RemoteProtocolError as error:
@@ -201,7 +201,7 @@ async def _assemble(
             version = patch.target_version
     if version != manifest.version or hashlib.sha256(data).digest() != manifest.sha256:
         raise CommandFailedError(
-            f"the downloaded model (version {version}) does not match the manifest of version {manifest.version}. "
+            f"the downloaded model (version {version}) does not match the manifest for version {manifest.version}. "
             "Check the coordinator's log."
         )
     return FetchedModel(version=version, data=data, card=encoded_card)

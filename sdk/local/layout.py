@@ -96,7 +96,7 @@ class FleetDirectory:
         """Create the directory, or delete the files of an earlier run."""
         mark = self.path / _MARK
         if self.path.exists() and not mark.exists() and any(self.path.iterdir()):
-            raise ConfigError(f"{self.path} contains files that are not from an earlier demo. Choose another --dir")
+            raise ConfigError(f"{self.path} contains files that are not from an earlier demo. Use a different --dir")
         self.path.mkdir(parents=True, exist_ok=True)
         self.lock()
         for entry in self.path.iterdir():
@@ -108,7 +108,7 @@ class FleetDirectory:
         try:
             self._lock.enter_context(lock_file(self.path / _MARK))
         except BlockingIOError:
-            raise ConfigError(f"another fleet is running in {self.path}. Stop it, or choose another --dir") from None
+            raise ConfigError(f"another fleet is running in {self.path}. Stop it, or use a different --dir") from None
 
     def release(self) -> None:
         """Unlock the directory."""

@@ -105,7 +105,7 @@ def choose(asked: str, tree: Topology, *, fraction: float) -> DemoPrivacy:
     if smallest < 2:
         raise ConfigError(
             f"site {site} has one device, but secure aggregation needs two per site. Use at least {2 * len(sites)} "
-            "devices or fewer --gateways, or let gateways read the updates with --privacy plain"
+            "devices, reduce --gateways, or let gateways read the updates with --privacy plain"
         )
     minimum = cohort_for(smallest, fraction)
     return DemoPrivacy(level=Level(asked or Level.SECURE), minimum_cohort=minimum, note=cohort_warning(minimum))

@@ -149,7 +149,7 @@ class Supervisor:
                 code = await running.process.wait()
         except TimeoutError:
             raise CommandFailedError(
-                f"{running.name} is not ready after {timeout:g} s. Last lines of {running.log}:\n{running.tail()}"
+                f"{running.name} was not ready after {timeout:g} s. Last lines of {running.log}:\n{running.tail()}"
             ) from None
         raise ProcessEndedError(running.name, code, running.log, running.tail())
 

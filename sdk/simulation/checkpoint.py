@@ -94,13 +94,17 @@ class Checkpoint:
         except OSError as error:
             raise ConfigError(f"checkpoint: {self.path} cannot be read: {error.strerror}") from error
         if hashlib.sha256(data[_DIGEST:]).digest() != data[:_DIGEST]:
-            raise ConfigError(f"checkpoint: {self.path} is corrupt or is not a checkpoint. Use another path")
+            raise ConfigError(f"checkpoint: {self.path} is corrupt or is not a checkpoint. Use a different path")
         stored = msgpack.unpackb(data[_DIGEST:], use_list=False)
         changed = [name for name, value in self._parts.items() if stored["call"].get(name) != value]
         if changed or self.rounds < stored["rounds"]:
-            what = f"differs in its {' and '.join(changed)}" if changed else f"asked for {stored['rounds']} rounds"
+            what = (
+                f"differs from this one in its {' and '.join(changed)}"
+                if changed
+                else f"asked for {stored['rounds']} rounds"
+            )
             raise ConfigError(
-                f"checkpoint: the call that wrote {self.path} {what}. Repeat that call, or use another path"
+                f"checkpoint: the call that wrote {self.path} {what}. Repeat that call, or use a different path"
             )
         variates = {name: np.frombuffer(each, dtype="<f4") for name, each in stored["variates"].items()}
         run = Run(

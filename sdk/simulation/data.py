@@ -56,7 +56,7 @@ def by_device(data: FleetData) -> dict[str, Data]:
     if isinstance(data, str | Path):
         if not Path(data).is_dir():
             raise ConfigError(
-                f"{data} is not a directory with one file per device. To divide one dataset, use `partition`"
+                f"{data} is not a directory with one file per device. To split a dataset, use `partition`"
             )
         return dict(datasets.files(Path(data)))
     if (
@@ -65,7 +65,7 @@ def by_device(data: FleetData) -> dict[str, Data]:
         or (isinstance(data, tuple | np.ndarray) and isinstance(data[0], np.ndarray))
     ):
         raise ConfigError(
-            "data must be a list with one dataset per device. To divide one dataset, use `partition(x, y, devices=10)`"
+            "`data` must be a list with one dataset per device. To split a dataset, use `partition(x, y, devices=10)`"
         )
     if isinstance(data, Mapping):
         return {str(name): each for name, each in data.items()}
@@ -115,7 +115,9 @@ def partition(
             raise ConfigError("`by` has missing values. Fill them in, or drop those examples")
         names = np.unique(column)
         if devices not in (0, len(names)):
-            raise ConfigError(f"`by` names {len(names)} devices, but `devices` is {devices}. Omit `devices`")
+            raise ConfigError(
+                f"the number of distinct values in `by` is {len(names)}, but `devices` is {devices}. Omit `devices`"
+            )
         return {str(name): (xs[column == name], ys[column == name]) for name in names}
     kinds = np.unique(ys, return_inverse=True)[1] if ys.dtype.kind in "OUSb" else ys
     classes = datasets.Examples(xs, kinds.reshape(ys.shape)).kinds

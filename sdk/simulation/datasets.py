@@ -167,7 +167,7 @@ def require(source: str) -> None:
         ConfigError: the source does not exist.
     """
     if source != "digits" and not Path(source).exists():
-        raise ConfigError(f"{source}: there is no such file or directory")
+        raise ConfigError(f"{source}: no such file or directory")
 
 
 def files(directory: Path) -> dict[str, Path]:
@@ -338,8 +338,8 @@ def volunteers(arrays: dict[str, NDArray[Any]], partitioning: PartitionConfig, r
         raise ConfigError(f"there are too few recordings ({len(starts)}) for training and validation")
     if partitioning.devices > len(usable):
         raise ConfigError(
-            f"{partitioning.devices} devices were requested, but only {len(usable)} volunteers have enough recordings. "
-            f"Use --devices {len(usable)} or fewer"
+            f"{partitioning.devices} devices were requested, but the number of volunteers with enough recordings is "
+            f"only {len(usable)}. Set --devices to at most {len(usable)}"
         )
     chosen = sorted(usable[: partitioning.devices or None])
     devices = tuple(parts[number] for number in chosen)

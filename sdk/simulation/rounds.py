@@ -113,7 +113,7 @@ class SimulatedRounds:
             if pace is None:
                 missing["silent"] += 1
             elif not pace >= 0:
-                raise ConfigError(f"pace returned {pace} for {device.id}. It must return seconds per batch, or None")
+                raise ConfigError(f"`pace` returned {pace} for {device.id}. It must return seconds per batch, or None")
             elif not plan.eligibility.labels.items() <= device.labels.items():
                 missing[str(DeclineReason.LABELS)] += 1
             elif len(chosen) >= plan.quorum.cohort_cap:

@@ -113,8 +113,8 @@ def _level(parts: list[Indices], rng: np.random.Generator, minimum: int) -> list
 
 def _enough(examples: int, devices: int, minimum: int) -> None:
     if devices < 1:
-        raise ConfigError(f"devices must be at least 1, got {devices}")
+        raise ConfigError(f"`devices` must be at least 1, got {devices}")
     if examples < devices * minimum:
         raise ConfigError(
-            f"{examples} examples are not enough for {devices} devices with at least {minimum} each. Use fewer devices"
+            f"not enough examples ({examples}) to give {devices} devices at least {minimum} each. Use fewer devices"
         )

@@ -109,7 +109,7 @@ class SimulatedServer:
         try:
             check_plan(replace(plan, mode=config.mode, secure=secure, policy=self._policy.version), self._policy)
         except RemoteProtocolError as error:
-            raise ConfigError(f"{error.detail}. Pass that setting in the argument `policy`") from None
+            raise ConfigError(f"{error.detail}. Pass that setting in the `policy` argument") from None
         return SignedPlan(plan, drawn)
 
     def debit(self, device: str, signed: SignedPlan) -> str:
@@ -167,7 +167,7 @@ def recorded_rounds(state: Path) -> list[tuple[SignedPlan, frozenset[str]]]:
         for record in (each for each in reversed(store.rounds(limit=1_000_000)) if each.version):
             if not record.plan or record.privacy_cost:
                 raise ConfigError(
-                    f"replay: round {record.number} was a DP round, or is no longer kept (see storage.keep_rounds)"
+                    f"replay: round {record.number} was a DP round or is no longer stored (see storage.keep_rounds)"
                 )
             plan, header = own_message(record.plan, Plan)
             members = (member for exchange in store.exchanges(record.number) for member in exchange.contributors)

@@ -123,11 +123,11 @@ def simulate(
         StepError: ``server`` or ``combine`` failed.
     """
     if seed < 1 or workers < 0:
-        raise ConfigError("seed must be at least 1, and workers must be at least 0")
+        raise ConfigError("`seed` must be at least 1, and `workers` must be at least 0")
     if not all(each is None or callable(each) for each in (combine, trainer, pace, stop)):
-        raise ConfigError("combine, trainer, pace and stop must be functions, so they require the Python API")
+        raise ConfigError("`combine`, `trainer`, `pace` and `stop` must be functions and can be set only from Python")
     if not isinstance(scaffold, bool):
-        raise ConfigError("scaffold must be True or False")
+        raise ConfigError("`scaffold` must be True or False")
     defaults = build(DataConfig, as_toml({"holdout": holdout}), where="simulate")
     devices = _devices(data, device_labels or {}, defaults)
     if isinstance(server, str):
@@ -171,7 +171,7 @@ def simulate(
     run, kept = start, None
     if checkpoint is not None:
         if configured.rounds.privacy or replay or strategy is not None:
-            raise ConfigError("checkpoint cannot be combined with privacy, replay or a custom server object")
+            raise ConfigError("`checkpoint` cannot be combined with `privacy`, `replay` or a custom server object")
         functions = [each is not None for each in (combine, trainer, pace)]
         call = {
             "first model": fingerprint([start.sha256, len(start.history)]),
@@ -239,17 +239,17 @@ def _check_possible(config: RoundConfig, start: Run, *, combines: bool) -> None:
         if given:
             raise ConfigError(f"{what} cannot be simulated. Use `fleetfed quickstart` to run a real fleet locally")
     if combines and (privacy or config.defense or config.robust is not Robust.NONE):
-        raise ConfigError("combine replaces the mean, so it cannot be used with privacy, defense or robust")
+        raise ConfigError("`combine` replaces averaging, so it cannot be used with `privacy`, `defense` or `robust`")
     if privacy and any(row["epsilon"] for row in start.history):
         raise ConfigError(
-            "a DP run cannot be continued because its ledgers are not kept. Simulate all rounds in one call"
+            "a DP run cannot be continued because its privacy ledgers are not saved. Simulate all rounds in one call"
         )
 
 
 def _check_enough(config: RoundConfig, devices: int) -> None:
     """Reject settings with which every round would be aborted, or a defense would do nothing."""
     if devices == 1 and config.mode is Mode.SECURE:
-        raise ConfigError("secure aggregation needs at least two devices. Add devices, or set mode to plain")
+        raise ConfigError("secure aggregation needs at least two devices. Add devices, or set `mode` to 'plain'")
     for name, needed in (
         ("quorum_minimum", config.quorum_minimum),
         ("minimum_cohort", config.minimum_cohort if config.mode is Mode.SECURE else 0),
@@ -257,7 +257,7 @@ def _check_enough(config: RoundConfig, devices: int) -> None:
     ):
         if devices < needed:
             raise ConfigError(
-                f"{name} is {needed}, but the number of devices is only {devices}. Lower it, or add devices"
+                f"{name} is {needed}, but the number of devices is only {devices}. Lower {name}, or add devices"
             )
 
 
@@ -273,7 +273,9 @@ def _check_executors(
     if without := {device.id for device in devices} - given.keys():
         raise ConfigError(f"executor: no executor was given for device {min(without)}")
     if config.robust is not Robust.NONE:
-        raise ConfigError("robust needs one executor for all devices, because each bucket is summed in a single task")
+        raise ConfigError(
+            "`robust` requires all devices to share one executor, because each bucket is summed in a single task"
+        )
 
 
 def _rows(simulated: SimulatedRounds, plans: _Plans, *, made: int) -> Iterator[dict[str, Any]]:
@@ -311,7 +313,7 @@ def _replayed(simulated: SimulatedRounds, state: Path) -> _Plans:
             raise ConfigError(f"replay: there is no data for {min(unknown)}, which took part in round {plan.round}")
         if plan.model_sha256.hex() != simulated.server.run.sha256:
             raise ConfigError(
-                f"replay: the fleet began round {plan.round} with a different model. The arguments model, data, seed, "
-                "server, clips and patch must match the fleet's"
+                f"replay: the fleet began round {plan.round} with a different model. The arguments `model`, `data`, "
+                "`seed`, `server`, `clips` and `patch` must match the fleet's configuration"
             )
         yield signed, members

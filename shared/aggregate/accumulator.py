@@ -186,7 +186,7 @@ class Accumulator:
         if not 1 <= capacity <= ring.capacity:
             raise ValueError(f"capacity must be between 1 and {ring.capacity}, not {capacity}")
         if not 0 <= count <= capacity:
-            raise ValueError(f"count must be between 0 and the capacity ({capacity}), not {count}")
+            raise ValueError(f"`count` must be between 0 and the capacity ({capacity}), not {count}")
         self.ring = ring
         self.capacity = capacity
         self._words: Words | None = ring.layout.zeros() if words is None else words

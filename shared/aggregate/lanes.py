@@ -42,7 +42,7 @@ def levels(bits: int) -> int:
         ValueError: ``bits`` is not in 2..16.
     """
     if not 2 <= bits <= MAX_BITS:
-        raise ValueError(f"bits must be between 2 and {MAX_BITS}, not {bits}")
+        raise ValueError(f"`bits` must be between 2 and {MAX_BITS}, not {bits}")
     return (1 << (bits - 1)) - 1
 
 

@@ -68,13 +68,14 @@ class Grid:
         levels(self.bits)
         if not self.sizes or min(self.sizes) < 1 or len(self.sizes) != len(self.clips):
             raise ValueError(
-                f"each tensor must be nonempty and have a clip (got {len(self.clips)} clips, {len(self.sizes)} tensors)"
+                f"expected nonempty tensors with one clipping threshold each (tensors: {len(self.sizes)}, "
+                f"thresholds: {len(self.clips)})"
             )
         if self.weight_cap < 1:
             raise ValueError(f"weight_cap must be at least 1, not {self.weight_cap}")
         clips = tuple(float(np.float32(clip)) for clip in self.clips)
         if not all(_LEAST_CLIP <= clip <= _MOST_CLIP for clip in clips):
-            raise ValueError(f"clips must be between {_LEAST_CLIP} and {_MOST_CLIP}")
+            raise ValueError(f"clipping thresholds must be between {_LEAST_CLIP} and {_MOST_CLIP}")
         object.__setattr__(self, "clips", clips)
 
     @property
@@ -148,7 +149,7 @@ def quantize(
         )
     if residual is not None and (residual.shape != delta.shape or residual.dtype != np.float32):
         raise ValueError(
-            f"the residual must be {grid.dimension} float32 values, got {residual.dtype} of shape {residual.shape}"
+            f"the residual must have {grid.dimension} float32 values, got {residual.dtype} of shape {residual.shape}"
         )
     if not 1 <= weight <= grid.weight_cap:
         raise ValueError(f"weight must be between 1 and {grid.weight_cap}, not {weight}")
@@ -211,7 +212,7 @@ def mean_delta(total: Values, grid: Grid, *, weight: int) -> NDArray[np.float64]
     """
     if total.shape != (grid.dimension,) or weight < 1:
         raise ValueError(
-            f"an average needs {grid.dimension} values and a positive weight, got shape {total.shape} and weight "
+            f"averaging requires {grid.dimension} values and a positive weight, got shape {total.shape} and weight "
             f"{weight}"
         )
     mean = total.astype(np.float64)

@@ -51,7 +51,7 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
     try:
         if sum(sizes) != plan.dimension or len(quantization.clips) != len(sizes):
             raise ValueError(
-                f"the plan has {plan.dimension} values and {len(quantization.clips)} clips, "
+                f"the plan has {plan.dimension} values and {len(quantization.clips)} clipping thresholds, "
                 f"but the model has {sum(sizes)} values in {len(sizes)} tensors"
             )
         if max(quantization.statistics, default=0) >= len(sizes) or len(set(quantization.statistics)) == len(sizes):
@@ -97,7 +97,7 @@ def _checked_noise(plan: Plan) -> RingNoise | None:
         return None
     if plan.analytics is not None or plan.evaluation:
         raise ValueError(
-            "a differentially private round cannot include analytics or evaluation, because they get no noise"
+            "a differentially private round cannot include analytics or evaluation, because no noise is added to them"
         )
     # Imported late, so that devices in rounds without differential privacy do not load it.
     from fleetfed.shared.privacy.mechanism import check_privacy, ring_noise

@@ -448,5 +448,5 @@ def _read_head(path: Path) -> tuple[Head, bytes]:
     try:
         return Head.decode(data, file.name), data
     except ConfigError as error:
-        remedy = "Find out who changed it, and compare the log with a backup. The service will start a new log"
+        remedy = "Find out who changed that file, and compare the log with a backup. The service will start a new log"
         raise ConfigError(f"{error}. {remedy}") from error

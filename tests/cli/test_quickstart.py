@@ -134,7 +134,7 @@ def test_without_a_fleet_it_says_how_to_make_one(directory, capsys):
 def test_a_wrong_name_is_told_before_anything_is_built(directory, capsys):
     (directory / "net.keras").write_text("Keras would take seconds to reject it")
     assert run(["quickstart", "net.keras", "recording"]) == 2
-    assert "recording: there is no such file or directory" in capsys.readouterr().err
+    assert "recording: no such file or directory" in capsys.readouterr().err
     assert run(["quickstart", "nett.keras", "recordings"]) == 2
     assert "nett.keras: no such file" in capsys.readouterr().err
 

@@ -36,10 +36,10 @@ def test_one_call_gives_each_device_its_own_work() -> None:
 @pytest.mark.parametrize(
     ("given", "words"),
     [
-        ({}, "pass either devices"),
-        ({"devices": PARTS, "fleet": "operator.toml"}, "pass either devices"),
-        ({"devices": PARTS, "epochs": [1, 2]}, "each of the 6 devices"),
-        ({"devices": ["a.npz"], "processing": max}, "processing needs arrays"),
+        ({}, "pass either `devices`"),
+        ({"devices": PARTS, "fleet": "operator.toml"}, "pass either `devices`"),
+        ({"devices": PARTS, "epochs": [1, 2]}, "one value per device .6 in total"),
+        ({"devices": ["a.npz"], "processing": max}, "`processing` requires"),
         ({"fleet": "operator.toml", "epochs": [1, 2]}, "use training_for"),
         ({"fleet": "operator.toml", "validation": (X, Y)}, "does not accept a validation set"),
         ({"fleet": "operator.toml", "processing": max}, "never run remote code"),

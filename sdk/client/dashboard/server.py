@@ -229,7 +229,7 @@ def _found(text: str, content_type: str) -> HttpResponse:
 def _check_host(request: HttpRequest) -> None:
     name, _, port = request.headers.get("host", "").rpartition(":")
     if (name if port.isdecimal() else port) not in _NAMES:
-        raise _Rejection(HTTPStatus.MISDIRECTED_REQUEST, "open the page as http://127.0.0.1")
+        raise _Rejection(HTTPStatus.MISDIRECTED_REQUEST, "open the page at http://127.0.0.1")
 
 
 def _whole(text: str) -> int:

@@ -57,7 +57,7 @@ def _images(path: Path, part: str, prefix: str) -> Examples:
     if path.is_dir():
         images, labels = (sorted(path.glob(f"{prefix}-{kind}*ubyte*")) for kind in ("images", "labels"))
         if not (images and labels):
-            raise ConfigError(f"{path} lacks {prefix}-images-idx3-ubyte.gz or its labels. {MNIST}")
+            raise ConfigError(f"{path} is missing {prefix}-images-idx3-ubyte.gz or the matching label file. {MNIST}")
         read = dataset.load(DataConfig(path=images[-1], labels=labels[-1]))
     elif not zipfile.is_zipfile(path):
         raise ConfigError(f"{path} is not an .npz file. {MNIST}")
@@ -88,7 +88,7 @@ def hmp(path: Path, seed: int) -> FleetExamples:
         else:
             arrays = _recordings(path)
     except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile) as error:
-        raise ConfigError(f"{path} cannot be read as HMP ({error}). {HMP}") from error
+        raise ConfigError(f"{path} cannot be read as the HMP dataset ({error}). {HMP}") from error
     parts = datasets.volunteers(arrays, datasets.PartitionConfig(devices=0), np.random.default_rng(seed))
     devices = {name: (part.x, part.y) for name, part in zip(parts.owners, parts.devices, strict=True)}
     return FleetExamples(devices, (parts.validation.x, parts.validation.y))
@@ -97,7 +97,7 @@ def hmp(path: Path, seed: int) -> FleetExamples:
 def _recordings(path: Path) -> dict[str, Array]:
     found = sorted(_texts(path), key=lambda each: each[0][0])
     if not found:
-        raise ValueError("it has no files such as Walk/Accelerometer-2011-03-24-09-51-07-walk-f1.txt")
+        raise ValueError("it contains no files named like Walk/Accelerometer-2011-03-24-09-51-07-walk-f1.txt")
     samples = [np.array(text.split(), dtype=np.int64).reshape(-1, 3) for _, text in found]
     _, activity = np.unique([name["activity"] for name, _ in found], return_inverse=True)
     volunteers, volunteer = np.unique([name["volunteer"] for name, _ in found], return_inverse=True)
@@ -121,5 +121,5 @@ def _texts(path: Path) -> Iterator[tuple[re.Match[str], bytes]]:
         for entry in archive.infolist():
             if (name := _RECORDING.search(entry.filename)) and not name["activity"].endswith("_MODEL"):
                 if entry.file_size > _LARGEST_RECORDING:
-                    raise ValueError(f"{entry.filename} is too large for a recording")
+                    raise ValueError(f"{entry.filename} is too large to be a recording")
                 yield name, archive.read(entry)

@@ -87,5 +87,5 @@ def test_only_what_never_changes_leaves_the_state_of_a_loop() -> None:
 def test_a_variable_without_values_is_named() -> None:
     model = parse(zoo.load("digits").data)
     (infer,) = (each for each in model.signatureDefs if each.signatureKey == b"infer")
-    with pytest.raises(ConfigError, match="no values for its variable"):
+    with pytest.raises(ConfigError, match="no values for variable"):
         folding.read_variables(Graph(model, infer.subgraphIndex), {})

@@ -59,7 +59,7 @@ def test_its_card_is_accepted_by_whoever_reads_cards():
 
 
 def test_a_file_without_the_signature_is_rejected():
-    with pytest.raises(ConfigError, match="no signature `infer`"):
+    with pytest.raises(ConfigError, match="no `infer` signature"):
         make_inference_file(_without_signatures(trained("digits")[0]))
 
 

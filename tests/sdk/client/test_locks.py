@@ -31,7 +31,7 @@ def test_each_holder_gets_another_slot_with_its_certificate(config: ConnectionCo
         taken = [held.enter_context(own_client_id(config)) for _ in range(SLOTS)]
         assert {each.client_id for each in taken} == {*slot_names("alice")}
         assert all(each.tls and x509.read(each.tls.cert)[0].name == each.client_id for each in taken)
-        with pytest.raises(NoFreeSlotError, match="all 16 connections of alice"):
+        with pytest.raises(NoFreeSlotError, match="all 16 connections for alice"):
             held.enter_context(own_client_id(config))
     with own_client_id(config):
         pass

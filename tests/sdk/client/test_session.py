@@ -150,7 +150,7 @@ async def test_all_slots_connect_and_one_more_process_waits(
         await eventually(lambda: all(each.connects for each in many))
         late = await stack.enter_async_context(process(alice(any_broker)))
         await eventually(lambda: "using all 16 connections" in caplog.text)
-        assert "using all 16 connections of alice" in await late.session.diagnose()
+        assert "using all 16 connections for alice" in await late.session.diagnose()
         await first.aclose()
         await late.echo()
         await eventually(lambda: all(each.payloads for each in many[1:]))

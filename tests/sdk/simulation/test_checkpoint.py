@@ -92,7 +92,7 @@ def test_a_corrupt_file_and_an_unusable_path_are_rejected(tmp_path: Path) -> Non
     "settings", [{"server": HeavyBall()}, {"weighting": "uniform", "privacy": {"epsilon": 8.0, "participations": 5}}]
 )
 def test_state_that_it_cannot_hold_is_rejected_before_the_first_round(tmp_path: Path, settings: dict[str, Any]) -> None:
-    with pytest.raises(ConfigError, match="checkpoint cannot be combined with"):
+    with pytest.raises(ConfigError, match="`checkpoint` cannot be combined with"):
         run(checkpoint=tmp_path / "kept", **settings)
 
 

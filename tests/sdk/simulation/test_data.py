@@ -35,7 +35,7 @@ def test_a_column_names_the_device_of_each_example() -> None:
         ({"by": ["a", "b"]}, "one value for each of the 3 examples"),
         ({"by": ["a", None, "b"]}, "missing values"),
         ({"by": [1.0, np.nan, 2.0]}, "missing values"),
-        ({"by": ["a", "b", "a"], "devices": 3}, "names 2 devices"),
+        ({"by": ["a", "b", "a"], "devices": 3}, "distinct values in `by` is 2"),
         ({"by": "uniform", "devices": 3}, "expected 'dirichlet'"),
     ],
 )

@@ -104,7 +104,7 @@ def test_an_archive_like_hmp_gives_one_volunteer_to_each_device(tmp_path: Path) 
         assert part.x.shape[1:] == (datasets.WINDOW, 3)
         assert np.allclose(part.x[..., 0], -1.5 + 3 * code / 63)
     assert float(np.abs(partition.validation.x).max()) <= 1.5
-    with pytest.raises(ConfigError, match="only 6 volunteers"):
+    with pytest.raises(ConfigError, match="enough recordings is only 6"):
         datasets.load(str(tmp_path / "hmp.npz"), PartitionConfig(devices=7))
 
 

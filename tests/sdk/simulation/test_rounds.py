@@ -78,5 +78,5 @@ def test_an_update_after_the_deadline_does_not_count() -> None:
 
 @pytest.mark.parametrize("pace", [-1.0, float("nan")])
 def test_a_pace_that_is_not_a_time_is_rejected(pace: float) -> None:
-    with pytest.raises(ConfigError, match=f"pace returned {pace} for d-01"):
+    with pytest.raises(ConfigError, match=f"`pace` returned {pace} for d-01"):
         run(1, pace=lambda *_: pace)

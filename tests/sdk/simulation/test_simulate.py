@@ -70,7 +70,7 @@ def test_tables_are_read_by_their_column_names_and_raw_units_are_named(tmp_path:
         ({"mode": "plain", "defense": {"rule": "krum", "minimum": 7}}, "defense.minimum is 7, but .* is only 6"),
         ({"mode": "secure", "minimum_cohort": 7}, "minimum_cohort is 7"),
         ({"executor": {"d-01": "an endpoint's id"}}, "got str"),
-        ({"data": [(X, Y)]}, "set mode to plain"),
+        ({"data": [(X, Y)]}, "set `mode` to 'plain'"),
         ({"training_for": [{"labels": {"a": "b"}}]}, "allows it with same_work=false"),
         ({"policy": {"minimum_cohort": 6}}, "expected at least 6"),
         ({"policy": {"same_works": False}}, "did you mean"),

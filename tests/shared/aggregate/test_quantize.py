@@ -200,5 +200,5 @@ def test_wrong_shapes_are_rejected() -> None:
         quantize(np.zeros(3, dtype=np.int64), grid, weight=1, rng=rng())
     with pytest.raises(ValueError, match="residual"):
         quantize(np.zeros(3), grid, weight=1, rng=rng(), residual=np.zeros(3))  # type: ignore[arg-type]  # What is rejected.
-    with pytest.raises(ValueError, match="average"):
+    with pytest.raises(ValueError, match="averaging"):
         mean_delta(np.zeros(3, dtype=np.int64), grid, weight=0)

@@ -40,7 +40,7 @@ QUANTIZATION = plan().quantization
     ("changes", "detail"),
     [
         ({"dimension": 58}, "58 values"),
-        ({"quantization": replace(QUANTIZATION, clips=(1.0,))}, "1 clips, but the model has"),
+        ({"quantization": replace(QUANTIZATION, clips=(1.0,))}, "1 clipping thresholds, but the model has"),
         ({"quantization": replace(QUANTIZATION, statistics=(3,))}, "statistics"),
         ({"quantization": replace(QUANTIZATION, statistics=(0, 1, 2))}, "statistics"),
         ({"mode": Mode.SECURE}, "secure mode must use masking"),
