@@ -113,7 +113,7 @@ class Evaluate(Change[replies.EvaluationStarted]):
 
     def __post_init__(self) -> None:
         if not self.fraction:
-            raise ConfigError("fraction must be greater than 0")
+            raise ConfigError("`fraction` must be greater than 0")
 
 
 class PauseRounds(Change[replies.RunSummary]):
@@ -226,7 +226,7 @@ class PublishModel(Change[replies.PublishedVersion]):
 
     def __post_init__(self) -> None:
         if (self.file is None) == (self.upload is None) or (self.card and self.file is None):
-            raise ConfigError("specify either upload or file; card is allowed only with file")
+            raise ConfigError("specify either `upload` or `file`; `card` is allowed only with `file`")
 
 
 @dataclass(frozen=True, kw_only=True)

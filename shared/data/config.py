@@ -51,9 +51,9 @@ class DataConfig:
 
     def __post_init__(self) -> None:
         if self.path is not None and self.function:
-            raise ConfigError("path and function are both set; remove one")
+            raise ConfigError("`path` and `function` are both set; remove one")
         if self.labels is not None and self.path is None:
-            raise ConfigError("labels is set but path is not; set path to the file that contains the examples")
+            raise ConfigError("`labels` is set but `path` is not; set `path` to the file that contains the examples")
 
     @property
     def label_columns(self) -> tuple[str, ...]:

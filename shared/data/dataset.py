@@ -161,7 +161,7 @@ def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = 
     elif config.function:
         content, where = functions.read(config, targets), config.function
     elif config.path is None:
-        raise ConfigError("no data source is configured; set path to a file, or function to a callable (module:name)")
+        raise ConfigError("no data source is configured; set `path` to a file or `function` to module:name")
     else:
         content, where = files.read(config, config.path, targets), str(config.path)
     if config.processing:

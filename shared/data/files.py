@@ -229,9 +229,9 @@ def choose_arrays(
             # These may be the inputs of a model that is not known yet.
             found = {name: name for name in names if name != y}
         else:
-            raise _missing(where, names, config.x, "set x to the name of the input array")
+            raise _missing(where, names, config.x, "set `x` to the name of the input array")
     if y is None and targets.needed:
-        raise _missing(where, names, config.y, "set y to the name of the label array")
+        raise _missing(where, names, config.y, "set `y` to the name of the label array")
     return found, y
 
 
@@ -257,7 +257,7 @@ def _read_npz(config: DataConfig, path: Path, targets: Targets) -> Content:
 
 def _read_pair(config: DataConfig, path: Path, targets: Targets) -> Content:
     if config.labels is None and targets.needed:
-        raise ConfigError(f"{path} contains only one array; set labels to the file that contains the labels")
+        raise ConfigError(f"{path} contains only one array; set `labels` to the file that contains the labels")
     reader = _ArrayReader(config)
     x = {"x": reader.read(_unpacked(path), str(path))}
     if config.labels is None:
@@ -338,7 +338,7 @@ def read_columns(config: DataConfig, targets: Targets) -> tuple[str, ...]:
 @contextmanager
 def _open_table(config: DataConfig, path: Path, targets: Targets) -> Iterator[_Rows]:
     with _unpacked(path) as file, open_text(file) as text:
-        remedy = "set label to the name of the label column (--label in `fleetfed quickstart`)"
+        remedy = "set `label` to the name of the label column (--label in `fleetfed quickstart`)"
         table = TextTable(str(path), text, key=config.label_columns[0], remedy=remedy, needed=targets.needed)
         yield _Rows(table, config, targets)
 
@@ -355,7 +355,7 @@ class _Rows:
             if column is None and targets.needed:
                 raise ConfigError(
                     f"{table.where}: there is no column {name!r} (found {first_names(table.names)}); "
-                    "set label to the name of the label column"
+                    "set `label` to the name of the label column"
                 )
         found = [column for column in labels.values() if column is not None]
         # A cell that may be a class name is parsed separately. Other labels are numbers like the inputs.

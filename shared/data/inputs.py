@@ -105,10 +105,10 @@ def _shaped(x: Array, shape: tuple[int, ...], where: str) -> Array:
     if math.prod(found) == size:
         remedy = "the axis order is ambiguous; reorder the axes in the file, or set a processing function"
     elif len(found) == 1:
-        more = "if a column is not a model input (such as a timestamp or a row number), list it in ignore"
+        more = "if a column is not a model input (such as a timestamp or a row number), list it in `ignore`"
         remedy = more if found[0] > size else "add the missing values to each example"
     else:
-        remedy = "crop or resample them in the file, or set a processing function"
+        remedy = "crop or resample the examples in the file, or set a processing function"
     raise DataError(DataProblem.UNFIT, f"{where}: examples have shape {found}, but the model expects {shape}; {remedy}")
 
 
@@ -131,8 +131,8 @@ def _check_bytes(x: Array, where: str) -> None:
     if 0 < most <= _DARK:
         message = f"{where}: byte values range from 0 to {most}, but the expected range is 0 to 255"
         remedy = (
-            f"set scale to the factor that maps them to the range 0 to 1 ({1 / most:.6g} if {most} is the brightest "
-            "value)"
+            f"set `scale` to a factor that maps the values to the range 0 to 1 ({1 / most:.6g} if {most} is the "
+            "brightest value)"
         )
         raise DataError(DataProblem.UNFIT, f"{message}; {remedy}")
 
@@ -175,8 +175,8 @@ def _compare_range(signed: Array, expected: Input, where: str) -> tuple[str, ...
     found = f"values reach ±{values.max():.4g}, but the model expects {low:g} to {high:g}{unit}"
     far = int((values > _FAR * largest).sum())
     if far > _PEAKS * np.count_nonzero(values):
-        remedy = "set scale to the conversion factor between the two units"
-        bytes_too = f" ({_BYTE_SCALE:.8f} for 0 to 255)" if (low, high) == (0, 1) else ""
+        remedy = "set `scale` to the factor that converts your values to that range"
+        bytes_too = f" ({_BYTE_SCALE:.8f} for values from 0 to 255)" if (low, high) == (0, 1) else ""
         raise DataError(DataProblem.UNFIT, f"{where}: {found}; {remedy}{bytes_too}")
     if low == 0 and np.count_nonzero(signed < -_BELOW * high) > _SHIFTED * signed.size:
         found = f"values range from {signed.min():.4g} to {signed.max():.4g}, but the model expects 0 to {high:g}{unit}"

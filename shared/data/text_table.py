@@ -106,7 +106,7 @@ class TextTable:
         """Yield each row's line number and cells, as many as there are names.
 
         Raises:
-            ConfigError: a row has more or fewer cells, or a quotation mark is never closed.
+            ConfigError: a row has more or fewer cells, or a closing quotation mark is missing.
         """
         reader, taken = self._reader(self._lines), 0
         while True:
@@ -119,7 +119,7 @@ class TextTable:
             lines, taken = reader.line_num - taken, reader.line_num
             # A cell may have line breaks. One that is never closed includes all text up to the file's end.
             if lines > 1 and (len(cells) != len(self.names) or '"' not in self._last):
-                raise self.error(self._line - lines + 1, "a quotation mark is never closed; fix or remove the line")
+                raise self.error(self._line - lines + 1, "a closing quotation mark is missing; fix or remove the line")
             if not cells or _is_comment(cells[0]) or (not cells[0].strip() and not "".join(cells).strip()):
                 continue
             # Files that were joined have their header more than once.

@@ -238,13 +238,13 @@ class ModelCard:
                 raise _malformed(f"input {each.name!r} has an unsupported dtype ({each.dtype!r})")
             if each.columns and not each.takes_columns(each.columns):
                 raise _malformed(
-                    f"input {each.name!r} has {len(each.columns)} columns, which do not match its shape {each.shape}"
+                    f"input {each.name!r} has shape {each.shape}, but its column count is {len(each.columns)}"
                 )
             if each.range and not each.range[0] < each.range[-1]:
                 raise _malformed(f"input {each.name!r} has an invalid range {each.range}")
         self._validate_classes()
         if self.kinds and len(self.kinds) != len(self.tensors):
-            raise _malformed(f"expected one kind per tensor ({len(self.tensors)}), found {len(self.kinds)}")
+            raise _malformed(f"`kinds` has length {len(self.kinds)}, expected {len(self.tensors)} (one per tensor)")
         known = self.signatures == INFERENCE or set(SIGNATURES) <= set(self.signatures)
         if self.signatures and not (self.inputs and known):
             raise _malformed(f"the signatures {self.signatures} are incomplete, or the model has no inputs")
@@ -263,10 +263,10 @@ class ModelCard:
                 fits = not self.classes
         if not fits:
             raise _malformed(
-                f"classes = {self.classes} is invalid for a {self.task} model with output shape {self.output_shape}"
+                f"`classes` = {self.classes} is invalid for a {self.task} model with output shape {self.output_shape}"
             )
         if self.class_names and len(self.class_names) != self.classes:
-            raise _malformed(f"expected {self.classes} class names, found {len(self.class_names)}")
+            raise _malformed(f"expected one name per class ({self.classes} in total), found {len(self.class_names)}")
 
     def check_file(self, data: bytes | bytearray | memoryview) -> None:
         """Reject a model file that differs from this card's in more than its weights.

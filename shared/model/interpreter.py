@@ -112,9 +112,9 @@ class Model:
         """
         targets = self._check(x, y)
         if order.ndim != 1 or not len(order) or not np.issubdtype(order.dtype, np.integer):
-            raise ConfigError("order must be a vector of at least one index")
+            raise ConfigError("`order` must be a non-empty vector of integer indices")
         if order.min() < 0 or order.max() >= len(x):
-            raise ConfigError(f"order must contain only indices from 0 to {len(x) - 1}")
+            raise ConfigError(f"`order` must contain only indices from 0 to {len(x) - 1}")
         total = 0.0
         for batch in self._batches(x, targets, order, self.card.batch):
             total += self._step(batch.feeds, optimizer) * batch.examples

@@ -138,10 +138,10 @@ def make_patch(
     dimension = table.parameters
     if step.shape != (dimension,) or (residual is not None and residual.shape != (dimension,)):
         raise ValueError(
-            f"the step (shape {step.shape}) or its residual does not match the model's {dimension} weights"
+            f"the step (shape {step.shape}) or its residual does not match the number of weights ({dimension})"
         )
     if not clip > 0:
-        raise ValueError(f"clip must be positive, not {clip}")
+        raise ValueError(f"`clip` must be positive, not {clip}")
     wanted = step.astype(np.float64)
     if residual is None:
         residual = np.zeros(dimension, dtype=np.float32)
@@ -296,4 +296,4 @@ def _rms(part: NDArray[np.floating[Any]]) -> float:
 
 def _check_bits(bits: int) -> None:
     if not (2 <= bits <= 8 or bits == 16):
-        raise ValueError(f"a patch must use 2 to 8 or 16 bits, not {bits}")
+        raise ValueError(f"a patch must use either 2 to 8 bits or 16 bits per weight, not {bits}")

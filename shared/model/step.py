@@ -68,7 +68,7 @@ class StepBound:
         if not moved <= self.largest * steps * _SLACK:
             raise RemoteProtocolError(
                 RejectReason.LARGE_STEP,
-                f"{what}: the weights moved by {moved:.6g}, but the limit is {steps} times the per-version limit of "
+                f"{what}: the weights moved by {moved:.6g}, which exceeds {steps} times the per-version limit of "
                 f"{self.largest:.6g}",
             )
 
@@ -96,7 +96,7 @@ def step_rms(before: Data, after: Data, table: WeightTable, statistics: Collecti
     table.validate(len(before))
     if len(before) != len(after) or table.graph_hash(before) != table.graph_hash(after):
         raise RemoteProtocolError(
-            RejectReason.LARGE_STEP, "the model differs from the previous one in more than its weights"
+            RejectReason.LARGE_STEP, "the model changed, and the changes are not limited to its weights"
         )
     total = 0.0
     with np.errstate(invalid="ignore"):

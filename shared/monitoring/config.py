@@ -36,9 +36,9 @@ def address(listen: str) -> tuple[str, int]:
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
-        raise ConfigError(f'listen {listen!r}: enclose an IPv6 address in brackets, as in "[::1]:9465"')
+        raise ConfigError(f'`listen` is {listen!r}; enclose an IPv6 address in brackets, as in "[::1]:9465"')
     if not colon or not host or any(c.isspace() for c in host) or not port.isdecimal() or int(port) > 0xFFFF:
         raise ConfigError(
-            f'listen {listen!r}: expected "host:port", such as "127.0.0.1:9465", or "" to disable the endpoint'
+            f'`listen` is {listen!r}; use "host:port" (such as "127.0.0.1:9465"), or "" to disable the endpoint'
         )
     return host, int(port)

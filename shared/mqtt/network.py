@@ -79,7 +79,7 @@ def proxy_options(config: ProxyConfig) -> dict[str, Any]:
     try:
         import socks
     except ImportError as error:
-        raise ConfigError("[broker] proxy needs PySocks, which is not installed: install fleetfed[proxy]") from error
+        raise ConfigError("[broker] proxy requires PySocks, which is not installed; install fleetfed[proxy]") from error
     url = parse_proxy(config.proxy)
     secret = url.password and urllib.parse.unquote(url.password)
     if config.proxy_password_file is not None:

@@ -82,7 +82,7 @@ def _load_authorities(context: ssl.SSLContext, ca: Path) -> None:
     try:
         context.load_verify_locations(cafile=ca)
     except ssl.SSLError as error:
-        raise ConfigError(f"{ca} contains no PEM certificate; copy the broker's CA certificate there") from error
+        raise ConfigError(f"{ca} contains no PEM certificate; copy the broker's CA certificate to that path") from error
 
 
 def _load_identity(context: ssl.SSLContext, cert: Path, key: Path) -> None:
@@ -124,8 +124,8 @@ def _readable(path: Path, what: str) -> None:
     try:
         with path.open("rb") as file:
             if not file.read(1):
-                raise ConfigError(f"{path}: {what} is empty; reissue it")
+                raise ConfigError(f"{path}: {what} is empty; recreate it")
     except FileNotFoundError as error:
-        raise ConfigError(f"{path}: {what} is missing; issue it, or correct the path in the [tls] table") from error
+        raise ConfigError(f"{path}: {what} is missing; create it, or correct the path in the [tls] table") from error
     except OSError as error:
         raise ConfigError(f"{path}: cannot read {what}: {error.strerror}; check its owner and permissions") from error

@@ -72,7 +72,7 @@ class SiteServer:
         )
         if count.site != certificate.site:
             raise RemoteProtocolError(
-                RejectReason.WRONG_SITE, f"{topic.member} sent a device count for another site ({count.site})"
+                RejectReason.WRONG_SITE, f"{topic.member} sent a device count for a different site ({count.site})"
             )
         return count, certificate
 

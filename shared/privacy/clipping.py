@@ -58,7 +58,7 @@ def unrounded_norm(clip: float, dimension: int) -> float:
     norm = max(clip - root, math.sqrt(inner) - 0.5 if inner > 0 else 0.0)
     if norm < 1:
         raise ValueError(
-            f"the clipping norm ({clip:g} levels) is smaller than the rounding error of {dimension} values"
+            f"the clipping norm ({clip:g} quantization levels) is below the rounding error for {dimension} values"
         )
     return norm
 
@@ -79,7 +79,7 @@ def clip_and_round(delta: Floats, grid: Grid, *, clip: float, rng: np.random.Gen
     """
     if delta.shape != (grid.dimension,) or delta.dtype.kind != "f":
         raise ValueError(
-            f"delta has dtype {delta.dtype} and shape {delta.shape}; expected floats with shape ({grid.dimension},)"
+            f"`delta` has dtype {delta.dtype} and shape {delta.shape}; expected floats with shape ({grid.dimension},)"
         )
     allowed = unrounded_norm(clip, grid.dimension)
     square = 0.0

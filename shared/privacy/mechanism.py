@@ -108,8 +108,8 @@ def check_privacy(plan: Plan) -> None:
         )
     if plan.defense is not None and 0 < plan.defense.norm_bound < privacy.clip:
         raise ValueError(
-            "the norm bound is below the clip, so devices would be excluded based on their data, which the noise does "
-            "not cover"
+            "the norm bound is below the clipping norm, so devices would be excluded based on their data, and the "
+            "noise does not hide such exclusions"
         )
     unrounded_norm(privacy.clip, plan.dimension)
     secure = plan.secure if plan.mode is Mode.SECURE else None
@@ -121,23 +121,26 @@ def check_privacy(plan: Plan) -> None:
         and secure is not None
         and not 2 <= privacy.honest <= secure.minimum_cohort
     ):
-        raise ValueError(f"honest must be between 2 and minimum_cohort ({secure.minimum_cohort}), not {privacy.honest}")
+        raise ValueError(
+            f"`honest` must be between 2 and minimum_cohort ({secure.minimum_cohort}), not {privacy.honest}"
+        )
     if privacy.mechanism is Mechanism.MATRIX:
         if privacy.band > privacy.min_separation:
-            raise ValueError(f"band ({privacy.band}) must not exceed min_separation ({privacy.min_separation})")
+            raise ValueError(f"`band` ({privacy.band}) must not exceed min_separation ({privacy.min_separation})")
         if privacy.flag_noise:
             raise ValueError(
                 "the matrix mechanism needs a fixed clipping norm, because its noise cancels only at a constant scale"
             )
     elif privacy.band != 1:
-        raise ValueError(f"the {privacy.mechanism} mechanism requires band = 1, not {privacy.band}")
+        raise ValueError(f"the {privacy.mechanism} mechanism requires `band` to be 1, not {privacy.band}")
     least = device_sigma(privacy)[0] or coordinator_sigma(privacy)[0]
     most = {Mechanism.SKELLAM: noise.MOST_SKELLAM, Mechanism.MATRIX: MOST_CORRELATED}.get(
         privacy.mechanism, noise.MOST_SIGMA
     )
     if not LEAST_SIGMA <= least <= most:
         raise ValueError(
-            f"the noise scale ({least:g} levels) is outside the supported range of {LEAST_SIGMA:g} to {most:g}"
+            f"the noise scale ({least:g} quantization levels) is outside the supported range of "
+            f"{LEAST_SIGMA:g} to {most:g}"
         )
     if 0 < flag_sigma(privacy) < LEAST_SIGMA:
         raise ValueError(

@@ -78,7 +78,7 @@ def test_data_are_compared_with_a_model_before_there_is_an_identity(
         assert "training   1 step on 16 examples" in capsys.readouterr().out
     np.savez(tmp_path / "data.npz", x=np.full((50, 64), 128), y=np.arange(50) % 3)
     assert run("check", "--config", settings, "--model", tmp_path / "digits.tflite") == 2
-    assert "set scale to the conversion factor between the two units" in capsys.readouterr().err
+    assert "set `scale` to the factor that converts your values to that range" in capsys.readouterr().err
     assert run("check", "--config", settings, "--model", tmp_path / "other.tflite") == 2
     assert "other.card: No such file" in capsys.readouterr().err
     assert not (tmp_path / "state").exists()

@@ -14,7 +14,7 @@ from fleetfed.shared.errors import ConfigError
 def test_settings_are_checked(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="remove one"):
         config.build(DataConfig, {"path": "a.npz", "function": "m:f"}, where="device.toml")
-    with pytest.raises(ConfigError, match="labels is set but path is not"):
+    with pytest.raises(ConfigError, match="`labels` is set but `path` is not"):
         config.build(DataConfig, {"labels": "a"}, where="device.toml")
     built = config.build(DataConfig, {"path": "a.npz"}, where="device.toml", base=tmp_path)
     assert built.path == tmp_path / "a.npz"

@@ -110,7 +110,7 @@ def test_numbered_columns_stand_in_their_order(tmp_path: Path) -> None:
         ("", "the file is empty"),
         ("\n\n", "the file is empty; expected a header line"),
         ("label,a,b\n", "no examples"),
-        ("a,b,c\n1,2,3\n", "line 1: there is no column 'label' .found 'a', 'b', 'c'.; set label to the name"),
+        ("a,b,c\n1,2,3\n", "line 1: there is no column 'label' .found 'a', 'b', 'c'.; set `label` to the name"),
         ("1,2,3\n1,2,3\n", "line 1: found numbers instead of column names"),
         ("label\n1\n", "no columns other than 'label'"),
         ("label,a,b,label\n1,2,3,1\n", "columns 1 and 4 have the same name, 'label'"),
@@ -120,7 +120,7 @@ def test_numbered_columns_stand_in_their_order(tmp_path: Path) -> None:
         ("time,label,a,b\n10:00,1,2,3\n", "column 'time': '10:00' is not a number; .* ignore = \\['time'\\]"),
         (
             "n,label,a,b\n7,1,2,3\n",
-            "shape \\(3,\\), but the model expects \\(2,\\); if a column is not a model input .* ignore",
+            "shape \\(3,\\), but the model expects \\(2,\\); if a column is not a model input .* `ignore`",
         ),
         ('label,a,b\n1,"2,5",3\n', "column 'a': '2,5' contains a comma"),
         ("label,a,b\n1,2,5,3,0\n", "line 2: the number of values .5. does not match .* columns .3."),
@@ -133,8 +133,8 @@ def test_numbered_columns_stand_in_their_order(tmp_path: Path) -> None:
         ("label,a,b\n,2,3\n", "line 2, column 'label': the label is missing"),
         ("label,a,b\n3,2,3\n", "line 2, column 'label': the label 3 is not one .*0 to 2.; if your labels start at 1"),
         ("label,a,b\n0.5,2,3\n", "the label '0.5' is not an integer"),
-        ('label,a,b\n1,"2,3\n1,2,3\n1,2,3\n', "line 2: a quotation mark is never closed"),
-        ('label,a,b\n1,2,"3\n1,2,3\n1,2,3', "line 2: a quotation mark is never closed"),
+        ('label,a,b\n1,"2,3\n1,2,3\n1,2,3\n', "line 2: a closing quotation mark is missing"),
+        ('label,a,b\n1,2,"3\n1,2,3\n1,2,3', "line 2: a closing quotation mark is missing"),
         ("a,b,label\n#N/A,2,1\n", "line 2, column 'a': '#N/A' is not a number"),
         ("a,b,label\n#DIV/0!,2,1\n", "line 2, column 'a': '#DIV/0!' is not a number"),
         ("label;a;b\n1;1.000,5;3\n", "column 'a': '1.000,5' has both commas and points"),
@@ -209,15 +209,15 @@ def test_a_pair_of_npy(tmp_path: Path) -> None:
     np.save(tmp_path / "y.npy", Y)
     data = load(DataConfig(path=tmp_path / "x.npy", labels=tmp_path / "y.npy"), CARD)
     assert (data.x.tolist(), data.y.tolist()) == (X.tolist(), LABELS)
-    with pytest.raises(DataError, match="contains only one array; set labels"):
+    with pytest.raises(DataError, match="contains only one array; set `labels`"):
         load(DataConfig(path=tmp_path / "x.npy"), CARD)
 
 
 @pytest.mark.parametrize(
     ("arrays", "says"),
     [
-        ({"x": X}, "no array 'y' .found 'x'.; set y"),
-        ({"arr_0": X, "arr_1": Y}, "no array 'x' .found 'arr_0', 'arr_1'.; set x"),
+        ({"x": X}, "no array 'y' .found 'x'.; set `y`"),
+        ({"arr_0": X, "arr_1": Y}, "no array 'x' .found 'arr_0', 'arr_1'.; set `x`"),
         ({"x": np.array([{}] * 6), "y": Y}, "contains Python objects, which are not safe to load"),
     ],
 )

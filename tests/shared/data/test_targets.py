@@ -109,5 +109,5 @@ def test_a_wrong_number_to_learn_is_named_by_its_place(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="column 'label': 'high' is not a number, but the model needs a numeric target"):
         load(DataConfig(path=tmp_path / "d.csv"), NUMBER)
     (tmp_path / "d.csv").write_text("a,b,label\n1,2,3.5\n")
-    with pytest.raises(DataError, match=r"no column 'price' \(found 'a', 'b', 'label'\); set label"):
+    with pytest.raises(DataError, match=r"no column 'price' \(found 'a', 'b', 'label'\); set `label`"):
         load(DataConfig(path=tmp_path / "d.csv", label=("label", "price")), card(Task.REGRESSION, (2,)))

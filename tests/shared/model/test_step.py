@@ -92,9 +92,9 @@ def test_what_lies_around_the_weights_may_not_change() -> None:
     for at in (0, 9, len(FILE) - 1):
         data = bytearray(FILE)
         data[at] ^= 1
-        with pytest.raises(RemoteProtocolError, match=r"large_step: .* more than its weights"):
+        with pytest.raises(RemoteProtocolError, match=r"large_step: .* changes are not limited to its weights"):
             step_rms(FILE, data, TABLE)
-    with pytest.raises(RemoteProtocolError, match="more than its weights"):
+    with pytest.raises(RemoteProtocolError, match="changes are not limited to its weights"):
         step_rms(FILE, FILE + bytes(4), TABLE)
     with pytest.raises(RemoteProtocolError, match="malformed"):
         step_rms(FILE[:20], FILE[:20], TABLE)

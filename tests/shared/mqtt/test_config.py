@@ -52,9 +52,9 @@ def test_loopback(host: str, loopback: bool) -> None:
     [
         ({"others": ("mqtts://u:secret@broker",)}, "not URLs"),
         ({"host": "u:secret@broker"}, "not URLs"),
-        ({"proxy": "ftp://u:secret@proxy:21"}, "proxy is invalid"),
-        ({"proxy": "http://u:secret@proxy"}, "proxy is invalid"),
-        ({"proxy": "http://u:secret/x@proxy:1"}, "proxy is invalid"),
+        ({"proxy": "ftp://u:secret@proxy:21"}, "`proxy` is invalid"),
+        ({"proxy": "http://u:secret@proxy"}, "`proxy` is invalid"),
+        ({"proxy": "http://u:secret/x@proxy:1"}, "`proxy` is invalid"),
         ({"proxy": "http://proxy:1", "tls": False}, "proxy needs tls"),
         ({"proxy": "http://proxy:1", "proxy_password_file": Path("p")}, "USER@"),
         ({"websocket": "mqtt"}, "URL path"),

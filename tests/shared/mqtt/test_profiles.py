@@ -32,5 +32,5 @@ def test_a_profile_bounds_keepalive_session_expiry_and_chunks() -> None:
 
 def test_a_topic_prefix_must_fit_the_levels_of_the_profile() -> None:
     Endpoint(host="h", profile=Profile.AWS_IOT, topic_prefix="lab/")
-    with pytest.raises(ConfigError, match="topic_prefix has 2 levels, but profile aws-iot allows at most 1"):
+    with pytest.raises(ConfigError, match=r"topic_prefix has too many levels \(2\); profile aws-iot allows at most 1"):
         Endpoint(host="h", profile=Profile.AWS_IOT, topic_prefix="lab/one")

@@ -261,7 +261,7 @@ def test_a_claim_beyond_what_the_noise_explains_is_rejected() -> None:
             },
             "9000 shares",
         ),
-        ({"privacy": privacy(band=4, min_separation=4)}, "requires band = 1"),
+        ({"privacy": privacy(band=4, min_separation=4)}, "requires `band` to be 1"),
         ({"privacy": privacy(Mechanism.MATRIX, band=4)}, "min_separation"),
         ({"privacy": privacy(Mechanism.MATRIX, flag_noise=5.0)}, "fixed clip"),
         ({"privacy": privacy(Mechanism.SKELLAM)}, "only in secure mode"),
