@@ -47,7 +47,7 @@ def check(config: DeviceConfig, identity: Identity) -> Iterator[str]:
     if not certificate.not_before - 300_000 <= now <= certificate.not_after:
         valid = f"{format_time(certificate.not_before)} to {format_time(certificate.not_after)}"
         raise ConfigError(
-            f"the certificate of {certificate.id} is valid from {valid}, but this machine's clock shows "
+            f"the certificate for {certificate.id} is valid from {valid}, but this machine's clock shows "
             f"{format_time(now)}. Renew the certificate, or correct the clock"
         )
     yield f"identity   {certificate.id} of site {certificate.site}, fleet {certificate.fleet}; {days:.0f} days left"
@@ -139,7 +139,7 @@ def _test_training(config: DeviceConfig, trainer: Trainer, card: ModelCard, file
     try:
         trained = trainer.train(task)
     except TrainingDeclinedError as error:
-        raise ConfigError(f"the test training step failed: {error}") from error
+        raise ConfigError(f"the trial training step failed: {error}") from error
     yield f"training   {trained.steps} step on {trained.seen} examples, loss {trained.training_loss:.4f}"
     if trained.holdout_examples:
         score = f"{card.metric} {Score(card.metric, trained.holdout_score)}"

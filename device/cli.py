@@ -262,7 +262,9 @@ def _status(options: argparse.Namespace) -> int:
         else:
             console.print_lines(*_status_lines(status))
     except (ValueError, KeyError, TypeError) as error:
-        raise StorageError(f"{path} is corrupt ({error}). The device rewrites it when its status changes") from error
+        raise StorageError(
+            f"{path} is corrupt ({error}). The device rewrites the file at the next status change"
+        ) from error
     return 0
 
 

@@ -210,7 +210,7 @@ class FaasConfig:
             raise ConfigError(f"url: {error}") from error
         host = parts.hostname or ""
         if not host or not (parts.scheme == "https" or (parts.scheme == "http" and is_loopback(host))):
-            raise ConfigError("url must begin with https://, because requests carry the secret and unmasked updates")
+            raise ConfigError("`url` must begin with https://, because requests carry the secret and unmasked updates")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -247,7 +247,7 @@ class DeviceConfig:
     def __post_init__(self) -> None:
         if self.faas is not None and (self.trainer or self.personal or self.data != DataConfig()):
             raise ConfigError(
-                "[faas] cannot be combined with [data], [personal] or trainer, because the function does the training"
+                "[faas] cannot be combined with [data], [personal] or `trainer`, because training runs remotely"
             )
         if self.ready.new_examples and self.data.path is None:
             raise ConfigError(

@@ -363,6 +363,6 @@ def naming_remedy(config: CoordinatorConfig) -> Iterator[None]:
         reset = f"rename {file}" if file else "create a new database and set storage.database to its URL"
         raise StorageError(
             f"{error if error.path else f'{database} is corrupt: {error}'}. Restore the latest backup with `fleetfed "
-            f"coordinator restore FILE`. If you have no backup, start with an empty database: {reset}. In both "
-            "cases, the coordinator then catches up with the fleet"
+            f"coordinator restore FILE`. If you have no backup, start with an empty database: {reset}. In either "
+            "case, the coordinator then catches up with the fleet"
         ) from error

@@ -104,12 +104,12 @@ def verify(
     most = limits.max_proposal(plan.quorum.cohort_cap)
     proposal, proposal_header, gateway = _open(verifier, request.proposal, Proposal, MessageKind.PROPOSE, now, most)
     if proposal.plan != plan_hash or proposal_header.fields.round != plan.round:
-        raise _rejected(RejectReason.WRONG_PLAN, "the proposal is for another plan")
+        raise _rejected(RejectReason.WRONG_PLAN, "the proposal is for a different plan")
     commit, commit_header, _ = _open(verifier, request.commit, Commit, MessageKind.COMMIT, now, most)
     if commit.plan != plan_hash or commit_header.fields.round != plan.round:
-        raise _rejected(RejectReason.WRONG_PLAN, "the commit is for another plan")
+        raise _rejected(RejectReason.WRONG_PLAN, "the commit is for a different plan")
     if commit.proposal != proposal_header.hash or commit.gateway != gateway.id:
-        raise _rejected(RejectReason.NOT_PROPOSED, "the commit refers to another proposal")
+        raise _rejected(RejectReason.NOT_PROPOSED, "the commit refers to a different proposal")
     members, left_out = _members(proposal, commit)
     quarantined = quarantined_by(plan, request.quarantine)
 
@@ -143,13 +143,14 @@ def layout_of(plan: Plan) -> LaneLayout:
     if plan.projection is not None:
         if plan.projection.dimension > plan.dimension:
             raise _rejected(
-                RejectReason.WRONG_SHAPE, f"the plan's projection has more values than the model ({plan.dimension})"
+                RejectReason.WRONG_SHAPE, f"the projection's dimension exceeds the model's ({plan.dimension})"
             )
         # The helper does not know the model, only the words that are sent, and the layout needs no more.
         plan = replace(plan, projection=None, dimension=plan.projection.dimension)
     if plan.dimension < tensors:
         raise _rejected(
-            RejectReason.WRONG_SHAPE, f"the plan has fewer values ({plan.dimension}) than tensors ({tensors})"
+            RejectReason.WRONG_SHAPE,
+            f"the plan's dimension ({plan.dimension}) is less than its tensor count ({tensors})",
         )
     return derive_scheme(plan, (plan.dimension - tensors + 1, *(1,) * (tensors - 1))).ring.layout
 
@@ -164,7 +165,7 @@ def _plan(
     if header.fields.round != plan.round:
         raise _rejected(
             RejectReason.WRONG_ROUND,
-            f"the plan is for round {plan.round}, but its header names round {header.fields.round}",
+            f"the plan is for round {plan.round}, but its header specifies round {header.fields.round}",
         )
     if now > plan.expires + SKEW:
         raise _rejected(RejectReason.LATE, f"round {plan.round} expired at {plan.expires} (Unix ms)")
@@ -259,7 +260,7 @@ def _check_header(
     certificate = verifier.header(header, kind=MessageKind.UPDATE, now=now)
     extension = UpdateExtension.decode(header)
     if extension.plan != plan_hash or fields.round != plan.round:
-        raise _rejected(RejectReason.WRONG_PLAN, f"the update of {certificate.id} is for another plan")
+        raise _rejected(RejectReason.WRONG_PLAN, f"the update from {certificate.id} is for a different plan")
     if extension.model_sha256 != plan.model_sha256:
         raise _rejected(RejectReason.WRONG_MODEL, f"{certificate.id} trained a different model")
     shape = (extension.mode, extension.suite, extension.bits, extension.lane_bits, extension.dimension)
@@ -269,7 +270,7 @@ def _check_header(
     if (*shape, *rest) != (*due, layout.meta_words, _BOXES, size, size, False):
         raise _rejected(
             RejectReason.WRONG_SHAPE,
-            f"the update of {certificate.id} does not match the plan (mode, suite, bits, lane bits and "
+            f"the update from {certificate.id} does not match the plan (mode, suite, bits, lane bits and "
             f"dimension: {shape}; layout: {rest})",
         )
     if not is_invited(plan_hash, certificate.id, plan.eligibility, quarantined):

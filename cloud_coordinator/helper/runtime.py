@@ -99,7 +99,7 @@ class Helper(Service):
     def __init__(self, config: HelperConfig, identity: Identity, *, clock: Callable[[], int] = unix_ms) -> None:
         certificate = identity.certificate
         if certificate.role is not Role.HELPER or certificate.site != CLOUD_SITE:
-            raise ConfigError(f"{certificate.id} is not a helper identity. Issue one with --role helper.")
+            raise ConfigError(f"{certificate.id} is not a helper. Issue a helper identity with --role helper.")
         super().__init__("helper", certificate, config.state, config.monitoring)
         self.config = config
         self.topics = SiteTopics(certificate.fleet, CLOUD_SITE)

@@ -36,9 +36,9 @@ def enroll_device(options: argparse.Namespace) -> int:
     if not options.token:
         raise ConfigError("--token is required. Ask the operator of the enrollment service for one")
     if (options.request is None) == (options.url is None):
-        raise ConfigError("pass either --url to enroll online, or --request FILE to enroll offline")
+        raise ConfigError("pass either --url to enroll online or --request FILE to enroll offline")
     if options.url is not None and options.ca is None:
-        raise ConfigError("--url requires --ca FILE, the CA certificate that verifies the service")
+        raise ConfigError("--url requires --ca FILE, the CA certificate used to verify the service")
     token = sys.stdin.readline() if options.token == "-" else options.token  # noqa: S105 - not a password
     config = EnrollmentConfig(url=options.url or "", hardware=options.hardware)
     request = first_request(options.identity, token, config=config, now=unix_ms())

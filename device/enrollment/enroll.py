@@ -129,8 +129,8 @@ def renewal_request(directory: Path, *, now: int) -> bytes:
     certificate = identity.certificate
     if not identity.issuer_key:
         raise ConfigError(
-            f"the identity in {directory} was issued by the authority, not enrolled. Renew it with `fleetfed "
-            "keys issue`"
+            f"the identity in {directory} was issued directly by the authority, not through enrollment. Renew it "
+            "with `fleetfed keys issue`"
         )
     hardware = hardware_name(EnrollmentConfig.load(directory).hardware)
     _, tls_seed = _keys(directory)
@@ -215,7 +215,7 @@ def send(
         body = response.read(MAX_ANSWER + 1)
     except ssl.SSLCertVerificationError as error:
         raise NotReachedError(
-            f"the certificate of {url} could not be verified with {ca} ({error.verify_message})"
+            f"the certificate for {url} could not be verified with {ca} ({error.verify_message})"
         ) from error
     except (OSError, http.client.HTTPException) as error:
         raise NotReachedError(f"cannot reach {url}: {str(error) or type(error).__name__}") from error
@@ -274,7 +274,7 @@ def accept_answer(directory: Path, data: bytes) -> Identity:
         before = Identity.load(directory)
         if (before.authority_key, before.certificate.id) != (answer.authority, certificate.id):
             raise RemoteProtocolError(
-                RejectReason.BAD_CERTIFICATE, "the response is from another authority or for another device"
+                RejectReason.BAD_CERTIFICATE, "the response is from a different authority or for a different device"
             )
         # A renewal never lowers the privacy spending, and keeps the pinned trust metadata.
         spent = max(spent, before.spent)

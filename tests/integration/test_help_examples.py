@@ -50,7 +50,7 @@ CIRCUMSTANCES = re.compile(
             r"there is no version \d+|no canary release|no earlier release",
             "no trust metadata is staged|no revocation list",
             "d-07|not a known member or serial",
-            "examples have shape|, not enrolled|exists already|already exists|holds an identity already",
+            "examples have shape|not through enrollment|exists already|already exists|holds an identity already",
             r"already (contains authority\.key|has an identity)",
         )
     )

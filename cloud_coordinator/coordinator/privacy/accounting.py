@@ -177,8 +177,8 @@ def calibrate(segment: Segment, budget: float, delta: float) -> float:
         low, high = high, high * 2
         if high > 1e6:
             raise ConfigError(
-                f"no amount of noise achieves epsilon {budget:g}. Raise epsilon or flag_noise, or allow fewer "
-                "participations."
+                f"no amount of noise achieves epsilon {budget:g}. Raise `epsilon` or `flag_noise`, or lower "
+                "`participations`."
             )
     while high / low > 1 + 1e-9:
         middle = math.sqrt(low * high)
@@ -297,5 +297,5 @@ def _import(name: str) -> Any:
         return importlib.import_module(name)
     except ImportError as error:
         raise ConfigError(
-            "differential privacy needs the package dp-accounting: pip install 'fleetfed[privacy]'"
+            "differential privacy needs the dp-accounting package. Run `pip install 'fleetfed[privacy]'`"
         ) from error

@@ -90,7 +90,7 @@ class PrivacyBudget:
         # One changed bit could make the account understate the spending.
         content = strip_checksum(stored)
         if content is None:
-            raise CorruptStateError("the stored privacy account is corrupt")
+            raise CorruptStateError("the stored privacy accounting state is corrupt")
         return codec.decode(Account, content, limit=len(content))
 
     def _save(self, account: Account) -> None:
@@ -133,8 +133,8 @@ class PrivacyBudget:
         if cost > limit * (1 + _SLACK):
             raise PrivacyBudgetError(
                 f"the privacy budget is spent. The rounds so far cost epsilon {now.epsilon(privacy.delta):.4g} at "
-                f"delta {privacy.delta:g}. One more round would cost {cost:.4g} in total, and the limit is {limit:g}. "
-                "Stop training, or accept a weaker guarantee and raise rounds.privacy.epsilon."
+                f"delta {privacy.delta:g}. One more round would bring the total to {cost:.4g}, above the limit of "
+                f"{limit:g}. Stop training, or accept a weaker guarantee and raise rounds.privacy.epsilon."
             )
 
     def spend(self, plan: Plan, privacy: Privacy) -> dict[str, Any]:

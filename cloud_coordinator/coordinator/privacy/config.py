@@ -80,29 +80,34 @@ class PrivacyConfig:
     def __post_init__(self) -> None:
         if self.quantile and not self.flag_noise >= 2:
             raise ConfigError(
-                "adaptive clipping (quantile) needs flag_noise of at least 2. Set it to about 5 % of the "
+                "adaptive clipping (`quantile`) requires `flag_noise` to be at least 2. Set it to about 5 % of the "
                 "number of devices per round."
             )
         if self.flag_noise and not self.quantile:
             raise ConfigError(
-                "flag_noise has no effect without quantile. Set both, or neither for a fixed clipping norm."
+                "`flag_noise` has no effect without `quantile`. Set both, or remove `flag_noise` to use a fixed norm."
             )
         if self.mechanism is Mechanism.MATRIX:
             if not 2 <= self.band <= self.separation:
                 raise ConfigError(
-                    f"the matrix mechanism needs a band between 2 and separation ({self.separation}), not {self.band}"
+                    f"with the matrix mechanism, `band` must be between 2 and `separation` ({self.separation}), "
+                    f"not {self.band}"
                 )
             if self.quantile:
-                raise ConfigError("the matrix mechanism needs a fixed clipping norm. Remove quantile.")
+                raise ConfigError("the matrix mechanism needs a fixed clipping norm. Remove `quantile`.")
         elif self.band != 1:
-            raise ConfigError("band applies only to the matrix mechanism. Remove it, or set mechanism = 'matrix'.")
+            raise ConfigError(
+                "`band` applies only to the matrix mechanism. Remove `band`, or set mechanism = 'matrix'."
+            )
         if self.mechanism is Mechanism.SKELLAM and self.honest < 2:
             raise ConfigError(
-                "the skellam mechanism needs honest >= 2. Set it to the number of devices per sum that "
-                "you trust to add noise."
+                "the skellam mechanism requires `honest` to be at least 2. Set it to the number of devices in each "
+                "sum that you trust to add noise."
             )
         if self.honest and self.mechanism is not Mechanism.SKELLAM:
-            raise ConfigError("honest applies only to the skellam mechanism. Remove it, or set mechanism = 'skellam'.")
+            raise ConfigError(
+                "`honest` applies only to the skellam mechanism. Remove `honest`, or set mechanism = 'skellam'."
+            )
 
 
 def norm_levels(config: PrivacyConfig, dimension: int) -> float:

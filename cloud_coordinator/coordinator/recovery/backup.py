@@ -222,10 +222,10 @@ def _unpack(file: Path, target: Path, identity: Identity) -> Backup:
     except (tarfile.TarError, FileNotFoundError, EOFError, ValueError, KeyError, TypeError, SchemaError) as error:
         cause = str(error).splitlines()[0].rstrip(":")
         raise ConfigError(
-            f"{file} is not an intact backup ({cause}). Use another file from `fleetfed coordinator backup`."
+            f"{file} is not a valid backup ({cause}). Use a different file created by `fleetfed coordinator backup`."
         ) from error
     if (about.fleet, about.authority) != (identity.certificate.fleet, identity.authority_key.hex()):
-        raise ConfigError(f"{file} is a backup of another fleet ({about.fleet}, authority {about.authority[:12]})")
+        raise ConfigError(f"{file} is a backup of a different fleet ({about.fleet}, authority {about.authority[:12]})")
     return about
 
 

@@ -135,7 +135,7 @@ class CatchUp:
                 source = await asyncio.to_thread(assemble, manifest, self.blobs)
                 self.report.append(await self.adoption.adopt(source, version=manifest.version, signed=signed))
             except RemoteProtocolError as error:
-                raise ConfigError(f"the fleet's version {manifest.version} cannot be used: {error}") from error
+                raise ConfigError(f"version {manifest.version} of the fleet's model cannot be used: {error}") from error
             if self._ahead[0] is manifest:
                 self._ahead = None
             self._continue()
@@ -216,7 +216,9 @@ class CatchUp:
         """Verify that this coordinator's key signed a message: another one may have been stolen and replaced since."""
         body, header, _ = self.verifier.open(message, cls, kind=kind, now=self.clock())
         if header.fields.sender != self.key_id:
-            raise RemoteProtocolError(RejectReason.WRONG_SENDER, "the message was signed by another coordinator key")
+            raise RemoteProtocolError(
+                RejectReason.WRONG_SENDER, "the message was signed with a different coordinator key"
+            )
         return body
 
     def _is_ahead(self, manifest: Manifest) -> bool:

@@ -87,7 +87,7 @@ def read_sums(
     if not plan.bucket:
         if reveal.buckets:
             raise RemoteProtocolError(
-                RejectReason.WRONG_SHAPE, "the reveal contains buckets, but the plan does not use them"
+                RejectReason.WRONG_SHAPE, "the reveal contains buckets, but the plan does not use buckets"
             )
         return {("", 0): RevealedSum(tuple(members), read_words(reveal.words, ring))}
     if reveal.words:

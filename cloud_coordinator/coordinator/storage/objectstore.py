@@ -52,7 +52,7 @@ class ObjectStore(BlobStore):
 
             self._bucket, prefix = fsspec.core.url_to_fs(url, **(options or {}))
         except ImportError as error:
-            raise ConfigError(f"storage.blobs: {error}. Run pip install 'fleetfed[s3]'") from error
+            raise ConfigError(f"storage.blobs: {error}. Run `pip install 'fleetfed[s3]'`") from error
         except (ValueError, TypeError) as error:
             raise ConfigError(f"storage.blobs: {url!r}: {error}") from error
         self._prefix = prefix.rstrip("/")

@@ -102,8 +102,8 @@ def _claim_postgresql(connection: Any, _record: Any) -> None:
     if not free:
         connection.close()
         raise StorageError(
-            "another coordinator is using this database, here or on another machine. Stop it first. If its machine "
-            "has crashed, the lock expires within a minute."
+            "another coordinator is using this database, possibly from a different machine. Stop that coordinator "
+            "first. If its machine has crashed, the lock expires within a minute."
         )
 
 
@@ -123,7 +123,7 @@ def own_message(message: bytes, cls: type[T]) -> tuple[T, SignedHeader]:
     except RemoteProtocolError as error:
         if error.reason is RejectReason.UNKNOWN_VERSION:
             raise StorageError(
-                f"the database was written by another version of FleetFed: {error.detail}. See docs/how-to/upgrade.md."
+                f"the database was written by a different FleetFed version: {error.detail}. See docs/how-to/upgrade.md"
             ) from error
         raise CorruptStateError(f"a stored {cls.__name__} is corrupt: {error}") from error
 
@@ -196,7 +196,7 @@ class CoordinatorStore:
         elif found != str(tables.SCHEMA).encode():
             raise StorageError(
                 f"database {self._engine.url!r} has schema {found.decode(errors='replace')}, but this version uses "
-                f"schema {tables.SCHEMA}; run the version of FleetFed that wrote it"
+                f"schema {tables.SCHEMA}. Run the version of FleetFed that wrote the database"
             )
 
     def close(self) -> None:

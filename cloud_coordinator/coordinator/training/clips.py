@@ -75,7 +75,7 @@ def first_clips(
     """
     if weights.shape != (sum(sizes),) or not np.isfinite(weights).all():
         raise ValueError(
-            f"the weights must be finite and fit tensors of sizes {tuple(sizes)} (their shape is {weights.shape})"
+            f"the weights (shape {weights.shape}) must be finite and match the tensor sizes {tuple(sizes)}"
         )
     rms, at = [], 0
     for size in sizes:

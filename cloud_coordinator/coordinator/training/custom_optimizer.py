@@ -26,7 +26,7 @@ class CustomOptimizer:
 
     def __init__(self, strategy: Strategy) -> None:
         if not callable(getattr(strategy, "step", None)):
-            raise ConfigError(f"server optimizer: {type(strategy).__name__} has no method step(mean)")
+            raise ConfigError(f"server optimizer: {type(strategy).__name__} has no step(mean) method")
         self._strategy = strategy
 
     def step(self, mean: NDArray[np.float64]) -> NDArray[np.float64]:
@@ -65,7 +65,8 @@ class StoredOptimizer(CustomOptimizer):
         super().__init__(strategy)
         if not hasattr(strategy, "__dict__"):
             raise ConfigError(
-                f"server optimizer: {type(strategy).__name__} keeps its state in slots. Remove __slots__."
+                f"server optimizer: {type(strategy).__name__} has no __dict__, so its state cannot be saved. "
+                "Remove __slots__."
             )
         self._initial = {name: _fingerprint(value) for name, value in vars(strategy).items()}
 

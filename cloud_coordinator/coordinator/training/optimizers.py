@@ -98,12 +98,12 @@ class ServerOptimizer:
         name, dimension, vectors = self._config.name, self._dimension, len(self._moments)
         if len(state) != _HEAD.size + 8 * dimension * vectors:
             raise StorageError(
-                f"the stored optimizer state ({len(state)} bytes) does not fit the {name} optimizer and a "
+                f"the stored optimizer state ({len(state)} bytes) does not match the {name} optimizer for a "
                 f"model with {dimension} weights"
             )
         if state[: _HEAD.size] != _HEAD.pack(_MARK, name.value.encode(), dimension, vectors):
             raise StorageError(
-                f"the stored state does not fit the {name} optimizer and a model with {dimension} weights"
+                f"the stored state does not match the {name} optimizer for a model with {dimension} weights"
             )
         flat = np.frombuffer(state, dtype="<f8", offset=_HEAD.size).astype(np.float64)
         if not np.isfinite(flat).all():

@@ -95,11 +95,11 @@ def make_plan(
     """
     if card.signatures == INFERENCE:
         raise ConfigError(
-            f"the model file of {card.name} supports only inference. To train, publish the original model."
+            f"the model file for {card.name} supports only inference. To train, publish the original model."
         )
     if config.training.clip_norm and card.signatures and not card.clips:
         raise ConfigError(
-            f"training.clip_norm: the model file of {card.name} cannot clip gradients. Build it with "
+            f"training.clip_norm: model {card.name} was built without gradient clipping. Rebuild the model with "
             "`fleetfed model build --clip`, or set training.clip_norm = 0."
         )
     if card.metric is Metric.ACCURACY and config.target > 1:

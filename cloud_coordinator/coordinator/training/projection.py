@@ -78,8 +78,8 @@ def choose_projection(
     if least > room:
         needed = 8 * (math.ceil(least / lanes) + meta_words(len(sizes), analytics)) + TAG_SIZE
         raise ConfigError(
-            f"update_bytes = {budget} is too small for {card.name}: at least {needed} bytes are needed. Raise it, "
-            "lower cohort_cap or the bits in [clips], or set it to 0 for full updates."
+            f"update_bytes = {budget} is too small for {card.name}: at least {needed} bytes are needed. Raise "
+            "update_bytes, lower cohort_cap or `bits` in [clips], or set update_bytes = 0 to send full updates."
         )
     low, high = 0, max(layers.values())
     while high - low > 1:

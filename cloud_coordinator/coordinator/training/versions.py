@@ -165,7 +165,7 @@ class Versions:
         if not (policy.allows_change_to if changes else policy.allows_card)(card.digest):
             raise ConfigError(
                 f"the fleet's policy does not allow the architecture of model {name}, so devices would reject it. An "
-                "exported model counts as a different architecture. The owners can allow its .tflite with "
+                "exported model counts as a different architecture. The owners can allow the .tflite file with "
                 "`fleetfed keys policy allow-model FILE --config operator.toml`"
             )
 
@@ -206,8 +206,9 @@ class Versions:
         needed, largest = _NAMED * len(full.ref.parts) + _MANIFEST_REST, self._config.broker.largest_retained
         if needed > largest:
             raise ConfigError(
-                f"model {source.card.name} is too large for the broker: its manifest can grow to {needed} bytes, and "
-                f"[broker] profile and chunk_kib allow only {largest:.0f}. Use a smaller model or another broker"
+                f"model {source.card.name} is too large for the broker: its manifest can grow to {needed} bytes, but "
+                f"the [broker] profile and chunk_kib settings limit it to {largest:.0f} bytes. Use a smaller model "
+                "or a different broker"
             )
         file, card_name, *_ = self._blobs.put(source.file, source.encoded_card, full.data, card.data)
         return VersionRecord(
@@ -234,7 +235,7 @@ class Versions:
             RemoteProtocolError: `LARGE_STEP`: devices would reject it because of the policy's ``largest_step``.
         """
         if source.file is None:
-            raise ConfigError(f"the file of version {source.version} is no longer kept. See storage.keep_versions.")
+            raise ConfigError(f"the file for version {source.version} is no longer kept. See storage.keep_versions.")
         full = make_publishable(self._blobs.get(source.file), level=_FILE_LEVEL, chunk=self._chunk)
         # The card as it was published is gone if another architecture came in between.
         card = publishable_card(self._blobs.get(source.card), chunk=self._chunk)
@@ -295,7 +296,7 @@ class Versions:
             ConfigError: The version's file is no longer kept.
         """
         if record.file is None:
-            raise ConfigError(f"the file of version {record.version} is no longer kept. See storage.keep_versions.")
+            raise ConfigError(f"the file for version {record.version} is no longer kept. See storage.keep_versions.")
         file, card = record.full_ref, record.card_ref
         if file is None or not self._blobs.has(file.digest):
             whole = make_publishable(self._blobs.get(record.file), level=_FILE_LEVEL, chunk=self._chunk)

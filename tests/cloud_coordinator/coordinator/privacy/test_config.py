@@ -105,9 +105,9 @@ def test_the_noise_covers_the_clip_after_rounding() -> None:
             {"mechanism": Mechanism.MATRIX, "band": 4, "separation": 4, "quantile": 0.5, "flag_noise": 5.0},
             "fixed clip",
         ),
-        ({"band": 4, "separation": 4}, "band applies only"),
+        ({"band": 4, "separation": 4}, "`band` applies only"),
         ({"mechanism": Mechanism.SKELLAM}, "honest"),
-        ({"honest": 4}, "honest applies only"),
+        ({"honest": 4}, "`honest` applies only"),
     ],
 )
 def test_settings_that_contradict_each_other_are_rejected(change: dict[str, Any], says: str) -> None:

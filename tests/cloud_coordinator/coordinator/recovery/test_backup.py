@@ -77,9 +77,9 @@ async def test_a_file_that_is_no_intact_backup_of_the_fleet_changes_nothing(star
     flipped = [good[:at] + bytes([good[at] ^ 1]) + good[at + 1 :] for at in places]
     for content in (b"", good[: len(good) // 2], *flipped):
         file.write_bytes(content)
-        with pytest.raises(ConfigError, match="is not an intact backup"):
+        with pytest.raises(ConfigError, match="is not a valid backup"):
             restore_backup(world.config, file, now=T0)
     write_backup(start("other", fleet=SignedFleet(predictable=True)).config, file, now=T0)
-    with pytest.raises(ConfigError, match="another fleet"):
+    with pytest.raises(ConfigError, match="a different fleet"):
         restore_backup(world.config, file, now=T0)
     assert (world.config.state / "coordinator.db").read_bytes() == database

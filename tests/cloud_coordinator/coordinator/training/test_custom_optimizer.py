@@ -30,7 +30,7 @@ def test_a_restored_optimizer_continues_where_it_stopped() -> None:
         (lambda mean: mean[:1], "2 finite numbers"),
         (lambda mean: mean * np.inf, "2 finite numbers"),
         (lambda mean: mean[5], "step failed: IndexError"),
-        (None, "no method step"),
+        (None, "has no step"),
     ],
     ids=["short", "infinite", "raises", "missing"],
 )

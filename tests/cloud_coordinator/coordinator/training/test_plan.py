@@ -62,7 +62,7 @@ def test_a_plan_says_which_tensors_are_statistics_and_since_when_the_model_is_tr
 
 def test_clipping_is_rejected_where_the_models_file_cannot_clip() -> None:
     clipping = Training(clip_norm=1.0)
-    with pytest.raises(ConfigError, match=r"cannot clip gradients\. Build it with `fleetfed model build --clip`"):
+    with pytest.raises(ConfigError, match=r"without gradient clipping\. Rebuild .* with `fleetfed model build --clip`"):
         plan_of(card=replace(CARD, signatures=SIGNATURES), training=clipping)
     assert plan_of(card=replace(CARD, signatures=SIGNATURES, clips=True), training=clipping).training == clipping
 
