@@ -68,7 +68,7 @@ class _File:
         try:
             header = codec.decode(_Header, raw[_PREFIX.size : end], limit=_MAX_HEADER)
         except RemoteProtocolError as error:
-            raise StorageError(f"cannot decode {path}: {error}. A newer FleetFed may have written it") from error
+            raise StorageError(f"cannot decode {path}: {error}. It may be from a newer FleetFed version") from error
         start = end + _DIGEST
         return cls(path, header, start) if path.stat().st_size >= start + header.answer.size else None
 

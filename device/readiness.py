@@ -251,7 +251,7 @@ class Conditions:
         # The hours are local ones, such as those of a shop.
         now = datetime.fromtimestamp(self._clock() / 1000).astimezone().time()
         if not (begin <= now < end if begin < end else now >= begin or now < end):
-            raise _UnmetError(f"the time is {now:%H:%M}, outside the allowed hours ({self._config.hours})")
+            raise _UnmetError(f"the current time ({now:%H:%M}) is outside the allowed hours ({self._config.hours})")
 
     def _check_network(self) -> None:
         interface = self._hardware.network()
@@ -274,7 +274,7 @@ class Conditions:
             new = self._new = count_new(self._examples, np.frombuffer(used, dtype=np.uint32, count=len(used) // 4))
         if new < self._config.new_examples:
             raise _UnmetError(
-                f"too few new examples have been added since the last update ({new} of {self._config.new_examples})"
+                f"too few new examples since the last update (found {new}, need {self._config.new_examples})"
             )
 
     def _check_command(self) -> None:
@@ -289,7 +289,7 @@ class Conditions:
         except subprocess.TimeoutExpired:
             raise _UnmetError(f"{words[0]} took more than {_COMMAND_SECONDS:.0f} s") from None
         if done.returncode:
-            raise _UnmetError(f"{words[0]} ended with exit status {done.returncode}")
+            raise _UnmetError(f"{words[0]} exited with status {done.returncode}")
 
     def on_training_started(self, round_: int) -> None:
         """Remember which examples a round trains on."""

@@ -459,7 +459,7 @@ class DeviceStore:
         try:
             return codec.decode(_Record, raw, limit=limits.MAX_SMALL_MESSAGE)
         except RemoteProtocolError as error:
-            raise StorageError(f"cannot decode {path}: {error}. A newer FleetFed may have written it") from error
+            raise StorageError(f"cannot decode {path}: {error}. It may be from a newer FleetFed version") from error
 
     def _write_record(self, record: _Record) -> None:
         self._replace(self.directory / "record", add_checksum(codec.encode(record)))

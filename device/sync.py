@@ -196,14 +196,15 @@ class ModelSync:
             )
         if manifest.full_sha256 != manifest.sha256 and not _chain(manifest, manifest.full_sha256):
             raise RemoteProtocolError(
-                RejectReason.MALFORMED, "no chain of patches leads from the full file to this version"
+                RejectReason.MALFORMED, "the manifest has no patch chain from the full model file to this version"
             )
         released = (ref for release in manifest.releases for ref in (release.card, release.file))
         for ref in (manifest.card, manifest.full, *(patch.blob for patch in manifest.patches), *released):
             check_ref(ref)
             if ref.raw_size > self._largest:
                 raise RemoteProtocolError(
-                    RejectReason.TOO_LARGE, f"the object is {ref.raw_size} bytes, but the limit is {self._largest}"
+                    RejectReason.TOO_LARGE,
+                    f"the manifest lists a file of {ref.raw_size} bytes, but the limit is {self._largest} bytes",
                 )
         return False
 

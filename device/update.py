@@ -156,7 +156,7 @@ def check_plan(plan: Plan, card: ModelCard) -> None:
     if plan.dimension != card.parameters or len(plan.quantization.clips) != len(card.tensors):
         raise LocalProtocolError(
             f"the plan expects {plan.dimension} values in {len(plan.quantization.clips)} tensors, "
-            f"but the model has {card.parameters} in {len(card.tensors)}"
+            f"but the model has {card.parameters} values in {len(card.tensors)} tensors"
         )
     if plan.metric is not card.metric:
         raise LocalProtocolError(f"the plan's metric is {plan.metric}, but the model's metric is {card.metric}")
@@ -164,7 +164,7 @@ def check_plan(plan: Plan, card: ModelCard) -> None:
         try:
             check_projection(plan.projection, tuple(slot.size for slot in card.tensors))
         except ValueError as error:
-            raise LocalProtocolError(f"the plan's projection does not fit the model: {error}") from error
+            raise LocalProtocolError(f"the plan's projection is incompatible with the model: {error}") from error
 
 
 def prepare(

@@ -42,7 +42,7 @@ class TelemetryCache:
         telemetry = codec.decode(Telemetry, payload, limit=MAX_TELEMETRY)
         if device not in self._reports and len(self._reports) >= self._limit:
             raise RemoteProtocolError(
-                RejectReason.OVERLOADED, f"the limit of {len(self._reports)} devices with telemetry has been reached"
+                RejectReason.OVERLOADED, f"the gateway can store telemetry for at most {len(self._reports)} devices"
             )
         self._reports[device] = telemetry
 

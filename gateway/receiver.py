@@ -229,7 +229,7 @@ class GatewayReceiver:
         kind, member = where.kind, where.member
         if kind not in (MemberKind.DEVICE, MemberKind.GATEWAY):
             raise RemoteProtocolError(
-                RejectReason.WRONG_SITE, f"a gateway does not accept messages from members of kind {kind.name.lower()}"
+                RejectReason.WRONG_SITE, f"a gateway does not accept messages from {kind.name.lower()}s"
             )
         self._check_member_limits(where, payload)
         match where.verb:
@@ -305,7 +305,7 @@ class GatewayReceiver:
             limit = limits.max_proposal(rnd.record.plan.quorum.cohort_cap)
         if max(fields.body_size, fields.raw_size) > limit:
             raise RemoteProtocolError(
-                RejectReason.TOO_LARGE, f"the message is {fields.raw_size} bytes, but the limit is {limit}"
+                RejectReason.TOO_LARGE, f"the message is {fields.raw_size} bytes, but the limit is {limit} bytes"
             )
         return True
 

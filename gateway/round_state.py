@@ -237,7 +237,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             raise RemoteProtocolError(RejectReason.COHORT_FULL, detail)
         if self.state is not RoundState.OPEN or now >= close_time(self.record.plan, self.context.level):
             raise RemoteProtocolError(
-                RejectReason.LATE, f"this gateway no longer accepts updates (round state: {self.state})"
+                RejectReason.LATE, f"this gateway is no longer accepting updates for this round (state: {self.state})"
             )
         if device in self.record.accepted:
             raise RemoteProtocolError(RejectReason.DUPLICATE, "another update from this device was already accepted")

@@ -84,7 +84,7 @@ class Gateway(Service):
         certificate = identity.certificate
         if certificate.role is not Role.GATEWAY or certificate.site == CLOUD_SITE:
             raise ConfigError(
-                f"{certificate.id} is not a gateway identity. Issue one with --role gateway and --site NAME"
+                f"{certificate.id} is not a gateway identity. Issue a certificate with --role gateway and --site NAME"
             )
         if certificate.site == config.upstream.site:
             raise ConfigError(

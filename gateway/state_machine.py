@@ -162,7 +162,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         if known is not None:
             raise RemoteProtocolError(RejectReason.LATE, f"round {header.fields.round} is over")
         if self.results.closed_above(extension.plan):
-            raise RemoteProtocolError(RejectReason.LATE, f"round {header.fields.round} was closed without this site")
+            raise RemoteProtocolError(RejectReason.LATE, f"round {header.fields.round} closed without this site's sum")
         if self.round is not None and header.fields.round == self.round.record.plan.round:
             raise RemoteProtocolError(RejectReason.WRONG_PLAN)
         detail = f"round {header.fields.round} is not open; the last round here was {self.last_round}"

@@ -54,7 +54,7 @@ class NoSecrecy:
         if self._plan.mode is not Mode.PLAIN:
             raise RemoteProtocolError(
                 RejectReason.WRONG_SHAPE,
-                f"the plan's mode is {self._plan.mode}, but it has no keys for secure aggregation",
+                f"the plan is in {self._plan.mode} mode but has no keys for secure aggregation",
             )
         return b""
 

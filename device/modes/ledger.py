@@ -140,4 +140,6 @@ class Ledger:
         try:
             return codec.decode(_LedgerFile, raw, limit=limits.MAX_SMALL_MESSAGE).accounts
         except RemoteProtocolError as error:
-            raise StorageError(f"cannot decode {self._path}: {error}. A newer FleetFed may have written it") from error
+            raise StorageError(
+                f"cannot decode {self._path}: {error}. It may be from a newer FleetFed version"
+            ) from error

@@ -39,7 +39,7 @@ class MaskedSecrecy(NoSecrecy):
         if self._plan.mode is not Mode.SECURE:
             raise RemoteProtocolError(
                 RejectReason.WRONG_SHAPE,
-                f"the plan's mode is {self._plan.mode}, but it has keys for secure aggregation",
+                f"the plan is in {self._plan.mode} mode but has keys for secure aggregation",
             )
         check_key(self._secure.seal_key, Recipient.COORDINATOR, self.suite)
         if not self._secure.helper:

@@ -85,7 +85,7 @@ class CurrentModel:
         with self._guard:
             loaded = self._refresh()
             if loaded.run is None:
-                raise ConfigError(f"{loaded.path} is not a TFLite model. Load it with its own framework")
+                raise ConfigError(f"{loaded.path} is not a TFLite model. Load it with the framework that created it")
             arrays, one = _batch(x, loaded.about["inputs"])
             scores: NDArray[np.float32] = loaded.run(**arrays)["scores"]
         return scores[0] if one else scores
@@ -154,7 +154,7 @@ class CurrentModel:
             raise ConfigError(f"{self._directory} is a file. Pass the device's release directory instead") from None
         except OSError as error:
             raise ConfigError(
-                f"{self._directory}: {error.strerror}. Set [release] group in device.toml to this application's group"
+                f"{self._directory}: {error.strerror}. Set release.group in device.toml to this application's group"
             ) from error
         return status.st_ino, status.st_mtime_ns
 
@@ -171,8 +171,8 @@ class CurrentModel:
             self._seen = stamp
         if self._loaded is None:
             raise ConfigError(
-                f"{self._directory} has no model yet. After the device connects, it writes one to `release` in "
-                "its state directory"
+                f"{self._directory} has no model yet. After connecting, the device saves the model in the `release` "
+                "subdirectory of its state directory"
             )
         return self._loaded
 
@@ -207,13 +207,13 @@ def _batch(x: Any, inputs: list[dict[str, Any]]) -> tuple[dict[str, NDArray[Any]
         x = {names[0]: x}
     if not isinstance(x, Mapping) or set(x) != set(names):
         found = f"the keys {list(x)}" if isinstance(x, Mapping) else f"type {type(x).__name__}"
-        raise ConfigError(f"x has {found}, but this model takes a dict with an array for each of: {', '.join(names)}")
+        raise ConfigError(f"`x` has {found}, but this model takes a dict of arrays with these keys: {', '.join(names)}")
     arrays = {each["name"]: _array(x[each["name"]], each) for each in inputs}
     without = [array.ndim == len(each["shape"]) for array, each in zip(arrays.values(), inputs, strict=True)]
     if all(without):
         return {name: array[np.newaxis] for name, array in arrays.items()}, True
     if any(without) or len({len(array) for array in arrays.values()}) > 1:
-        raise ConfigError("the inputs in x have different numbers of examples. Pass the same number for each")
+        raise ConfigError("all inputs in `x` must have the same number of examples")
     return arrays, False
 
 
@@ -234,7 +234,7 @@ def _array(value: Any, wanted: Mapping[str, Any]) -> NDArray[Any]:
     takes_raw = wanted["range"][1] > 1 if wanted["range"] else wanted.get("scaling") == "raw"
     if array.dtype == np.uint8 and dtype.kind == "f" and not takes_raw:
         raise ConfigError(
-            f"{wanted['name']} has dtype uint8, but this model takes {dtype} on the scale of its training data. "
-            "For a range of 0 to 1, pass x.astype('float32') / 255"
+            f"{wanted['name']} has dtype uint8, but this model takes {dtype} scaled like its training data. "
+            "To scale to [0, 1], pass x.astype('float32') / 255"
         )
     return np.ascontiguousarray(array, dtype=dtype)

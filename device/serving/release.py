@@ -335,7 +335,7 @@ def check_file(model: Path, card: ModelCard) -> None:
         raise HeldBackError(HeldBack.UNUSABLE, str(error)[:300]) from error
     for slot, (_, values) in zip(card.tensors, iterate_weights(model, card), strict=True):
         if not np.isfinite(values).all():
-            raise HeldBackError(HeldBack.NOT_FINITE, f"its tensor {slot.name} contains NaN or infinity")
+            raise HeldBackError(HeldBack.NOT_FINITE, f"tensor {slot.name} contains NaN or infinity")
 
 
 def is_far_worse(before: Scores, after: Scores, metric: Metric, *, tolerance: float) -> bool:

@@ -32,5 +32,5 @@ def make_trainer(config: DeviceConfig) -> Trainer:
     except Exception as error:
         raise ConfigError(f"trainer {config.trainer} failed: {type(error).__name__}: {error}") from error
     if not all(callable(getattr(trainer, name, None)) for name in ("prepare", "train")):
-        raise ConfigError(f"trainer {config.trainer}: {type(trainer).__name__} must have the methods prepare and train")
+        raise ConfigError(f"trainer {config.trainer}: {type(trainer).__name__} must define prepare() and train()")
     return cast("Trainer", trainer)

@@ -51,7 +51,7 @@ def personal_tensors(card: ModelCard, config: PersonalConfig) -> list[str]:
         ConfigError: the file cannot be trained, or a pattern fits none of its tensors.
     """
     if card.signatures in ((), INFERENCE):
-        raise ConfigError(f"the model file of {card.name} has no training graph. Remove [personal] from device.toml")
+        raise ConfigError(f"model {card.name} has no training graph. Remove [personal] from device.toml")
     names = [slot.name for index, slot in enumerate(card.tensors) if index not in card.statistics]
     patterns = config.tensors or (f"{names[-1].rpartition('/')[0]}/*",)
     # A large kernel is stored in parts, such as "hidden/kernel[0:128]".
@@ -60,7 +60,7 @@ def personal_tensors(card: ModelCard, config: PersonalConfig) -> list[str]:
         if not any(fnmatchcase(each, pattern) for each in whole.values()):
             last = ", ".join(list(dict.fromkeys(whole.values()))[-6:])
             raise ConfigError(
-                f"personal.tensors: {pattern!r} matches no tensor of {card.name}. Its last tensors are {last}"
+                f"personal.tensors: {pattern!r} matches no tensor in {card.name}. The model's last tensors are {last}"
             )
     return [name for name in names if any(fnmatchcase(whole[name], pattern) for pattern in patterns)]
 
@@ -86,7 +86,7 @@ def tune(
     """
     (training, holdout), names = examples, personal_tensors(card, config)
     if not len(holdout):
-        raise ConfigError("there are no held-out examples to evaluate the personal layers on. Raise data.holdout")
+        raise ConfigError("there are no held-out examples for evaluating the personal layers. Increase data.holdout")
     chosen = np.repeat([slot.name in names for slot in card.tensors], [slot.size for slot in card.tensors])
     # There is one interpreter at a time, with one purpose: it keeps memory for every graph that it ran.
     with Model(file, card) as model:

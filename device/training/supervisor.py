@@ -195,7 +195,7 @@ class TrainerProcess:
                 raise EOFError
             if hang := watch.find_hang(cancelled=Signal.CANCEL not in unsent):
                 process.request_stack()
-                remedy = "Check the data function and the trainer. If they are only slow, raise run.hang_seconds"
+                remedy = "Check the data function and the trainer. If they are just slow, increase run.hang_seconds"
                 raise self._failure(DeclineReason.TRAINING_HUNG, f"{hang} and was killed. {remedy}", self._end()[1])
         raise ProcessClosedError
 

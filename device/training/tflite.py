@@ -79,7 +79,7 @@ class TfliteTrainer:
         """Load and describe the data, as `Trainer.prepare` specifies."""
         if not card.signatures:
             raise ConfigError(
-                f'model {card.name} has no training graph for TFLite. Set trainer to "module:factory" in device.toml'
+                f'model {card.name} has no TFLite training graph. Set `trainer` to "module:factory" in device.toml'
             )
         return self.data.describe(card)
 
@@ -105,7 +105,7 @@ class TfliteTrainer:
             if len(training) < task.eligibility.minimum_examples:
                 raise TrainingDeclinedError(
                     DeclineReason.TOO_FEW_EXAMPLES,
-                    f"found {len(training)} of {task.eligibility.minimum_examples} required examples",
+                    f"too few examples (found {len(training)}, need {task.eligibility.minimum_examples})",
                 )
             yield training, holdout
         except DataError:
@@ -137,7 +137,7 @@ class TfliteTrainer:
         delta = self._descend(task, training, chosen, steps, evaluation)
         memory.trim(task.card.parameters)
         if not np.isfinite(delta).all():
-            raise TrainingDeclinedError(DeclineReason.DIVERGED, f"the weights are not finite after {steps.count} steps")
+            raise TrainingDeclinedError(DeclineReason.DIVERGED, f"the weights are not finite after step {steps.count}")
         after = self._evaluate(task, holdout, delta)
         if not np.isfinite(after.loss):
             raise TrainingDeclinedError(DeclineReason.DIVERGED, "the holdout loss is not finite")

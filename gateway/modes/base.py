@@ -87,7 +87,7 @@ class ModeRules(ABC):
         for name, said, planned in wanted:
             if said != planned:
                 raise RemoteProtocolError(
-                    RejectReason.WRONG_SHAPE, f"the update has {name} = {said}, expected {planned}"
+                    RejectReason.WRONG_SHAPE, f"the update's `{name}` field is {said}, but the plan requires {planned}"
                 )
 
     def compare(self, lengths: Mapping[str, UpdateLength]) -> SiteComparison:

@@ -114,7 +114,7 @@ class MaskedRules(ModeRules):
     def summation(self, secrets: bytes, *, site: str) -> Summation:
         """Return an empty sum, or one with buckets if the plan asks for them."""
         if not secrets:
-            raise CorruptStateError("the journal contains a secure round without its key")
+            raise CorruptStateError("the journal contains a secure round, but its key is missing")
         decoded = RoundSecrets.decode(secrets)
         return BucketSums(self, decoded, site=site) if self.secure.bucket else MaskedSum(self, decoded)
 
@@ -171,7 +171,7 @@ class MaskedRules(ModeRules):
         reveal = decode_signed(Reveal, header.fields, body)
         if reveal.reason is not None:
             if reveal.count or reveal.words or reveal.buckets:
-                raise RemoteProtocolError(RejectReason.WRONG_SHAPE, "the reveal has both a rejection and a sum")
+                raise RemoteProtocolError(RejectReason.WRONG_SHAPE, "the reveal contains both a rejection and a sum")
             return reveal, None
         if not self.secure.bucket:
             if reveal.buckets:

@@ -86,9 +86,9 @@ def build(
     from fleetfed.models.builder.verify import verify, verify_equal
 
     if not 1 <= batch <= 4096:
-        raise ConfigError(f"batch must be between 1 and 4096, not {batch}")
+        raise ConfigError(f"`batch` must be between 1 and 4096, not {batch}")
     if frozen not in KINDS:
-        raise ConfigError(f"frozen must be one of {', '.join(KINDS)}, not {frozen!r}")
+        raise ConfigError(f"`frozen` must be one of {', '.join(KINDS)}, not {frozen!r}")
     with quiet(), uncollected(), computing_in(model, "float32"), steady(model):
         programs = trace_model(model, batch=batch, loss=loss, task=task)
         name = name or str(model.name)
@@ -210,13 +210,13 @@ def build_to_directory(
     """
     if input_range is not None and not input_range[0] < input_range[1]:
         raise ConfigError(
-            f"input range {input_range[0]:g} to {input_range[1]:g} is invalid: the lower bound must come first"
+            f"input range {input_range[0]:g} to {input_range[1]:g} is invalid: the minimum must be below the maximum"
         )
     built = build_from_source(source, **options)
     first = replace(built.card.inputs[0], range=input_range or (), unit=input_unit[:100], columns=tuple(columns))
     if columns and (len(built.card.inputs) > 1 or not first.takes_columns(columns)):
         raise ConfigError(
-            f"--columns has {len(columns)} names, but the model's inputs have the shapes "
+            f"--columns (length {len(columns)}) does not match the model's input shapes: "
             f"{', '.join(str(each.shape) for each in built.card.inputs)}. The model must have a single input, with "
             "one distinct name per value"
         )

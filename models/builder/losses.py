@@ -153,8 +153,8 @@ def _loss_of_ending(
     raise _problem(
         model,
         "the model was not compiled, and its task cannot be inferred from its output",
-        "compile it, or specify a loss. Use --loss mse for regression, or --loss sparse_categorical_crossentropy for "
-        "a classifier that ends in a softmax. In Python, pass loss='mse', or "
+        "compile the model, or specify a loss. Use --loss mse for regression, or --loss "
+        "sparse_categorical_crossentropy for a classifier that ends in a softmax. In Python, pass loss='mse', or "
         "loss=keras.losses.SparseCategoricalCrossentropy(from_logits=True) for a classifier without a softmax",
     )
 
@@ -178,7 +178,11 @@ def _task(model: keras.Model, loss: str, asked: str, output_shape: tuple[int, ..
         if asked not in list(Task):
             raise _problem(model, f"unknown task {asked!r}", f"use one of {', '.join(Task)}")
         if asked == Task.RECONSTRUCTION and not same:
-            raise _problem(model, "reconstruction requires an output with the same shape as the input", "omit the task")
+            raise _problem(
+                model,
+                "reconstruction requires an output with the same shape as the input",
+                "omit --task (task= in Python)",
+            )
         return Task(asked)
     if loss in _NUMBERED | _ONE_HOT:
         return Task.CLASSIFICATION

@@ -212,7 +212,7 @@ class Replay:
         """Add the gradients of one operation's inputs to the flows."""
         node = Node(self, operation)
         if operation.type not in BACKWARD:
-            raise node.rejection("there is no rule for its gradient")
+            raise node.rejection("its gradient is not implemented")
         with self._in_order():
             gradients = as_list(BACKWARD[operation.type](node, *incoming))
         for tensor, gradient in zip(operation.inputs, gradients, strict=True):

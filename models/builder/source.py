@@ -36,10 +36,10 @@ def load(source: str, *, compiled: bool = True) -> Any:
         return _load_file(Path(source), compiled)
     if ":" not in source:
         if Path(source, "saved_model.pb").is_file():
-            raise ConfigError(f"{source} is a SavedModel, which has no layers to train: save the model as .keras")
-        raise ConfigError(
-            f"model source {source!r} must be a path ending in .keras or .h5, module:function, or file.py:function"
-        )
+            raise ConfigError(
+                f"{source} is a SavedModel, which has no layers to train. Save the model as a .keras file"
+            )
+        raise ConfigError(f"model source {source!r} must be a .keras or .h5 file, module:function, or file.py:function")
     plugins.search_in(Path.cwd())
     path, _, name = source.rpartition(":")
     function = _function_of_file(Path(path), name) if path.endswith(".py") else plugins.load_function(source)
@@ -76,7 +76,7 @@ def _load_file(path: Path, compiled: bool) -> Any:
     except Exception as error:
         raise ConfigError(
             f"Keras cannot load {path} ({reason_of(error)}). If the model has custom layers, lambdas or losses, write "
-            "a function that builds or loads it (see custom_objects and safe_mode of keras.models.load_model). Then "
+            "a function that builds or loads it (see custom_objects and safe_mode in keras.models.load_model). Then "
             "pass that function as file.py:function"
         ) from error
 

@@ -141,15 +141,15 @@ def test_examples_are_new_until_an_update_with_them_is_accepted(board: Board) ->
     conditions.on_answer_accepted(6)
     assert new(conditions) == "", "another round's"
     assert conditions.on_answer_accepted(7).missing is Condition.FEW_NEW_EXAMPLES
-    assert new(conditions) == "too few new examples have been added since the last update (30 of 50)"
+    assert new(conditions) == "too few new examples since the last update (found 30, need 50)"
     assert new(board.conditions(source, new_examples=50)) != "", "also after a restart"
     table.write_text("a,label\n" + "3,2\n" * 21)
-    assert new(conditions) == "too few new examples have been added since the last update (21 of 50)", "a new file"
+    assert new(conditions) == "too few new examples since the last update (found 21, need 50)", "a new file"
 
 
 def test_a_command_is_ready_with_exit_status_0(board: Board, monkeypatch: pytest.MonkeyPatch) -> None:
     assert board.check(command="true") == ""
-    assert board.check(command="false") == "false ended with exit status 1"
+    assert board.check(command="false") == "false exited with status 1"
     assert "command cannot be read: " in board.check(command="no-such-program")
     monkeypatch.setattr(readiness, "_COMMAND_SECONDS", 0.05)
     assert "took more than" in board.check(command=f"{sys.executable} -c 'import time; time.sleep(60)'")

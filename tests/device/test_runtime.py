@@ -219,7 +219,7 @@ def test_a_device_rests_while_its_own_condition_does_not_hold(site: Site, monkey
     site.gateway.wait(lambda: "d-1" in site.gateway.presence)
     presence = site.gateway.presence["d-1"]
     assert (presence.state, presence.problem) == (MemberState.RESTING, "command")
-    assert "resting: test ended with exit status 1" in site.wait_status(lambda s: s["state"] == "waiting")["not_ready"]
+    assert "resting: test exited with status 1" in site.wait_status(lambda s: s["state"] == "waiting")["not_ready"]
     plugged.touch()
     # It has trained two batches of 5000.
     header, _ = site.update()

@@ -136,7 +136,7 @@ def cumprod(node: Node, x: Tensor, _: Tensor) -> Tensor:
 
 def _slices(node: Node, x: Tensor, axis: int) -> list[Tensor]:
     if x.shape[axis] is None or x.shape[axis] > 256:
-        raise node.rejection("a product over more than 256 values is not supported")
+        raise node.rejection("products of more than 256 values are not supported")
     return list(tf.unstack(x, axis=axis))
 
 
@@ -281,7 +281,7 @@ def conv3d(node: Node, x: Tensor, kernel: Tensor) -> Tensor:
 def conv3d_transpose(node: Node, _: Tensor, kernel: Tensor, x: Tensor) -> Tensor:
     """Add up flat transposed convolutions, each shifted by its layer of the kernel."""
     if set(node.attribute("dilations")) != {1}:
-        raise node.rejection("dilated transposed convolutions in three dimensions are not supported")
+        raise node.rejection("dilated 3D transposed convolutions are not supported")
     (_, stride, *strides, _), padding = node.attribute("strides"), node.attribute("padding")
     _, depth, height, width, filters = node.operation.outputs[0].shape
     _, count, *image, channels = x.shape

@@ -142,7 +142,7 @@ def test_threads_share_it_while_versions_change(agent: Agent) -> None:
         (EXAMPLES[..., 0], r"x has shape \(20, 8, 8\)"),
         ((EXAMPLES * 255).astype(np.uint8), r"pass x.astype\('float32'\) / 255"),
         (np.full((8, 8, 1), "a"), "x has dtype <U1, but this model takes float32"),
-        ({"y": EXAMPLES}, r"x has the keys \['y'\], but this model takes a dict with an array for each of: x"),
+        ({"y": EXAMPLES}, r"`x` has the keys \['y'\], but this model takes a dict of arrays with these keys: x"),
     ],
 )
 def test_what_does_not_fit_is_rejected_with_the_cure(agent: Agent, x: Any, message: str) -> None:
@@ -158,7 +158,7 @@ def test_a_model_of_another_framework_is_named(agent: Agent, tmp_path: Path) -> 
     ReleaseDirectory(agent.directory).put(path, b"card", about)
     model = CurrentModel(agent.directory)
     assert (model.version, model.path.read_bytes()) == (5, b"weights")
-    with pytest.raises(ConfigError, match="Load it with its own framework"):
+    with pytest.raises(ConfigError, match="Load it with the framework that created it"):
         model.predict(EXAMPLES)
 
 
@@ -181,6 +181,6 @@ def test_an_application_carries_nothing_of_the_agent(agent: Agent) -> None:
 def test_a_directory_that_may_not_be_read_says_which_setting_helps(agent: Agent) -> None:
     agent.release(1)
     agent.directory.chmod(0)
-    with pytest.raises(ConfigError, match=r"\[release\] group"):
+    with pytest.raises(ConfigError, match=r"release\.group"):
         CurrentModel(agent.directory)
     agent.directory.chmod(0o700)

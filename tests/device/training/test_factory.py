@@ -16,7 +16,7 @@ from fleetfed.shared.errors import ConfigError
     ("text", "says"),
     [
         ("", "no function 'factory'"),
-        ("def factory(settings): return 5", "int must have the methods prepare and train"),
+        ("def factory(settings): return 5", "int must define prepare.. and train.."),
         ("def factory(settings): raise OSError('no port')", "OSError: no port"),
     ],
 )

@@ -67,7 +67,7 @@ def test_applications_get_the_tuned_last_layer_and_a_restart_does_not_tune_again
     ("holdout", "personal", "why"),
     [
         (Dataset(SEVENS.x, SEVENS.y - 1), PERSONAL, "not better: "),
-        (SEVENS.take(np.arange(0)), PERSONAL, "Raise data.holdout"),
+        (SEVENS.take(np.arange(0)), PERSONAL, "Increase data.holdout"),
         (SEVENS, PersonalConfig(tensors=("head/*",)), "scores/kernel, scores/bias"),
     ],
 )

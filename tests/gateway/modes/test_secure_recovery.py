@@ -293,7 +293,7 @@ async def test_a_masked_round_without_its_key_is_corrupt(gateway: GatewayHarness
     connection = sqlite3.connect(gateway.state / "journal.db", isolation_level=None)
     connection.execute("DELETE FROM secrets")
     connection.close()
-    with pytest.raises(StorageError, match="without its key"):
+    with pytest.raises(StorageError, match="its key is missing"):
         await gateway.start()
     gateway.journal._writer.execute("DELETE FROM facts")
     gateway.journal.close()

@@ -106,7 +106,7 @@ def test_wrong_arguments_are_explained():
     for options, message in (
         ({"name": "Big Model"}, "model name"),
         ({"name": "x" * 49}, "model name"),
-        ({"batch": 0}, "batch must be between 1 and 4096, not 0"),
+        ({"batch": 0}, "`batch` must be between 1 and 4096, not 0"),
         ({"class_names": ["one"]}, "expected 3 class names, got 1"),
         ({"class_names": ["1", "2", "3"]}, "class 0 cannot be named '1', because a numeric name must equal"),
     ):
