@@ -25,12 +25,11 @@ _OWNERS: Final = 1.1
 """Delta should be at most the number of devices to the power of minus this."""
 
 MEASURED: Final[tuple[tuple[float, float], ...]] = (
-    (0.28, 1.2),
-    (0.375, 3.4),
-    (0.45, 9.5),
-    (0.53, 9.5),
-    (0.71, 21.0),
-    (1.0, 42.0),
+    (0.2, 1.4),
+    (0.375, 3.5),
+    (0.52, 15.8),
+    (0.71, 27.1),
+    (0.99, 65.0),
 )
 """Noise to signal over the run, and points of accuracy that it cost the digits model (`bench/privacy.py`)."""
 
@@ -134,7 +133,7 @@ def run_factor(privacy: Privacy, rounds: int) -> float:
 
 def accuracy(ratio: float) -> dict[str, Any]:
     """Return the measured loss of accuracy for a noise-to-signal ratio; other models and data differ."""
-    basis = "measured on the digits model only (bench/privacy.py, docs/concepts/privacy.md); other models differ"
+    basis = "measured on the digits model with central noise and a fixed clip (bench/privacy.py); other setups differ"
     nearest = [lost for known, lost in MEASURED if known >= ratio]
     if not MEASURED or not nearest:
         return {"points_lost_at_most": None, "basis": f"outside the range {basis}"}
