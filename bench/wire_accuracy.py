@@ -56,11 +56,11 @@ def main() -> None:
     for name in options.arms:
         train = partial(simulate, data=devices, pace=pace, seed=options.seed, **SETTINGS, **ARMS[name])
         # Evaluation is slow, so only the last rounds have it.
-        run = train("fedkeeper_cnn", rounds=options.rounds - LAST)
-        run = train(run, rounds=LAST, validation=(test.x, test.y))
+        run = train(model="fedkeeper_cnn", rounds=options.rounds - LAST)
+        run = train(model=run, rounds=LAST, validation=(test.x, test.y))
         assert [row["contributors"] for row in run.history] == [COHORT] * options.rounds
         # The size of a masked update does not depend on its values, so one batch is enough.
-        masked = train(run, rounds=1, mode="secure", max_steps=1).history[-1]
+        masked = train(model=run, rounds=1, mode="secure", max_steps=1).history[-1]
         sizes = (
             fmean(row["bytes_up"] for row in run.history) / COHORT,
             run.history[0]["bytes_up"] / COHORT,
