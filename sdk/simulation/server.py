@@ -167,7 +167,7 @@ def recorded_rounds(state: Path) -> list[tuple[SignedPlan, frozenset[str]]]:
         for record in (each for each in reversed(store.rounds(limit=1_000_000)) if each.version):
             if not record.plan or record.privacy_cost:
                 raise ConfigError(
-                    f"replay: round {record.number} was a DP round or is no longer stored (see storage.keep_rounds)"
+                    f"cannot replay round {record.number}: either it used DP, or storage.keep_rounds removed it"
                 )
             plan, header = own_message(record.plan, Plan)
             members = (member for exchange in store.exchanges(record.number) for member in exchange.contributors)

@@ -129,7 +129,7 @@ def check_privacy(plan: Plan) -> None:
             raise ValueError(f"`band` ({privacy.band}) must not exceed min_separation ({privacy.min_separation})")
         if privacy.flag_noise:
             raise ValueError(
-                "the matrix mechanism needs a fixed clipping norm, because its noise cancels only at a constant scale"
+                "the matrix mechanism needs a fixed clipping norm, so that the noise of different rounds cancels out"
             )
     elif privacy.band != 1:
         raise ValueError(f"the {privacy.mechanism} mechanism requires `band` to be 1, not {privacy.band}")

@@ -42,11 +42,11 @@ def test_who_declines_a_noisy_round_says_no_number_of_its_data(site: Site) -> No
         site.gateway.wait(lambda: len(site.gateway.declines) == number)  # noqa: B023
     (_, plain), (_, noisy) = site.gateway.declines
     assert noisy.reason is plain.reason is DeclineReason.TOO_FEW_EXAMPLES
-    assert "of 100000" in plain.detail
+    assert "need 100000" in plain.detail
     assert noisy.detail == ""
     # The device's own people may know.
     assert (
-        "of 100000"
+        "need 100000"
         in site.wait_status(lambda s: len(s["rounds"]) == 2 and "detail" in s["rounds"][1])["rounds"][1]["detail"]
     )
 
