@@ -26,7 +26,7 @@ def test_wrong_sources_are_explained(tmp_path):
         ("nonsense", "must be a .keras or .h5 file"),
         (f"{tmp_path}/exported", "SavedModel.*Save the model as a .keras file"),
         (f"{tmp_path}/mine.py:fails", "line 2 of .*mine.py: KeyError: 'data'"),
-        (f"{tmp_path}/mine.py:forgets", "is a NoneType: expected a Keras model"),
+        (f"{tmp_path}/mine.py:forgets", "has type NoneType: expected a Keras model"),
         ("no_such_module:make", "No module named"),
         ("math:no_such_function", "has no function"),
         ("math:pi", "has no function"),
