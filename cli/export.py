@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any
+from typing import TypedDict
 
 import click
 
@@ -13,6 +13,25 @@ from fleetfed.cli.control import control_options
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.output import format_size
+
+
+class _Compared(TypedDict):
+    weights: str
+    bytes: int
+    metric: str
+    value: float
+
+
+class _Facts(TypedDict, total=False):
+    file: Path
+    version: int
+    name: str
+    note: str
+    card: Path
+    bytes: int
+    patch: Path
+    patch_bytes: int
+    compared: list[_Compared]
 
 
 @click.command(
@@ -98,14 +117,14 @@ def export(
         output.table(("weights", "size>", f"{compared[0]['metric']}>"), rows, title=f"On the examples of {data}:")
 
 
-def _read(file: Path) -> tuple[bytes, bytes, dict[str, Any]]:
+def _read(file: Path) -> tuple[bytes, bytes, _Facts]:
     from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 
     model = read_model(file, file.with_suffix(".card"))
     return model.file, model.encoded_card, {"name": model.card.name}
 
 
-async def _fetch(path: Path, timeout: float, version: int | None, latest: bool) -> tuple[bytes, bytes, dict[str, Any]]:
+async def _fetch(path: Path, timeout: float, version: int | None, latest: bool) -> tuple[bytes, bytes, _Facts]:
     from fleetfed.sdk.client.control import ControlClient, OperatorConfig
     from fleetfed.sdk.client.models import download_version, fetch_model
     from fleetfed.shared.model.card import ModelCard
@@ -116,7 +135,7 @@ async def _fetch(path: Path, timeout: float, version: int | None, latest: bool) 
     else:
         async with ControlClient(config, timeout=timeout) as client:
             got = await download_version(client, version)
-    facts = {"version": got.version, "name": ModelCard.decode(got.card).name}
+    facts: _Facts = {"version": got.version, "name": ModelCard.decode(got.card).name}
     if got.latest:
         facts["note"] = f"This is the current release. Use --latest to export version {got.latest}."
     return got.data, got.card, facts
@@ -132,7 +151,7 @@ def _write(
     data: Path | None,
     source: str,
     whole: bool,
-) -> dict[str, Any]:
+) -> _Facts:
     """Write the requested format; return the facts to print."""
     from fleetfed.shared.model.card import ModelCard
     from fleetfed.shared.system.files import write_atomic
@@ -161,7 +180,7 @@ def _write(
         assert comparison is not None
         files["int8"] = make_integer_file(trained, comparison.x)
         write_atomic(out, files["int8"])
-        facts: dict[str, Any] = {"bytes": len(files["int8"])}
+        facts: _Facts = {"bytes": len(files["int8"])}
     else:
         small = inference_card(plain, card)
         facts = {"card": out.with_suffix(".card"), "bytes": len(plain)}

@@ -310,7 +310,7 @@ def _unlisted(missing: Sequence[MissingSignatures]) -> None:
         )
 
 
-def _rows(keyring: Keyring, members: tuple[IssuedIdentity, ...] | list[IssuedIdentity]) -> list[dict[str, Any]]:
+def _rows(keyring: Keyring, members: tuple[IssuedIdentity, ...] | list[IssuedIdentity]) -> list[dict[str, object]]:
     return [
         {
             "id": member.id,

@@ -23,7 +23,7 @@ from fleetfed.cloud_coordinator.authority.keys.owners import (
 from fleetfed.cloud_coordinator.authority.keys.provision import owners_of, provision_identities
 from fleetfed.cloud_coordinator.authority.keys.trust_status import RoleStatus, list_status
 from fleetfed.shared.clock import unix_ms
-from fleetfed.shared.control.tables import Table, to_table
+from fleetfed.shared.control.replies import Empty, TrustStatus
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console
 from fleetfed.shared.system.files import write_atomic
@@ -284,23 +284,27 @@ def _show(found: Sequence[RoleStatus]) -> None:
     )
 
 
-def _plain(status: dict[str, Any]) -> dict[str, Any]:
+def _plain(status: TrustStatus | Empty) -> dict[str, object]:
+    if isinstance(status, Empty):
+        return {"current_until": output.when(0), "warnings": ""}
     return {
-        **{name: value for name, value in status.items() if name not in ("expiries", "expires", "warnings")},
-        "current_until": output.when(status.get("expires", 0)),
-        "warnings": "; ".join(status.get("warnings", [])),
+        "policy": status.policy,
+        "stale": status.stale,
+        "versions": status.versions,
+        "current_until": output.when(status.expires),
+        "warnings": "; ".join(status.warnings),
     }
 
 
-def _ask(operator: Path, bundle: bytes) -> Table:
+def _ask(operator: Path, bundle: bytes) -> TrustStatus | Empty:
     from fleetfed.cli.control import ask
     from fleetfed.shared.control.commands import PublishTrust
 
-    return to_table(ask(operator, PublishTrust(bundle=bundle), timeout=30.0))
+    return ask(operator, PublishTrust(bundle=bundle), timeout=30.0)
 
 
-def _trust_of(operator: Path) -> Table:
+def _trust_of(operator: Path) -> TrustStatus | Empty:
     from fleetfed.cli.control import ask
     from fleetfed.shared.control.commands import GetStatus
 
-    return to_table(ask(operator, GetStatus(), timeout=30.0).trust)
+    return ask(operator, GetStatus(), timeout=30.0).trust

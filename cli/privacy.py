@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
 from fleetfed.cli import output
 from fleetfed.cli.control import ask, control_options
 from fleetfed.shared.control.commands import GetStatus
+from fleetfed.shared.control.replies import Empty
+from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.wire.privacy import Mechanism
 
+if TYPE_CHECKING:
+    from fleetfed.cloud_coordinator.coordinator.privacy.planner import BudgetRow, Prediction
+
 _FIRST = ("mechanism", "epsilon", "delta", "noise_multiplier")
-_APART = frozenset({"adversaries", "warnings", "accuracy", "budgets"})
+_APART = frozenset({"adversaries", "warnings", "accuracy"})
 _PARAMETERS = 6_090
 
 
@@ -145,11 +150,11 @@ def plan(
         clip=clip,
         resolution=resolution,
     )
-    found = planner.plan(config, fleet) | {"budgets": planner.compare(config, fleet)}
+    found, budgets = planner.plan(config, fleet), planner.compare(config, fleet)
     if as_json:
-        output.print_json(found)
+        output.print_json({**found, "budgets": budgets})
     else:
-        _show(found)
+        _show(found, budgets)
 
 
 def _size(model: Path | None, parameters: int | None) -> tuple[int, int]:
@@ -161,14 +166,13 @@ def _size(model: Path | None, parameters: int | None) -> tuple[int, int]:
     return card.parameters, len(card.tensors)
 
 
-def _show(found: dict[str, Any]) -> None:
+def _show(found: Prediction, budgets: list[BudgetRow]) -> None:
     output.pairs({name: value for name, value in found.items() if name not in _APART}, first=_FIRST)
     known = found["accuracy"]
     lost = known["points_lost_at_most"]
     print(f"\naccuracy: {'unknown' if lost is None else f'about {lost:g} points lost'}, {known['basis']}\n")
     output.table(("who", "learns"), [(row["who"], row["learns"]) for row in found["adversaries"]])
-    names = ("epsilon", "noise_multiplier", "noise_to_signal_run", "lane_bits")
-    output.table([f"{name}>" for name in names], [[row[name] for name in names] for row in found["budgets"]])
+    output.table([f"{name}>" for name in budgets[0]], [list(row.values()) for row in budgets])
     for text in found["warnings"]:
         print(f"warning: {text}")
 
@@ -181,7 +185,7 @@ def explain(config: Path, timeout: float, as_json: bool) -> None:
     result = ask(config, GetStatus(), timeout=timeout).privacy
     if as_json:
         output.print_json(result)
-    elif not result:
+    elif isinstance(result, Empty):
         print("The rounds are not differentially private. See `fleetfed privacy plan` and [rounds.privacy].")
     else:
-        output.pairs(result, first=_FIRST)
+        output.pairs(to_table(result), first=_FIRST)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
@@ -17,6 +17,7 @@ from fleetfed.shared.system import console, health
 
 if TYPE_CHECKING:
     from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+    from fleetfed.cloud_coordinator.coordinator.recovery.catch_up import CatchUpStatus
 
 config_option = click.option(
     "--config",
@@ -133,26 +134,26 @@ def catch_up(
     except DirectoryInUseError:
         if version or last:
             raise
-    status = _await_status(config.state / "status.json", wait)
-    result = status["catch_up"] | {"version": status["model_version"], "round": status["round"]}
+    result, version, last = _await_status(config.state / "status.json", wait)
     if result["waiting_for"]:
         raise CommandFailedError(
             f"the coordinator has not caught up yet: it is still waiting for {result['waiting_for']}"
         )
     if as_json:
-        output.print_json(result)
+        output.print_json({**result, "version": version, "round": last})
         return
     done = [f"{step[0].upper()}{step[1:]}." for step in result["steps"]]
     console.print_lines(
         *(done or ["Neither the broker nor a connected gateway has anything newer than the database."]),
-        f"The coordinator is at version {result['version']}, round {result['round']}.",
+        f"The coordinator is at version {version}, round {last}.",
         *([f"Rounds are paused: {result['paused']}."] if result["paused"] else []),
     )
 
 
-def _await_status(path: Path, wait: float) -> dict[str, Any]:
-    """Return the coordinator's status as soon as it waits for nothing, or after ``wait`` seconds."""
+def _await_status(path: Path, wait: float) -> tuple[CatchUpStatus, int, int]:
+    """Return the coordinator's progress, version and round once it waits for nothing, or after ``wait`` seconds."""
     end = time.monotonic() + wait
     while time.monotonic() < end and (not path.exists() or health.read(path)["catch_up"]["waiting_for"]):
         time.sleep(0.2)
-    return health.read(path)
+    status = health.read(path)
+    return status["catch_up"], status["model_version"], status["round"]

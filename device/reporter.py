@@ -85,7 +85,7 @@ class Reporter:
             return not_connected("the broker", self._session.trouble.cause)
         if mismatch := format_mismatch("the gateway", self._trust.receiver.node):
             return mismatch
-        if self._trust.status().get("stale"):
+        if (trust := self._trust.status()) and trust["stale"]:
             return "the trust metadata has expired or has not arrived, so the device sends no updates"
         return str(self._worker.data) if self._worker.data.failing else ""
 

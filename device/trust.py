@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Any
 
 from fleetfed.device.receiver import DeviceReceiver
 from fleetfed.device.store import DeviceStore
 from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.node.fleet_clock import FleetClock
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.trust.store import TrustStore
+from fleetfed.shared.trust.store import TrustFacts, TrustStore
 
 _log = logging.getLogger(__name__)
 
@@ -76,7 +75,7 @@ class DeviceTrust:
         except RemoteProtocolError as error:
             _log.warning("ignored the corrupt revocation list on disk (%s). The gateway will send it again", error)
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> TrustFacts:
         """Return the state of the trust metadata, for ``status.json``."""
         return self._metadata.status(self.clock())
 

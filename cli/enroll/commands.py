@@ -525,7 +525,7 @@ def revoke_tokens(labels: tuple[str, ...], directory: Path, as_json: bool) -> No
         print(f"{label} was revoked")
 
 
-def _token_row(each: Token) -> dict[str, Any]:
+def _token_row(each: Token) -> dict[str, object]:
     return {
         "label": each.label,
         "owner": each.owner,

@@ -7,7 +7,7 @@ import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any, Final
+from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator import events, releases
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, RoundConfig
@@ -108,7 +108,7 @@ class FleetAnalytics:
         of_latest = _compared_versions(plan)[0] == plan.model_version and Report.COMPARISON not in meta.unconfirmed
         return of_latest and releases.sure_gain(comparison, plan.metric) > self.config.release.tolerance
 
-    def record(self, plan: Plan, meta: MetaSum, *, version: int) -> tuple[dict[str, Any], list[events.Event]]:
+    def record(self, plan: Plan, meta: MetaSum, *, version: int) -> tuple[dict[str, object], list[events.Event]]:
         """Store what a round measured, in the surrounding transaction.
 
         Args:
@@ -120,7 +120,7 @@ class FleetAnalytics:
             The measurements for the round's report, and the events that follow from them.
         """
         config = self.machine.run.config.drift
-        found: dict[str, Any] = {}
+        found: dict[str, object] = {}
         followed: list[events.Event] = []
         if (comparison := _comparison(plan, meta)) is not None:
             found[COMPARISON] = {"versions": _compared_versions(plan)} | asdict(comparison)

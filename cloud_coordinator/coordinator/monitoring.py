@@ -67,7 +67,7 @@ class CoordinatorMetrics:
         _model(samples, self.registry.versions.recent[:2])
         _drift(samples, self.analytics.drift)
         samples.set("fleetfed_problem", bool(self.status.problem()))
-        samples.set("fleetfed_privacy_epsilon", self.archive.promise().get("epsilon", 0))
+        samples.set("fleetfed_privacy_epsilon", spent.epsilon if (spent := self.archive.promise()) else 0)
         samples.set("fleetfed_privacy_epsilon_limit", self.privacy.limits(self.machine.run.config)["epsilon"])
         samples.set("fleetfed_release_version", self.registry.released_version)
         samples.set("fleetfed_release_rolled_back", self.registry.releases.was_rolled_back)

@@ -6,7 +6,6 @@ import logging
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from fleetfed.cloud_coordinator.coordinator import costs
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
@@ -16,9 +15,10 @@ from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.retained import PLAN, RESULTS
 from fleetfed.cloud_coordinator.coordinator.round_report import result_of
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
-from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY, ExchangeRecord, RoundRecord
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord, RoundRecord
 from fleetfed.shared.clock import ProcessorMeter
 from fleetfed.shared.control import aborts
+from fleetfed.shared.control.replies import PrivacyStatement
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.wire.envelope import KeyId, MessageKind, parse_header
 from fleetfed.shared.wire.messages import Outcome, RoundEnd
@@ -106,10 +106,9 @@ class RoundArchive:
         if stored is not None and parse_header(stored).fields.sender != own:
             self._store_results(own_message(stored, Results)[0], now)
 
-    def promise(self) -> dict[str, Any]:
-        """Return the privacy statement after the last DP round (`accounting.statement`); empty for none."""
-        last = next((each for each in self.store.rounds(limit=report.HISTORY) if PRIVACY in each.report), None)
-        return {} if last is None else dict(last.report[PRIVACY])
+    def promise(self) -> PrivacyStatement | None:
+        """Return the privacy statement after the last DP round, if there was one."""
+        return next(filter(None, (each.privacy for each in self.store.rounds(limit=report.HISTORY))), None)
 
     def _results(self) -> tuple[RoundResult, ...]:
         stored = self.store.document(RESULTS)

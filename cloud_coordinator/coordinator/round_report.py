@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Sequence
-from typing import Any, Final
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     ExchangeRecord,
@@ -48,9 +48,11 @@ def result_of(record: RoundRecord, exchanges: Iterable[ExchangeRecord]) -> Round
     )
 
 
-def make_report(exchanges: Sequence[ExchangeRecord], meta: MetaSum | None, metrics: dict[str, float]) -> dict[str, Any]:
+def make_report(
+    exchanges: Sequence[ExchangeRecord], meta: MetaSum | None, metrics: Mapping[str, object]
+) -> dict[str, object]:
     """Return the report in a round's record: everything that has no dedicated column."""
-    found: dict[str, Any] = {}
+    found: dict[str, object] = {}
     for name, known in _KINDS.items():
         total: Counter[str] = Counter()
         for exchange in exchanges:
@@ -69,9 +71,9 @@ def make_report(exchanges: Sequence[ExchangeRecord], meta: MetaSum | None, metri
     return found
 
 
-def _counts(exchanges: Sequence[ExchangeRecord]) -> dict[str, Any]:
+def _counts(exchanges: Sequence[ExchangeRecord]) -> dict[str, object]:
     """Return the number of committed devices, the failed reveals by reason, and the counts of buckets, if any."""
-    found: dict[str, Any] = {"committed": sum(len(exchange.members) for exchange in exchanges)}
+    found: dict[str, object] = {"committed": sum(len(exchange.members) for exchange in exchanges)}
     results = [exchange.result for exchange in exchanges]
     failed = tally(result.failed for result in results if result.failed)
     if failed:

@@ -19,6 +19,7 @@ from typing import Any, Final
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.control.factory import command_handler
 from fleetfed.cloud_coordinator.coordinator.outbox import Outgoing
+from fleetfed.cloud_coordinator.coordinator.recovery.catch_up import CatchUpStatus
 from fleetfed.cloud_coordinator.coordinator.recovery.fast_forward import PAUSED
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import open_blobs
@@ -283,7 +284,7 @@ class Runtime(Service):
         """Return why the coordinator cannot work now; empty if it can."""
         if not self._session.connected:
             return not_connected("the broker", self._session.trouble.cause)
-        if self.coordinator.trust.store.status(self._clock()).get("stale"):
+        if (trust := self.coordinator.trust.store.status(self._clock())) and trust["stale"]:
             return "the trust metadata has expired, so all rounds are rejected"
         return ""
 
@@ -296,11 +297,11 @@ class Runtime(Service):
             "released_version": coordinator.registry.released_version,
             "state": coordinator.machine.state,
             "round": coordinator.machine.last_round,
-            "catch_up": {
-                "waiting_for": coordinator.lag.reason,
-                "steps": self.catch_up.report,
-                "paused": PAUSED if coordinator.machine.run.problem == PAUSED else "",
-            },
+            "catch_up": CatchUpStatus(
+                waiting_for=coordinator.lag.reason,
+                steps=self.catch_up.report,
+                paused=PAUSED if coordinator.machine.run.problem == PAUSED else "",
+            ),
             "wire": asdict(self._session.meter.snapshot()),
             "rejected": coordinator.rejected.snapshot(),
             "trust": coordinator.trust.store.status(self._clock()),

@@ -8,12 +8,12 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.trust.store import TrustStore
+from fleetfed.shared.trust.store import TrustFacts, TrustStore
 from fleetfed.shared.trust.verifier import Verifier
 
 if TYPE_CHECKING:
@@ -92,7 +92,7 @@ class TrustPublisher:
         if self._online is not None and self._online.bundle:
             self._publish(self._online.bundle)
 
-    def offer(self, bundle: bytes) -> dict[str, Any]:
+    def offer(self, bundle: bytes) -> TrustFacts:
         """Accept metadata that the owners or the enrollment service signed, and publish it; return the new status.
 
         Raises:

@@ -104,7 +104,7 @@ class SimulatedServer:
         if config.privacy is not None:
             plan = self._budget.make_private(plan, config.privacy, self._clips)
             assert plan.privacy is not None
-            self.epsilon = self._budget.spend(plan, plan.privacy)["epsilon"]
+            self.epsilon = self._budget.spend(plan, plan.privacy).epsilon
         secure = secure_aggregation_of(config, seal_key=b"", helper=b"\0") if config.mode is Mode.SECURE else None
         try:
             check_plan(replace(plan, mode=config.mode, secure=secure, policy=self._policy.version), self._policy)

@@ -127,6 +127,30 @@ class RoundPage(Reply):
 
 
 @dataclass(frozen=True, kw_only=True)
+class PrivacyStatement(Reply):
+    """The epsilon of all DP rounds so far, with everything that is needed to interpret it.
+
+    Attributes:
+        epsilon_at_most: The epsilon once a device has used all its participations.
+        rounds, rounds_without_privacy: The numbers of rounds that epsilon covers and does not cover.
+        honest: The parties that must be honest.
+    """
+
+    epsilon: float
+    delta: float
+    unit: str
+    relation: str
+    mechanism: str
+    noise_multiplier: float
+    max_participations: int
+    min_separation: int
+    epsilon_at_most: float
+    rounds: int
+    rounds_without_privacy: int
+    honest: str
+
+
+@dataclass(frozen=True, kw_only=True)
 class RunSummary(Reply):
     """The progress of the current run. ``target`` is its target score; the other fields are those of `Status`."""
 
@@ -176,7 +200,7 @@ class RoundStatus(RunSummary):
     warnings: tuple[str, ...]
     policy_gaps: tuple[str, ...]
     settings: Table
-    privacy: Table
+    privacy: PrivacyStatement | Empty
     history: tuple[RoundRow, ...]
 
 
@@ -290,7 +314,7 @@ class VersionDetails(VersionRow):
     file: str | None = None
     round_seconds: float | None = None
     update_bytes_total: int | None = None
-    privacy: Table | None = None
+    privacy: PrivacyStatement | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from fleetfed.shared.monitoring.failures import MODES, REJECTED, Failure, of_rejection
 from fleetfed.shared.monitoring.samples import Samples
@@ -16,6 +15,7 @@ from fleetfed.shared.mqtt.session import SessionStatistics
 from fleetfed.shared.trust import x509
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.trust.identity import TLS_DIRECTORY
+from fleetfed.shared.trust.store import TrustFacts
 from fleetfed.shared.version import VERSION
 
 
@@ -70,13 +70,13 @@ def add_failures(samples: Samples, counts: Mapping[Failure, int]) -> None:
         samples.set("fleetfed_failures_total", counts.get(mode, 0), mode)
 
 
-def add_trust(samples: Samples, status: Mapping[str, Any]) -> None:
+def add_trust(samples: Samples, status: TrustFacts) -> None:
     """Add what `TrustStore.status` reports; nothing for a fleet without trust metadata."""
     if not status:
         return
     for name, at in status["expiries"].items():
         samples.set("fleetfed_trust_expiry_timestamp_seconds", at / 1000, name)
-    samples.set("fleetfed_trust_stale", bool(status["stale"]))
+    samples.set("fleetfed_trust_stale", status["stale"])
 
 
 def add_files(samples: Samples, state: Path, identity: Path) -> None:

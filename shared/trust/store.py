@@ -12,7 +12,7 @@ import logging
 import sys
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final, TypedDict
 
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
@@ -46,6 +46,17 @@ class _SavedTrust:
     pinned: Bytes32
     root: Annotated[bytes, Length(1, MAX_ROOT)]
     bundle: Annotated[bytes, Length(0, MAX_BUNDLE)] = b""
+
+
+class TrustFacts(TypedDict, total=False):
+    """The trust metadata as status files describe it. It has either all keys or none."""
+
+    versions: dict[str, int]
+    expiries: dict[str, int]
+    policy: int
+    expires: int
+    stale: bool
+    warnings: list[str]
 
 
 class TrustStore:
@@ -112,7 +123,7 @@ class TrustStore:
         """The time at which the last verified timestamp was signed, in unix milliseconds."""
         return self.trust.issued if self.trust is not None else 0
 
-    def status(self, now: int) -> dict[str, Any]:
+    def status(self, now: int) -> TrustFacts:
         """Return versions, expiry and warnings for status files; empty without metadata."""
         trust = self.trust
         if trust is None:

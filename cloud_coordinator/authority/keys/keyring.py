@@ -26,7 +26,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Annotated, Any, Final, Self
+from typing import Annotated, Final, Self
 
 from fleetfed.cloud_coordinator.authority.keys.pki import CRL_DAYS, BrokerPort, MemberRole, Pki
 from fleetfed.shared import config
@@ -470,7 +470,7 @@ class Keyring:
         identity.save(directory)
 
     def _write(self, members: Sequence[IssuedIdentity]) -> None:
-        rows: list[dict[str, Any]] = [asdict(member) for member in members]
+        rows = [asdict(member) for member in members]
         text = json.dumps({"members": rows}, indent=1)
         write_atomic(self.directory / "members.json", text.encode(), mode=0o600)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, TypedDict
 
 from fleetfed.cloud_coordinator.authority.keys.owners import MissingSignatures, Owners
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
@@ -22,6 +22,14 @@ from fleetfed.shared.wire.trust import MAX_BUNDLE
 _LIMIT: Final = 4 * MAX_BUNDLE
 
 
+class _Request(TypedDict):
+    """An exported file: the current root, the staged metadata by role, and the files that it lists by name."""
+
+    root: object
+    next: dict[str, object]
+    files: dict[str, object]
+
+
 def export(owners: Owners, path: Path) -> list[MissingSignatures]:
     """Write the staged metadata to ``path``; return the missing signatures.
 
@@ -31,7 +39,7 @@ def export(owners: Owners, path: Path) -> list[MissingSignatures]:
     root, targets = owners.staged(Root), owners.staged(Targets)
     if root is None and targets is None:
         raise ConfigError("no trust metadata is staged, so there is nothing to sign")
-    request: dict[str, Any] = {"root": json.loads(owners.roots[-1]), "next": {}, "files": {}}
+    request: _Request = {"root": json.loads(owners.roots[-1]), "next": {}, "files": {}}
     for each in (root, targets):
         if each is not None:
             request["next"][each.signed.type] = json.loads(each.to_bytes())
@@ -94,7 +102,7 @@ def take_back(owners: Owners, path: Path) -> list[MissingSignatures]:
     return owners.sign()
 
 
-def _merge(owners: Owners, cls: type[tuf.S], request: dict[str, Any], path: Path) -> None:
+def _merge(owners: Owners, cls: type[tuf.S], request: _Request, path: Path) -> None:
     came, staged = _next(cls, request, path), owners.staged(cls)
     if came is None:
         return
@@ -112,30 +120,29 @@ def policy_in(path: Path) -> str:
     return str(_read(path)["files"].get(files.POLICY, ""))
 
 
-def _read(path: Path) -> dict[str, Any]:
+def _read(path: Path) -> _Request:
     try:
         if path.stat().st_size > _LIMIT:
             raise ConfigError(
                 f"{path} is larger than {_LIMIT} bytes, so it was not written by `fleetfed keys sign --export`"
             )
-        request = json.loads(path.read_text("utf-8-sig"))
-        tables = [request[name] for name in ("root", "next", "files")]
+        request: _Request = json.loads(path.read_text("utf-8-sig"))
+        tables = request["root"], request["next"], request["files"]
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from error
     except (ValueError, KeyError, TypeError) as error:
         raise ConfigError(f"{path} was not written by `fleetfed keys sign --export`: {error}") from error
     if not all(isinstance(each, dict) for each in tables):
         raise ConfigError(f"{path} was not written by `fleetfed keys sign --export`")
-    assert isinstance(request, dict)
     return request
 
 
-def _next(cls: type[tuf.S], request: dict[str, Any], path: Path) -> Metadata[tuf.S] | None:
+def _next(cls: type[tuf.S], request: _Request, path: Path) -> Metadata[tuf.S] | None:
     table = request["next"].get(cls.type)
     return None if table is None else _part(cls, table, path)
 
 
-def _part(cls: type[tuf.S], table: Any, path: Path) -> Metadata[tuf.S]:
+def _part(cls: type[tuf.S], table: object, path: Path) -> Metadata[tuf.S]:
     try:
         return tuf.parse(cls, json.dumps(table).encode())
     except RemoteProtocolError as error:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Final
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.owners import OFFLINE, Owners
 from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole
 from fleetfed.shared.clock import DAY
+from fleetfed.shared.control.replies import Empty, TrustStatus
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.trust import tuf, x509
 from fleetfed.shared.trust.store import WARN_BEFORE
@@ -41,7 +42,7 @@ class RoleStatus:
     warning: str
 
 
-def list_status(owners: Owners, keyring: Keyring, live: dict[str, Any] | None, *, now: int) -> list[RoleStatus]:
+def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | Empty | None, *, now: int) -> list[RoleStatus]:
     """Return the status of all roles and lists.
 
     Args:
@@ -59,12 +60,13 @@ def list_status(owners: Owners, keyring: Keyring, live: dict[str, Any] | None, *
         warning = f"fleetfed keys renew {cls.type}" if expires - now <= WARN_BEFORE[cls.type] else ""
         found.append(_row(owners, cls.type, part.signed.version, expires, now, warning))
     if live is not None:
+        versions, expiries = (live.versions, live.expiries) if isinstance(live, TrustStatus) else ({}, {})
         for role in (tuf.Snapshot.type, tuf.Timestamp.type, tuf.DEVICES):
-            if role in live.get("expiries", {}):
-                expires = live["expiries"][role]
+            if role in expiries:
+                expires = expiries[role]
                 warning = "" if expires - now > WARN_BEFORE[role] else "check that the coordinator is running"
-                found.append(_row(owners, role, live["versions"][role], expires, now, warning))
-        behind = [role for role in OFFLINE if live.get("versions", {}).get(role, 0) < _version(owners, role)]
+                found.append(_row(owners, role, versions[role], expires, now, warning))
+        behind = [role for role in OFFLINE if versions.get(role, 0) < _version(owners, role)]
         if behind:
             found = [_with_action(row, "fleetfed keys publish") if row.role in behind else row for row in found]
     for missing in owners.missing():

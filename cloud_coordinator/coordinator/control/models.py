@@ -22,7 +22,7 @@ from fleetfed.cloud_coordinator.coordinator.recovery.lag import READING, Lag
 from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY, Origin, VersionRecord
+from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard
 from fleetfed.cloud_coordinator.coordinator.training.step import scaled_down
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, read_model
@@ -104,7 +104,7 @@ class ModelCommands:
             file=None if record.file is None else str(self.blobs.path(record.file)),
             round_seconds=None if round_ is None else (round_.closed - round_.opened) / 1000,
             update_bytes_total=None if round_ is None else round_.update_bytes,
-            privacy=None if round_ is None else round_.report.get(PRIVACY),
+            privacy=None if round_ is None else round_.privacy,
         )
 
     def upload(self, part: commands.UploadPart, operator: str) -> Empty:

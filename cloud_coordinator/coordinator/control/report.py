@@ -8,12 +8,11 @@ from fleetfed.cloud_coordinator.coordinator.events import DesiredState
 from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY, RoundRecord, VersionRecord
-from fleetfed.shared import schema
 from fleetfed.shared.control import aborts
 from fleetfed.shared.control.replies import Empty, RoundRow, TrustStatus, VersionRow
 from fleetfed.shared.control.states import State
-from fleetfed.shared.control.tables import Table
 from fleetfed.shared.monitoring.failures import OTHER
+from fleetfed.shared.trust.store import TrustFacts
 from fleetfed.shared.wire import codec, limits
 
 HISTORY: Final = 50
@@ -72,13 +71,13 @@ def history_row(record: RoundRecord) -> RoundRow:
     return codec.decode(RoundRow, codec.encode(history_table(record)), limit=limits.MAX_PLAN)
 
 
-def history_table(record: RoundRecord) -> Table:
+def history_table(record: RoundRecord) -> dict[str, object]:
     """Return one finished round as the published status contains it.
 
     ``update_bytes`` is the mean size of an update as sent, ``seconds`` from the plan to the version, ``clipped`` the
     largest fraction of clipped coordinates of any tensor.
     """
-    row: Table = {
+    row: dict[str, object] = {
         "round": record.number,
         "outcome": record.outcome,
         "opened": record.opened,
@@ -122,6 +121,15 @@ def version_row(record: VersionRecord) -> VersionRow:
     )
 
 
-def trust_status(status: Table) -> TrustStatus | Empty:
+def trust_status(status: TrustFacts) -> TrustStatus | Empty:
     """Return the status of a trust store as a reply."""
-    return schema.build(TrustStatus, status) if status else Empty()
+    if not status:
+        return Empty()
+    return TrustStatus(
+        versions=status["versions"],
+        expiries=status["expiries"],
+        policy=status["policy"],
+        expires=status["expires"],
+        stale=status["stale"],
+        warnings=tuple(status["warnings"]),
+    )

@@ -13,7 +13,7 @@ from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMach
 from fleetfed.cloud_coordinator.coordinator.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.trust import TrustPublisher
 from fleetfed.shared.control import awaited
-from fleetfed.shared.control.replies import RoundStatus, RunSummary
+from fleetfed.shared.control.replies import Empty, RoundStatus, RunSummary
 from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.monitoring.counters import Counters
 from fleetfed.shared.wire.messages import Status
@@ -63,7 +63,7 @@ class StatusReporter:
             warnings=tuple(filter(None, self.warnings())),
             policy_gaps=tuple(self.planner.policy_gaps(run.config)),
             settings=to_table(run.config),
-            privacy=self.archive.promise(),
+            privacy=self.archive.promise() or Empty(),
             history=tuple(map(report.history_row, self.archive.history)),
         )
 

@@ -24,6 +24,7 @@ from typing import Annotated, Any, Final
 
 import numpy as np
 
+from fleetfed.shared.control.replies import PrivacyStatement
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.privacy.cost import FLAG_SENSITIVITY, ORDERS, gaussian_precision, skellam_bounds
 from fleetfed.shared.schema import Length
@@ -205,7 +206,7 @@ def costing(epsilon: float, delta: float) -> Segment:
     return replace(segment, noise_multiplier=calibrate(segment, epsilon, delta) * 0.999)
 
 
-def statement(privacy: Privacy, account: Account, *, number: int = 0) -> dict[str, Any]:
+def statement(privacy: Privacy, account: Account, *, number: int = 0) -> PrivacyStatement:
     """Return the complete privacy statement: epsilon with everything that is needed to interpret it.
 
     Args:
@@ -216,20 +217,20 @@ def statement(privacy: Privacy, account: Account, *, number: int = 0) -> dict[st
     """
     *before, last = account.segments
     noisy = sum(segment.rounds for segment in account.segments)
-    return {
-        "epsilon": account.epsilon(privacy.delta),
-        "delta": privacy.delta,
-        "unit": UNIT,
-        "relation": RELATION,
-        "mechanism": privacy.mechanism.value,
-        "noise_multiplier": privacy.noise_multiplier,
-        "max_participations": privacy.max_participations,
-        "min_separation": privacy.min_separation,
-        "epsilon_at_most": epsilon((*before, last.full()), privacy.delta),
-        "rounds": noisy,
-        "rounds_without_privacy": max(number - noisy, 0),
-        "honest": TRUSTED[privacy.mechanism],
-    }
+    return PrivacyStatement(
+        epsilon=account.epsilon(privacy.delta),
+        delta=privacy.delta,
+        unit=UNIT,
+        relation=RELATION,
+        mechanism=privacy.mechanism.value,
+        noise_multiplier=privacy.noise_multiplier,
+        max_participations=privacy.max_participations,
+        min_separation=privacy.min_separation,
+        epsilon_at_most=epsilon((*before, last.full()), privacy.delta),
+        rounds=noisy,
+        rounds_without_privacy=max(number - noisy, 0),
+        honest=TRUSTED[privacy.mechanism],
+    )
 
 
 def _gaussian(ratio: float, delta: float) -> float:

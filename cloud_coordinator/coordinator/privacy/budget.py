@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from typing import Any, Final
+from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.privacy import accounting
@@ -20,6 +20,7 @@ from fleetfed.cloud_coordinator.coordinator.privacy.noising import Noise, Privat
 from fleetfed.cloud_coordinator.coordinator.storage.store import NOISE, CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
 from fleetfed.shared.aggregate.robust import Robust
+from fleetfed.shared.control.replies import PrivacyStatement
 from fleetfed.shared.errors import CorruptStateError, FleetFedError
 from fleetfed.shared.privacy.mechanism import coordinator_sigma
 from fleetfed.shared.secure.box import SealSecret
@@ -137,7 +138,7 @@ class PrivacyBudget:
                 f"{limit:g}. Stop training, or accept a weaker guarantee and raise rounds.privacy.epsilon."
             )
 
-    def spend(self, plan: Plan, privacy: Privacy) -> dict[str, Any]:
+    def spend(self, plan: Plan, privacy: Privacy) -> PrivacyStatement:
         """Add a DP round that is being opened to the account; return the new privacy statement."""
         after = self.account().after(self._segment(plan, privacy), plan.round)
         self._save(after)
@@ -145,8 +146,8 @@ class PrivacyBudget:
 
     def charge_unknown(
         self, rounds: range, *, plan: Plan | None, config: PrivacyConfig | None, dimension: int
-    ) -> dict[str, Any]:
-        """Charge rounds whose records are lost, each in full; return the new privacy statement, empty for none.
+    ) -> PrivacyStatement | None:
+        """Charge rounds whose records are lost, each in full; return the new privacy statement, if there is one.
 
         Args:
             rounds: Their numbers.
@@ -159,7 +160,7 @@ class PrivacyBudget:
         elif config is not None and dimension:
             privacy = self.privacy_of(config, dimension)
         else:
-            return {}
+            return None
         account, segment = self.account(), Segment.of(privacy, dimension, signer=self._signer)
         for number in rounds:
             account = account.after(segment, number)

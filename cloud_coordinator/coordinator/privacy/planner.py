@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, replace
-from typing import Any, Final
+from typing import Final, TypedDict
 
 from fleetfed.cloud_coordinator.coordinator.privacy import accounting
 from fleetfed.cloud_coordinator.coordinator.privacy.config import (
@@ -66,7 +66,53 @@ class PlannedFleet:
         return min(self.rounds, math.ceil(mean + 2 * math.sqrt(mean * (1 - self.cohort / self.devices))))
 
 
-def plan(config: PrivacyConfig, fleet: PlannedFleet) -> dict[str, Any]:
+class Accuracy(TypedDict):
+    """The expected loss of accuracy, or None if it is unknown, and the source of this estimate."""
+
+    points_lost_at_most: float | None
+    basis: str
+
+
+class Adversary(TypedDict):
+    """A party, or parties that collude, and what they learn."""
+
+    who: str
+    learns: str
+
+
+class BudgetRow(TypedDict):
+    """The main predictions for one budget."""
+
+    epsilon: float
+    noise_multiplier: float
+    noise_to_signal_run: float
+    lane_bits: int
+
+
+class Prediction(BudgetRow):
+    """All predictions for one configuration."""
+
+    mechanism: str
+    delta: float
+    unit: str
+    relation: str
+    max_participations: int
+    min_separation: int
+    sigma_levels: float
+    sigma_per_weight: float
+    clip_levels: float
+    rounding_inflation: float
+    bits: int
+    lanes_per_word: int
+    bytes_per_update_masked: int
+    noise_to_signal_round: float
+    honest: str
+    adversaries: list[Adversary]
+    accuracy: Accuracy
+    warnings: list[str]
+
+
+def plan(config: PrivacyConfig, fleet: PlannedFleet) -> Prediction:
     """Return all predictions for these settings as plain values.
 
     Raises:
@@ -131,7 +177,7 @@ def run_factor(privacy: Privacy, rounds: int) -> float:
     return 1 / math.sqrt(rounds)
 
 
-def accuracy(ratio: float) -> dict[str, Any]:
+def accuracy(ratio: float) -> Accuracy:
     """Return the measured loss of accuracy for a noise-to-signal ratio; other models and data differ."""
     basis = "measured on the digits model with central noise and a fixed clip (bench/privacy.py); other setups differ"
     nearest = [lost for known, lost in MEASURED if known >= ratio]
@@ -140,7 +186,7 @@ def accuracy(ratio: float) -> dict[str, Any]:
     return {"points_lost_at_most": nearest[0], "basis": basis}
 
 
-def adversaries(privacy: Privacy) -> list[dict[str, str]]:
+def adversaries(privacy: Privacy) -> list[Adversary]:
     """Return what each party learns and, for parties that collude, what they learn in addition."""
     within = f"the noisy models: epsilon {privacy.epsilon:.3g} at delta {privacy.delta:g}"
     exact = "exact sums of each cohort"
@@ -195,10 +241,14 @@ def warnings(config: PrivacyConfig, privacy: Privacy, fleet: PlannedFleet) -> li
 
 def compare(
     config: PrivacyConfig, fleet: PlannedFleet, epsilons: tuple[float, ...] = (1, 2, 4, 8, 16)
-) -> list[dict[str, Any]]:
+) -> list[BudgetRow]:
     """Return the main predictions for several budgets."""
-    rows = []
-    for epsilon in epsilons:
-        found = plan(replace(config, epsilon=epsilon, noise_multiplier=0.0), fleet)
-        rows.append({name: found[name] for name in ("epsilon", "noise_multiplier", "noise_to_signal_run", "lane_bits")})
-    return rows
+    return [
+        BudgetRow(
+            epsilon=found["epsilon"],
+            noise_multiplier=found["noise_multiplier"],
+            noise_to_signal_run=found["noise_to_signal_run"],
+            lane_bits=found["lane_bits"],
+        )
+        for found in (plan(replace(config, epsilon=epsilon, noise_multiplier=0.0), fleet) for epsilon in epsilons)
+    ]

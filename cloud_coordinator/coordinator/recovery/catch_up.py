@@ -16,7 +16,7 @@ import itertools
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final, TypedDict, TypeVar
 
 from fleetfed.cloud_coordinator.coordinator.outbox import Outbox
 from fleetfed.cloud_coordinator.coordinator.presence_events import Membership
@@ -60,6 +60,14 @@ _BROKER: Final = ""
 _PATIENCE: Final = 5.0
 _MOST_PATIENCE: Final = 300.0
 """Seconds to wait for a chunk. The wait doubles whenever all sources have missed it, since their links may be slow."""
+
+
+class CatchUpStatus(TypedDict):
+    """The entry ``catch_up`` of ``status.json``."""
+
+    waiting_for: str
+    steps: list[str]
+    paused: str
 
 
 @dataclass(kw_only=True, eq=False)

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator import events
@@ -103,7 +103,7 @@ class Adoption:
                 closed=now,
                 outcome=LOST,
                 reason=reason,
-                report={"expected": 0} | ({PRIVACY: spent} if spent else {}),
+                report={"expected": 0} | ({PRIVACY: asdict(spent)} if spent else {}),
             )
             if plan is not None or not signed:
                 end = RoundEnd(round=last, plan=record.plan_hash, outcome=Outcome.ABORTED, reason=reason)
@@ -112,7 +112,7 @@ class Adoption:
             self.store.put_document(PLAN, signed)
             self.history.append(record)
             self.executor.handle(events.RoundsSkipped(last))
-            charged = f"; they are charged in full, and epsilon is now {spent['epsilon']:.4g}" if spent else ""
+            charged = f"; they are charged in full, and epsilon is now {spent.epsilon:.4g}" if spent else ""
             return self._record(reason + charged, first_round=first, last_round=last)
 
     async def adopt(self, source: SourceModel, *, version: int, signed: bytes = b"") -> str:

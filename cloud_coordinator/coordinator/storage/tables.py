@@ -27,6 +27,8 @@ from sqlalchemy import (
 
 from fleetfed.cloud_coordinator.coordinator.gateway_messages import GOOD, RevealResult, UpdateHeader
 from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
+from fleetfed.shared import schema
+from fleetfed.shared.control.replies import PrivacyStatement
 from fleetfed.shared.errors import CorruptStateError, RejectReason, RemoteProtocolError
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import Digest, MessageId
@@ -150,10 +152,18 @@ class RoundRecord:
         return EVALUATES in self.report
 
     @property
+    def privacy(self) -> PrivacyStatement | None:
+        """The privacy statement after this round; None for a round without differential privacy."""
+        try:
+            return schema.build(PrivacyStatement, self.report[PRIVACY]) if PRIVACY in self.report else None
+        except schema.SchemaError as error:
+            raise CorruptStateError(f"the privacy statement of round {self.number} is corrupt: {error}") from error
+
+    @property
     def privacy_cost(self) -> dict[str, float]:
         """The privacy cost of all rounds up to this one; empty for a round without differential privacy."""
-        promise = self.report.get(PRIVACY)
-        return {} if promise is None else {"epsilon": promise["epsilon"], "delta": promise["delta"]}
+        promise = self.privacy
+        return {} if promise is None else {"epsilon": promise.epsilon, "delta": promise.delta}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

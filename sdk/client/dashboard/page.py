@@ -18,7 +18,7 @@ from typing import Any, Final
 from fleetfed.sdk.client.dashboard.headline import STAGES, headline
 from fleetfed.sdk.client.dashboard.trouble import find_trouble
 from fleetfed.sdk.client.dashboard.view import View
-from fleetfed.shared.control.tables import Table, to_table
+from fleetfed.shared.control.tables import to_table
 
 _DIRECTORY: Final = Path(__file__).with_name("browser")
 _SCRIPTS: Final = (
@@ -67,7 +67,7 @@ def _hash(text: str) -> str:
     return f"'sha256-{base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()}'"
 
 
-def content(view: View, *, now: int) -> Table:
+def content(view: View, *, now: int) -> dict[str, object]:
     """Return everything that the page shows, by name.
 
     Args:

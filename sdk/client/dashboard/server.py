@@ -77,7 +77,7 @@ class Changes:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._values: Table = {}
+        self._values: dict[str, object] = {}
         self._texts: dict[str, tuple[int, str]] = {}
         self._number = 0
 

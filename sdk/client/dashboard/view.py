@@ -5,7 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final
 
-from fleetfed.shared.control.replies import DeviceRow, GatewayRow, QuarantineRow, ReleaseList, RoundRow, VersionRow
+from fleetfed.shared.control.replies import (
+    DeviceRow,
+    Empty,
+    GatewayRow,
+    PrivacyStatement,
+    QuarantineRow,
+    ReleaseList,
+    RoundRow,
+    VersionRow,
+)
 from fleetfed.shared.control.tables import Table
 from fleetfed.shared.wire.messages import Status
 
@@ -52,7 +61,7 @@ class View:
     status: Status | None = None
     rounds: tuple[RoundRow, ...] = ()
     settings: Table = field(default_factory=dict)
-    privacy: Table = field(default_factory=dict)
+    privacy: PrivacyStatement | Empty = field(default_factory=Empty)
     warnings: tuple[str, ...] = ()
     sites: tuple[Site, ...] = ()
     devices: tuple[DeviceRow, ...] = ()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 from fleetfed_testing.key_directory import NOW, move_away, online, owners
@@ -13,19 +12,21 @@ from fleetfed.cloud_coordinator.authority.keys.owners import ROOT_DAYS, TARGETS_
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.cloud_coordinator.authority.keys.trust_status import list_status
+from fleetfed.cloud_coordinator.coordinator.control.report import trust_status
 from fleetfed.shared.clock import DAY
+from fleetfed.shared.control.replies import Empty, TrustStatus
 from fleetfed.shared.trust.store import WARN_BEFORE
 
 
-def warnings_of(keyring: Keyring, live: dict[str, Any] | None = None, *, now: int = NOW) -> dict[str, str]:
+def warnings_of(keyring: Keyring, live: TrustStatus | Empty | None = None, *, now: int = NOW) -> dict[str, str]:
     return {row.role: row.warning for row in list_status(owners(keyring), keyring, live, now=now) if row.warning}
 
 
-def published(keyring: Keyring, tmp_path: Path) -> dict[str, Any]:
+def published(keyring: Keyring, tmp_path: Path) -> TrustStatus | Empty:
     """Return the status that a coordinator reports after it has started."""
     coordinator = online(keyring, tmp_path)
     coordinator.start(now=NOW)
-    return coordinator.store.status(NOW)
+    return trust_status(coordinator.store.status(NOW))
 
 
 @pytest.mark.parametrize(("role", "days"), [("root", ROOT_DAYS), ("targets", TARGETS_DAYS)])
@@ -46,6 +47,10 @@ def test_what_the_coordinator_lacks_must_be_published(keyring: Keyring, tmp_path
     mine.stage_targets(now=NOW, days=1)
     mine.sign()
     assert warnings_of(keyring, live) == {"targets": "fleetfed keys renew targets; fleetfed keys publish"}
+
+
+def test_a_coordinator_without_metadata_lacks_all_of_it(keyring: Keyring) -> None:
+    assert warnings_of(keyring, Empty()) == {"root": "fleetfed keys publish", "targets": "fleetfed keys publish"}
 
 
 def test_a_coordinator_that_the_owners_have_not_listed_is_named_with_the_missing_keys(

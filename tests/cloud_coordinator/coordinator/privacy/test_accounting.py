@@ -365,9 +365,9 @@ def test_what_is_promised_at_most_counts_what_other_settings_cost_before() -> No
     for number in range(41, 92):
         account = account.after(second, number)
         said = accounting.statement(private, account)
-        assert said["epsilon"] <= said["epsilon_at_most"] * (1 + 1e-9)
-    assert said["epsilon"] == pytest.approx(said["epsilon_at_most"])
-    assert said["epsilon_at_most"] > private.epsilon
+        assert said.epsilon <= said.epsilon_at_most * (1 + 1e-9)
+    assert said.epsilon == pytest.approx(said.epsilon_at_most)
+    assert said.epsilon_at_most > private.epsilon
 
 
 def test_another_key_does_not_inherit_the_separation() -> None:
