@@ -189,7 +189,7 @@ def issue(
         raise click.UsageError("specify either an ID or --csv FILE")
     if table is not None and count is not None:
         raise click.UsageError("--count requires an ID and cannot be combined with --csv")
-    defaults: dict[str, Any] = {"owner": owner, "days": days, "hosts": list(hosts)}
+    defaults: dict[str, object] = {"owner": owner, "days": days, "hosts": list(hosts)}
     chosen = {"role": role, "site": site, "upstream": upstream, "listener": listener}
     defaults |= {name: value for name, value in chosen.items() if value is not None}
     if table is not None:

@@ -379,7 +379,7 @@ def _show(reply: RunSummary, as_json: bool) -> None:
     output.warn_below_cohort(reply.below_cohort)
 
 
-def _show_status(status: RoundStatus, shown: Table) -> None:
+def _show_status(status: RoundStatus, shown: dict[str, object]) -> None:
     trust = status.trust if isinstance(status.trust, TrustStatus) else None
     if status.deadline:
         shown["answered"] = f"{status.accepted} of {status.expected} devices"

@@ -13,7 +13,7 @@ from fleetfed.shared.errors import ConfigError
 COLUMNS: Final = ("id", "role", "site", "upstream", "owner", "days", "hosts")
 
 
-def read_members(path: Path, defaults: dict[str, Any]) -> list[NewMember]:
+def read_members(path: Path, defaults: dict[str, object]) -> list[NewMember]:
     """Read one member per line of a CSV table.
 
     Args:
@@ -31,7 +31,7 @@ def read_members(path: Path, defaults: dict[str, Any]) -> list[NewMember]:
         raise ConfigError(f"cannot read {path}: {error.strerror or error}") from error
 
 
-def _members(table: TextTable, defaults: dict[str, Any]) -> list[NewMember]:
+def _members(table: TextTable, defaults: dict[str, object]) -> list[NewMember]:
     names = [name.lower() for name in table.names]
     for name in filter(None, names):
         if name not in COLUMNS:

@@ -47,3 +47,9 @@ def test_outliers_have_answered_but_other_rejected_messages_have_not() -> None:
 def test_a_column_that_cannot_be_decoded_is_corrupt_state(column: Packed | Encoded) -> None:
     with pytest.raises(CorruptStateError):
         column.process_result_value(b"\xc1", None)
+
+
+def test_an_incomplete_privacy_statement_is_corrupt() -> None:
+    assert replace(ROUND, report={}).privacy is None
+    with pytest.raises(CorruptStateError, match="privacy statement of round 3"):
+        _ = replace(ROUND, report={"privacy": {"epsilon": 1.0}}).privacy
