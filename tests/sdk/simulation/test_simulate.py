@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,8 @@ from fleetfed_testing.simulated_digits import DIGITS, PARTS, X, Y, run
 
 from fleetfed.sdk.models import as_run
 from fleetfed.sdk.simulation import datasets
+from fleetfed.sdk.simulation.simulate import simulate
+from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 
 
@@ -91,3 +94,7 @@ def test_a_cohort_that_was_lowered_for_few_devices_is_announced(capsys: pytest.C
     for data, given, warned in ((few, {}, True), (few, {"minimum_cohort": 3}, False), (PARTS, {}, False)):
         run(1, data=data, progress=True, max_steps=1, **given)
         assert ("Warning: the policy allows sums of only 3 devices" in capsys.readouterr().out) == warned
+
+
+def test_the_default_holdout_is_that_of_a_device() -> None:
+    assert inspect.signature(simulate).parameters["holdout"].default == DataConfig().holdout
