@@ -24,7 +24,7 @@ import os
 import tomllib
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Annotated, Final, Self
 
@@ -142,6 +142,8 @@ class Keyring:
         self.directory = directory
         self.fleet = fleet
         self._authority = authority
+        # The registry's bytes, and its members: checking 50,000 takes a third of a second, so it is done once.
+        self._register: tuple[bytes, tuple[IssuedIdentity, ...]] | None = None
 
     @classmethod
     def create(cls, directory: Path, fleet: str, *, now: int) -> Self:
@@ -237,8 +239,10 @@ class Keyring:
         """
         path = self.directory / "members.json"
         try:
-            table = json.loads(path.read_text())
-            return config.build(_Register, table, where=str(path)).members
+            stored = path.read_bytes()
+            if self._register is None or self._register[0] != stored:
+                self._register = stored, config.build(_Register, json.loads(stored), where=str(path)).members
+            return self._register[1]
         except (OSError, ValueError, ConfigError) as error:
             raise StorageError(
                 f"{path}: {error}; restore it from a backup, because serial numbers must not repeat"
@@ -344,12 +348,16 @@ class Keyring:
             StorageError: the registry is corrupt.
         """
         with self._locked():
-            members = self.members
+            members, authorities = self.members, Pki.open(self.directory / "tls")
             # A crash between registry and lists may have left the lists outdated.
-            self._revocation_lists(members, now=now, active=active)
+            self._revocation_lists(members, authorities, now=now, active=active)
+            named: dict[str, list[IssuedIdentity]] = {name: [] for name in names}
+            for member in members:
+                for name in (member.id, str(member.serial)):
+                    if name in named:
+                        named[name].append(member)
             chosen: set[int] = set()
-            for name in names:
-                known = [member for member in members if name in (member.id, str(member.serial))]
+            for name, known in named.items():
                 if not known:
                     raise ConfigError(f"{name} is not a known member or serial number; see `fleetfed keys list`")
                 live = [member.serial for member in known if not member.revoked]
@@ -359,7 +367,7 @@ class Keyring:
             changed = tuple(replace(each, revoked=now) if each.serial in chosen else each for each in members)
             if chosen:
                 self._write(changed)
-                self._revocation_lists(changed, now=now, active=active)
+                self._revocation_lists(changed, authorities, now=now, active=active)
         return tuple(member for member in changed if member.serial in chosen)
 
     def revocations(self) -> bytes | None:
@@ -380,15 +388,16 @@ class Keyring:
                 "`fleetfed keys revoke --config operator.toml` to sign the list again"
             ) from error
 
-    def _revocation_lists(self, members: Sequence[IssuedIdentity], *, now: int, active: Revocations | None) -> None:
+    def _revocation_lists(
+        self, members: Sequence[IssuedIdentity], authorities: Pki, *, now: int, active: Revocations | None
+    ) -> None:
         """Bring both lists in line with the registry; a new list is signed only if its content changes."""
         void = [member for member in members if member.revoked]
-        authorities = Pki.open(self.directory / "tls")
-        for member in void:
-            # A name has at most one valid certificate, because `issue` rejects a second.
-            if not any(each.id == member.id and not each.revoked for each in members):
-                authorities.revoke(member.id, now=now)
         if void:
+            # A name has at most one valid certificate, because `issue` rejects a second.
+            names = {member.id for member in void} - {member.id for member in members if not member.revoked}
+            # After a crash in `issue`, a member may have no TLS certificate.
+            authorities.revoke(*names.intersection(each.name for each in authorities.ledger.values()), now=now)
             authorities.write_crl(now=now)
         known = [each for each in (self._listed(), active) if each is not None]
         # An expired certificate needs no entry, and a broker has no fleet certificate to revoke. Other entries of the
@@ -470,9 +479,12 @@ class Keyring:
         identity.save(directory)
 
     def _write(self, members: Sequence[IssuedIdentity]) -> None:
-        rows = [asdict(member) for member in members]
-        text = json.dumps({"members": rows}, indent=1)
-        write_atomic(self.directory / "members.json", text.encode(), mode=0o600)
+        # `asdict` and the option `indent` would each take a second for 50,000 members.
+        names = [field.name for field in fields(IssuedIdentity)]
+        rows = [{name: getattr(member, name) for name in names} for member in members]
+        stored = json.dumps({"members": rows}).replace("}, {", "},\n{").encode()
+        write_atomic(self.directory / "members.json", stored, mode=0o600)
+        self._register = stored, tuple(members)
 
     def _locked(self) -> AbstractContextManager[None]:
         """Lock the directory for one writer: two would assign the same serial numbers."""

@@ -221,19 +221,19 @@ class Pki:
             write_atomic(path, issued[each].public_bytes(serialization.Encoding.PEM))
         return files
 
-    def revoke(self, name: str, *, now: int) -> None:
-        """Revoke all valid certificates of one member, with those of its slots; then call `write_crl`.
+    def revoke(self, *names: str, now: int) -> None:
+        """Revoke all valid certificates of these members, with those of their slots; then call `write_crl`.
 
         Raises:
             LocalProtocolError: no such certificate was issued here.
         """
-        found = [each for each in self.ledger.values() if member_of(each.name) == name]
-        if not found:
-            raise LocalProtocolError(f"this authority has not issued a certificate for {name!r}")
-        for each in found:
-            if not each.revoked and each.not_after > now:
-                at = datetime.fromtimestamp(now / 1000, UTC)
-                self._append({"revoked": f"{each.serial:x}", "at": at.isoformat()})
+        wanted = set(names)
+        found = [each for each in self.ledger.values() if member_of(each.name) in wanted]
+        if unknown := wanted.difference(member_of(each.name) for each in found):
+            raise LocalProtocolError(f"this authority has not issued a certificate for {min(unknown)!r}")
+        at = datetime.fromtimestamp(now / 1000, UTC).isoformat()
+        valid = (each for each in found if not each.revoked and each.not_after > now)
+        self._append(*({"revoked": f"{each.serial:x}", "at": at} for each in valid))
 
     def write_crl(self, *, now: int, days: int = CRL_DAYS) -> None:
         """Write the revocation list of every broker port; a broker reads it when it reloads."""
@@ -257,14 +257,15 @@ class Pki:
         """Return the path of the revocation lists for a broker's port, as last written by `write_crl`."""
         return self.directory / f"crl-{port}.pem"
 
-    def _append(self, line: dict[str, str]) -> None:
+    def _append(self, *lines: dict[str, str]) -> None:
         path = self.directory / "ledger.jsonl"
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         with open(descriptor, "ab") as file:
-            file.write(json.dumps(line).encode() + b"\n")
+            file.writelines(json.dumps(line).encode() + b"\n" for line in lines)
             file.flush()
             os.fsync(file.fileno())
-        _apply(self.ledger, line)
+        for line in lines:
+            _apply(self.ledger, line)
 
 
 def _files(directory: Path, name: str) -> tuple[Path, Path]:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterable, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import fields
 from functools import partial
-from operator import itemgetter
+from heapq import nsmallest
+from operator import attrgetter, itemgetter
 from typing import Final
 
 from fleetfed.shared.clock import format_duration
@@ -106,23 +107,27 @@ def list_devices(
         CommandError: ``after`` is invalid.
     """
     after = _place(query.after)
-    found: list[tuple[Key, str, DeviceSummary]] = []
-    for gateway, each in lists.items():
-        for device in filter(partial(_matches, query), each.devices):
-            well = gateway not in away and _is_well(device, now) and device.id not in quarantined
-            found.append(((int(well), device.site, device.id), gateway, device))
-    found.sort(key=itemgetter(0))
-    reasons = (device.reason or device.problem or device.held_back or device.failure for _, _, device in found)
+    matching = {gateway: [*filter(partial(_matches, query), each.devices)] for gateway, each in lists.items()}
+    found = [device for devices in matching.values() for device in devices]
+
+    def remaining() -> Iterator[tuple[Key, str, DeviceSummary]]:
+        for gateway, devices in matching.items():
+            for device in devices:
+                well = gateway not in away and _is_well(device, now) and device.id not in quarantined
+                key = (int(well), device.site, device.id)
+                if after is None or key > after:
+                    yield key, gateway, device
+
+    reasons = (device.reason or device.problem or device.held_back or device.failure for device in found)
     counts = DeviceCounts(
-        state=_most_common(device.state for _, _, device in found),
-        outcome=_most_common(device.outcome for _, _, device in found),
+        state=_most_common(map(attrgetter("state"), found)),
+        outcome=_most_common(map(attrgetter("outcome"), found)),
         reason=_most_common(filter(None, reasons)),
     )
     rows: list[DeviceRow] = []
     size, following, last = 0, "", (0, "", "")
-    for key, gateway, device in found:
-        if after is not None and key <= after:
-            continue
+    # Keeping a key for every device of a large fleet would cost more in garbage collection than all the rest.
+    for key, gateway, device in nsmallest(query.limit + 1, remaining(), key=itemgetter(0)):
         plain = codec.encode(device)
         if rows and (len(rows) >= query.limit or size + len(plain) > _PAGE):
             following = "/".join(map(str, last))

@@ -268,3 +268,20 @@ def test_a_site_has_one_bridge(keyring: Keyring) -> None:
         keyring.issue([NewMember(id="b-2", role=MemberRole.BRIDGE, site="north")], now=unix_ms())
     with pytest.raises(ConfigError, match="a bridge must belong to a site"):
         keyring.issue([NewMember(id="b-2", role=MemberRole.BRIDGE)], now=unix_ms())
+
+
+def test_a_keyring_sees_what_another_process_has_issued(keyring: Keyring) -> None:
+    keyring.issue([device("d-1")], now=unix_ms())
+    Keyring.load(keyring.directory).issue([device("d-2")], now=unix_ms())
+    keyring.issue([device("d-3")], now=unix_ms())
+    assert [(member.serial, member.id) for member in keyring.members] == [(1, "d-1"), (2, "d-2"), (3, "d-3")]
+
+
+def test_a_member_whose_issue_was_interrupted_can_be_revoked(keyring: Keyring) -> None:
+    def interrupt(_: object) -> None:
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        keyring.issue([device("d-1"), device("d-2")], now=unix_ms(), progress=interrupt)
+    keyring.revoke(["d-1", "d-2"], now=unix_ms())
+    assert listed(keyring).serials == (1, 2)
