@@ -79,7 +79,7 @@ class BrokerLimits:
     """
 
     max_packet: int = 128 * KIB
-    max_connections: int = 4096
+    max_connections: int = 8192
     max_sessions: int = field(default=20_000, metadata=INTERNAL)
     connect_timeout: float = field(default=10.0, metadata=INTERNAL)
     max_keepalive: int = field(default=300, metadata=INTERNAL)

@@ -306,6 +306,13 @@ class SiteConnected:
 
 
 @dataclass(frozen=True, slots=True)
+class SiteInterrupted:
+    """The connection to the site's broker was lost or restored. Devices may need until ``awake`` to reconnect."""
+
+    awake: int
+
+
+@dataclass(frozen=True, slots=True)
 class UpstreamConnected:
     """The connection to the tier above was established."""
 
@@ -328,6 +335,7 @@ _Shared = (
     | UpstreamReceiptArrived
     | RevocationsChanged
     | SiteConnected
+    | SiteInterrupted
     | UpstreamConnected
     | UpstreamLost
     | TimerFired

@@ -65,8 +65,8 @@ class GatewayContext:
         level: its height in the tree. It is 0 if only devices are below it.
         settled: unix milliseconds until which presence may be incomplete after a start; until then, a round closes only
             at its deadline.
-        awake: unix milliseconds by which timers have started the devices, if one has started this gateway; else 0.
-            A quorum gives missing devices their training time from then on.
+        awake: unix milliseconds by which devices have reconnected after an outage of the site's broker, or timers have
+            started them; else 0. A quorum gives missing devices their training time from then on.
         journal_limit: bytes that one round may take on disk.
     """
 
@@ -170,6 +170,9 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             case ev.SiteConnected(settled, awake):
                 self.context = replace(self.context, settled=settled, awake=awake)
                 return self._close_if_due(now)
+            case ev.SiteInterrupted(awake):
+                self.context = replace(self.context, awake=max(awake, self.context.awake))
+                return []
             case ev.UpstreamRoundClosed():
                 self._closed_above = True
                 return self._close_if_due(now)

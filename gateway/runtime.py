@@ -248,7 +248,7 @@ class Gateway(Service):
                 subscriptions=[*below, *above],
                 on_connect=self._on_both_connected,
                 on_message=self._on_message,
-                on_disconnect=self._on_upstream_lost,
+                on_disconnect=self._on_site_lost,
                 will=will_above,
                 state=config.state,
             )
@@ -259,6 +259,7 @@ class Gateway(Service):
             subscriptions=below,
             on_connect=self._on_site_connected,
             on_message=self._on_message,
+            on_disconnect=self._on_site_lost,
             will=will_below,
         )
         self._above = Session(
@@ -358,10 +359,24 @@ class Gateway(Service):
     # --- Connections ---------------------------------------------------------------------------------------------
 
     async def _on_site_connected(self, session_present: bool) -> None:
-        self._below.retain(self.site.broadcast(Broadcast.NODE), self._presence.say(MemberState.READY))
+        self._announce_to_site()
         if not self._site_connected.is_set():
             self._await_members()
             self._site_connected.set()
+        else:
+            self._await_reconnects()
+
+    def _announce_to_site(self) -> None:
+        self._below.retain(self.site.broadcast(Broadcast.NODE), self._presence.say(MemberState.READY))
+
+    async def _on_site_lost(self, reason: str) -> None:
+        self._await_reconnects()
+        if self._below is self._above:
+            await self._on_upstream_lost(reason)
+
+    def _await_reconnects(self) -> None:
+        """Keep a quorum from closing the round on devices that lost the broker too, and are still in their backoff."""
+        self._handle(ev.SiteInterrupted(self.clock() + round(1000 * self.config.broker.reconnect_cap)))
 
     def _await_members(self) -> None:
         now = self.clock()
@@ -474,7 +489,7 @@ class Gateway(Service):
         _log.warning("%s", self.clock.describe() or "this machine's clock agrees with the fleet's again")
         self._await_members()
         if self._below.connected:
-            await self._on_site_connected(True)
+            self._announce_to_site()
         if self._above.connected:
             await self._on_upstream_connected(True)
             # Messages that were rejected as expired may be valid by the corrected time.

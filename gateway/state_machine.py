@@ -239,6 +239,9 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             case ev.SiteConnected(settled, awake):
                 self.context = replace(self.context, settled=settled, awake=awake)
                 return self._to_round(event, now)
+            case ev.SiteInterrupted(awake):
+                self.context = replace(self.context, awake=max(awake, self.context.awake))
+                return self._to_round(event, now)
             case ev.UpstreamConnected():
                 self._connected = True
                 # The broker may have lost the retained device count.

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import gc
 import logging
+import resource
 import secrets
 import socket
 import ssl
@@ -294,7 +295,12 @@ class EmbeddedBroker:
 
 
 def tune_process() -> None:
-    """Configure a process that only runs the broker: rarer garbage collection, as the core makes no cycles."""
+    """Configure a process that only runs the broker: more sockets, and rarer garbage collection."""
+    # The usual soft limit of 1,024 open files would cap the site. macOS rejects an unlimited one.
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    with contextlib.suppress(ValueError, OSError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    # The core makes no reference cycles.
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 50, 100)

@@ -159,6 +159,8 @@ async def test_what_comes_from_above_while_the_sites_broker_is_away_is_there_whe
         await eventually(lambda: gateway.not_ready_reason() == "" and gateway.machine.served is not None)
         local.stop()
         await eventually(lambda: gateway.not_ready_reason().startswith("not connected to the site's"))
+        await eventually(lambda: gateway.machine.context.awake)
+        lost = gateway.machine.context.awake
         _, plan = north.fleet.plan(1)
         revoked = north.fleet.revocations(1, (99,))
         for what, raw in ((Broadcast.REVOKED, revoked), (Broadcast.PLAN, plan.encode())):
@@ -171,6 +173,7 @@ async def test_what_comes_from_above_while_the_sites_broker_is_away_is_there_whe
         peer = await north.peer("d-0", [*wanted, site.broadcast(Broadcast.MODEL)])
         await eventually(lambda: all(peer.heard[topic][-1:] == [raw] for topic, raw in wanted.items()))
         await eventually(lambda: peer.heard[site.broadcast(Broadcast.MODEL)])
+        assert gateway.machine.context.awake > lost, "the devices' time to reconnect starts when the broker is back"
 
 
 async def test_a_gateway_that_is_revoked_says_so(site: Site) -> None:
