@@ -21,7 +21,7 @@ import shutil
 import statistics
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from typing import Any
 
@@ -168,8 +168,9 @@ async def opened(copy: str, directory: Path) -> tuple[float, float]:
     return statistics.median(first), statistics.median(again)
 
 
-async def measure(devices: int, looks: int, root: Path) -> dict[str, float]:
-    """Make a fleet up, and look at it."""
+@contextlib.asynccontextmanager
+async def made_up_fleet(devices: int, root: Path) -> AsyncIterator[tuple[FleetProcesses, int]]:
+    """Run Mosquitto and a coordinator whose gateways have reported; yield the processes and the broker's port."""
     sites = -(-devices // SITE)
     tree = dataclasses.replace(topology.plan(devices=sites, gateways=sites, tiers=1), devices=())
     directory = FleetDirectory(root)
@@ -183,10 +184,16 @@ async def measure(devices: int, looks: int, root: Path) -> dict[str, float]:
         )
         layout.write_roles(directory, tree, settings, port=port)
         await fleet.start_role(COORDINATOR)
-        pid = fleet.supervisor.pid(COORDINATOR)
         each, more = divmod(devices, sites)
         for number, place in enumerate(tree.gateways):
             await speak(place, each + (number < more), directory.keys / "identities", port)
+        yield fleet, port
+
+
+async def measure(devices: int, looks: int, root: Path) -> dict[str, float]:
+    """Make a fleet up, and look at it."""
+    async with made_up_fleet(devices, root) as (fleet, port):
+        pid = fleet.supervisor.pid(COORDINATOR)
         async with (
             ControlClient(fleet.operator(layout.WATCHER, port), timeout=60) as watcher,
             ControlClient(fleet.operator(layout.OPERATOR, port), timeout=60) as other,
@@ -216,7 +223,7 @@ async def measure(devices: int, looks: int, root: Path) -> dict[str, float]:
     copy = page.saved_copy(view, now=now)
     first, again = await opened(copy, root)
     return {
-        "sites": sites,
+        "sites": len(fleet.topology.gateways),
         "a look, s": statistics.median(took),
         "processor of the coordinator a look, s": used,
         "another command meanwhile, ms at most": 1000 * max(waits),

@@ -33,6 +33,8 @@ from fleetfed_testing.brokers import MOSQUITTO, Embedded, FleetPki, Mosquitto
 from fleetfed_testing.lone_gateway import LoneGateway, write_settings
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import manifest_of, plan_for
+from flower import RECORDED
+from load_client import children
 
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.models import zoo
@@ -54,15 +56,6 @@ ANCHORS = (
     ("Flower 1.42 client, 1,000,000 float32 in a NumPy vector, no training", "222 MB"),
     ("Flower 1.42 idle client, two processes", "262 MB"),
 )
-
-
-def children(pid: int) -> list[int]:
-    found = []
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):
-            if int(stat.read_text().rpartition(")")[2].split()[1]) == pid:
-                found.append(int(stat.parent.name))
-    return found
 
 
 def memory_mb(pid: int, key: str, file: str = "smaps_rollup") -> float:
@@ -265,7 +258,7 @@ def main() -> int:
             print(f"  {label:28} {result[key]:6.1f} {unit}" + (f"   (limit {LIMITS[key]})" if key in LIMITS else ""))
         print("    " + ", ".join(f"{kind} {peak}" for kind, peak in result["data_peaks_mib"].items()))
         for name, value in ANCHORS:
-            print(f"  {name}: {value}")
+            print(f"  {name}: {value} ({RECORDED})")
     return 0 if result["met"] else 1
 
 

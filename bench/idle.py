@@ -34,6 +34,7 @@ from fleetfed_testing.brokers import MOSQUITTO, Embedded, FleetPki, Mosquitto
 from fleetfed_testing.lone_gateway import LoneGateway, write_settings
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import manifest_of, plan_for
+from flower import RECORDED
 
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.models import zoo
@@ -117,7 +118,6 @@ def measure(directory: Path, *, keepalive: int, pings: int) -> dict[str, Any]:
         # Each segment is answered by a bare acknowledgement at worst.
         "mb_per_day_with_headers": round((per_day + headers * each + 2 * _HEADERS * _TELLINGS) / 1e6, 3),
         "target_mb_per_day": TARGET_MB,
-        "flower_mb_per_day": FLOWER_MB,
         "met": quiet["moments"] >= 1 and told > 0 and per_day / 1e6 <= TARGET_MB,
     }
 
@@ -185,7 +185,7 @@ def main() -> int:
         print(f"  one telling                  {result['bytes_per_telling']:6d} bytes, {_TELLINGS} a day")
         print(f"  per day at keep-alive {DEFAULT_KEEPALIVE} s  {result['mb_per_day']:6.3f} MB  (target {TARGET_MB} MB)")
         print(f"  with TCP and IP headers      {result['mb_per_day_with_headers']:6.3f} MB")
-        print(f"  Flower 1.42 idle client      {FLOWER_MB:6.1f} MB")
+        print(f"  Flower 1.42 idle client      {FLOWER_MB:6.1f} MB  ({RECORDED})")
     return 0 if result["met"] else 1
 
 

@@ -2,8 +2,8 @@
 
 Every device answers with the model plus noise, 100,000 float32. A round's time is from the opening of one round to the
 opening of the next, so it holds everything: plan, updates, receipts, proposal, commit, sum, step, new version,
-publishing it, and every device's patching of its file for the next round. The median of 10 rounds after 2 is printed
-beside what others need for the same on such a machine (2 cores, loopback, NumPy clients that do nothing else).
+publishing it, and every device's patching of its file for the next round. Flower runs the same rounds on its legacy
+gRPC stream (`flower_round.py`). The two take turns, so that both meet the same load on the machine.
 
     python bench/overhead.py --devices 2 --devices 10
 """
@@ -18,11 +18,12 @@ import os
 import statistics
 import sys
 import tempfile
-import time
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+from flower import run_with_flower
+from load_client import children, cpu_seconds
 
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.local import layout, topology
@@ -36,14 +37,8 @@ from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.model.table import FLOAT32, TensorSlot
 from fleetfed.shared.trust.policy import UNRESTRICTED
 
-_ENGINE = "Flower 1.42, deployment engine"
-_LEGACY = "its legacy gRPC stream (no TLS, no signature, no disk)"
-ANCHORS = {
-    2: ((_ENGINE, "6.3 s"), (_LEGACY, "0.009 s")),
-    10: ((_ENGINE, "12 to 16 s"), (_LEGACY, "0.043 s")),
-    20: ((_ENGINE, "30 s"), (_LEGACY, "0.098 s")),
-}
-TARGETS = {2: 0.1, 10: 0.25}
+GOAL = 2.5
+"""The most that a round of ten devices may take, as a multiple of Flower's."""
 WARM_UP = 2
 
 
@@ -105,11 +100,10 @@ async def measure(
                         if not found or entry.round > found[-1].round:
                             found.append(facts(entry, Metric.ACCURACY))
                     if len(found) >= WARM_UP and not cpu:
-                        cpu, began = seconds(fleet), time.monotonic()
+                        cpu, before = seconds(fleet), len(found)
                     if status.state == "finished":
                         break
-            used = {name: (value - cpu[name]) / rounds for name, value in seconds(fleet).items()}
-            elapsed = time.monotonic() - began
+            used = {name: (value - cpu[name]) / (len(found) - before) for name, value in seconds(fleet).items()}
         statuses = fleet.statuses("devices")
         made = [each for each in found if each.version]
         assert [each.participants for each in made] == [devices] * (rounds + WARM_UP + 1), "a device was left out"
@@ -134,19 +128,15 @@ async def measure(
             "patch_bytes": round(statistics.fmean(each.patch_bytes for each in measured)),
             "device_rss_mb_max": max(float(status["rss_mb_max"]) for status in statuses.values()),
             "cpu_seconds_per_round": by_role(used),
-            "elapsed": elapsed,
         }
     finally:
         directory.release()
 
 
 def seconds(fleet: FleetProcesses) -> dict[str, float]:
-    """Processor seconds of every process so far."""
-    used = {}
-    for name in fleet.supervisor.names():
-        fields = Path(f"/proc/{fleet.supervisor.pid(name)}/stat").read_text().rpartition(")")[2].split()
-        used[name] = (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-    return used
+    """Processor seconds of every process so far; a device's include those of its training process."""
+    pids = {name: fleet.supervisor.pid(name) for name in fleet.supervisor.names()}
+    return {name: sum(map(cpu_seconds, (pid, *children(pid)))) for name, pid in pids.items()}
 
 
 def by_role(used: dict[str, float]) -> dict[str, float]:
@@ -157,18 +147,20 @@ def by_role(used: dict[str, float]) -> dict[str, float]:
     return {role: round(value, 4) for role, value in sorted(roles.items())}
 
 
-def show(result: dict[str, Any]) -> None:
-    devices, period = result["devices"], result["round_seconds_median"]
-    target = TARGETS.get(devices)
-    verdict = "" if target is None else f"   (target {target:g} s: {'met' if period <= target else 'MISSED'})"
+def show(turns: list[dict[str, Any]]) -> None:
+    """Print the median round of all turns, and the details of the last."""
+    result = turns[-1]
+    devices, period = result["devices"], statistics.median(each for turn in turns for each in turn["round_seconds"])
+    theirs = statistics.median(each for turn in turns for each in turn["flower"]["seconds"][WARM_UP:])
+    verdict = f" (goal {GOAL}: {'met' if period <= GOAL * theirs else 'MISSED'})" if devices == 10 else ""
     cpu = ", ".join(f"{role} {value:.3f}" for role, value in result["cpu_seconds_per_round"].items())
     print(
         f"{devices} devices, {result['gateways']} gateways, {result['parameters']:,} float32, {result['broker']} broker"
     )
-    print(f"  {'FleetFed, a whole round':<58}{period:.3f} s{verdict}")
-    print(f"  {'FleetFed, from the plan to the new version':<58}{result['open_to_version_median']:.3f} s")
-    for name, value in ANCHORS.get(devices, ()):
-        print(f"  {name:<58}{value}")
+    peer = f"Flower {result['flower']['version']}, legacy gRPC (no TLS, signatures or disk)"
+    print(f"  {'FleetFed':<58}{period:.3f} s")
+    print(f"  {peer:<58}{theirs:.3f} s")
+    print(f"  {'ratio':<58}{period / theirs:.2f}{verdict}")
     print(f"  processor seconds per round: {cpu}")
     print(
         f"  an update {result['update_bytes']} bytes, a patch {result['patch_bytes']} bytes, "
@@ -181,14 +173,15 @@ def main() -> int:
     parser.add_argument("--devices", type=int, action="append", help="may be repeated; 2 and 10 by default")
     parser.add_argument("--gateways", type=int, default=1)
     parser.add_argument("--tiers", type=int, default=1)
-    parser.add_argument("--rounds", type=int, default=10)
+    parser.add_argument("--rounds", type=int, default=30, help="measured in each turn")
+    parser.add_argument("--turns", type=int, default=3)
     parser.add_argument("--parameters", type=int, default=100_000)
     parser.add_argument("--broker", choices=("embedded", "mosquitto"), default="embedded")
     parser.add_argument("--dir", type=Path, help="keep the files here; by default a temporary directory")
     parser.add_argument("--json", type=Path, help="also write the results here")
     options = parser.parse_args()
     results = []
-    for devices in options.devices or [2, 10]:
+    for devices, turn in itertools.product(options.devices or [2, 10], range(1, options.turns + 1)):
         with tempfile.TemporaryDirectory(prefix="fleetfed-overhead-") as temporary:
             result = asyncio.run(
                 measure(
@@ -201,8 +194,10 @@ def main() -> int:
                     root=options.dir or Path(temporary),
                 )
             )
-        show(result)
-        results.append(result)
+        flower = run_with_flower("flower_round.py", devices, options.rounds + WARM_UP + 1, options.parameters)
+        results.append(result | {"flower": flower})
+        if turn == options.turns:
+            show(results[-turn:])
     if options.json:
         options.json.write_text(json.dumps(results, indent=2) + "\n")
     return 0

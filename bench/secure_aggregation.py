@@ -6,7 +6,7 @@ hash, decryption and addition. *Coordinator* is a round: open all seeds and take
 headers, which plain rounds pay too, is printed apart.
 
     python bench/secure_aggregation.py
-    python bench/secure_aggregation.py --flower-python /tmp/flower/bin/python     # pip install flwr==1.42.* there
+    python bench/secure_aggregation.py --flower
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from __future__ import annotations
 import argparse
 import json
 import secrets
-import subprocess
 import sys
 import time
 import tracemalloc
@@ -23,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from flower import run_with_flower
 
 from fleetfed.shared.aggregate.lanes import LaneLayout, Values, Words
 from fleetfed.shared.clock import unix_ms
@@ -239,15 +239,9 @@ def show(found: dict[str, Any], *, devices: int, dimension: int, holders: int) -
     line("  copy", "copy_ms", "ms")
 
 
-def flower(python: Path, found: dict[str, Any], *, clients: int, devices: int, dimension: int) -> None:
+def flower(found: dict[str, Any], *, clients: int, devices: int, dimension: int) -> None:
     """Print what Flower's SecAgg+ needs, measured by its own interpreter, and what we need for as many."""
-    script = Path(__file__).with_name("flower_secagg.py")
-    command = [str(python), str(script), "--clients", str(clients), "--parameters", str(dimension)]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        print(f"Flower was not measured: {python} says: {done.stderr.strip().splitlines()[-1:]}")
-        return
-    result = json.loads(done.stdout.splitlines()[-1])
+    result = run_with_flower("flower_secagg.py", "--clients", clients, "--parameters", dimension)
     each_ms = found["gateway_ms"] + 1e3 * (found["coordinator_s"] + found["verify_headers_s"]) / devices
     print(
         f"{clients} clients, {dimension:,} coordinates; no network, no training, nobody drops out. "
@@ -273,7 +267,7 @@ def main() -> int:
     parser.add_argument("--suite", type=int, choices=(SEALED_BOX, HYBRID), default=SEALED_BOX)
     parser.add_argument("--repeat", type=int, default=5)
     parser.add_argument("--without-cryptography", action="store_true", help="libsodium alone, as on a small device")
-    parser.add_argument("--flower-python", type=Path, help="an interpreter that has flwr 1.42")
+    parser.add_argument("--flower", action="store_true", help="also measure Flower, which is installed from PyPI")
     parser.add_argument("--json", type=Path, help="also write the results here")
     options = parser.parse_args()
     if options.without_cryptography:
@@ -287,8 +281,8 @@ def main() -> int:
         repeat=options.repeat,
     )
     show(found, devices=options.devices, dimension=options.dimension, holders=options.holders)
-    if options.flower_python:
-        flower(options.flower_python, found, clients=10, devices=options.devices, dimension=options.dimension)
+    if options.flower:
+        flower(found, clients=10, devices=options.devices, dimension=options.dimension)
     if options.json:
         options.json.write_text(json.dumps(found, indent=2) + "\n")
     return 0
