@@ -8,7 +8,7 @@ from typing import Final
 from fleetfed.device.config import StopAs
 from fleetfed.device.sender import Sender
 from fleetfed.shared.node.presence import OwnPresence
-from fleetfed.shared.wire.messages import MemberState
+from fleetfed.shared.wire.messages import MemberState, Presence
 from fleetfed.shared.wire.progress import Progress
 from fleetfed.shared.wire.topics import Verb
 
@@ -32,7 +32,7 @@ class Announcer:
     def __init__(self, presence: OwnPresence, sender: Sender) -> None:
         self._presence = presence
         self._sender = sender
-        self._announced = b""
+        self._announced: Presence | None = None
         self._updates_since_failure = 0
 
     def announce(self) -> None:

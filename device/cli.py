@@ -191,7 +191,7 @@ def _renew(options: argparse.Namespace) -> int:
 
 
 def _load_config(path: Path, *, for_data: bool = False) -> DeviceConfig:
-    memory.configure_allocator()
+    memory.configure_allocator(reuse=True)
     from fleetfed.device import config
     from fleetfed.shared.system import plugins
 
@@ -224,7 +224,7 @@ def _run(options: argparse.Namespace) -> int:
 
 
 def _run_several(options: argparse.Namespace) -> int:
-    memory.configure_allocator()
+    memory.configure_allocator(reuse=True)
     configure_logging("device", options.log_level or LogLevel.INFO, log_format=options.log_format or LogFormat.TEXT)
     from fleetfed.device.run_command import DeviceProcess
 

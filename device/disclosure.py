@@ -71,6 +71,8 @@ FIELDS: Final[dict[type, dict[str, Disclosure]]] = {
 
 def redact(message: _Message, allowed: Disclosure) -> _Message:
     """Return a message in which each field that reveals more than ``allowed`` has its default value."""
+    if allowed is Disclosure.CONTENT:
+        return message
     levels = FIELDS[type(message)]
     hidden: dict[str, Any] = {
         each.name: each.default

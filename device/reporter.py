@@ -13,8 +13,9 @@ from fleetfed.device.telemetry import TelemetryReporter
 from fleetfed.device.training.supervisor import TrainerProcess
 from fleetfed.device.training.worker import TrainingWorker
 from fleetfed.device.trust import DeviceTrust
-from fleetfed.shared.clock import processor_ms
+from fleetfed.shared.clock import processor_ms, steady_ms
 from fleetfed.shared.mqtt.diagnosis import not_connected
+from fleetfed.shared.system import health
 from fleetfed.shared.system.memory import peak_mb, resident_bytes
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.presence import format_mismatch
@@ -60,6 +61,7 @@ class Reporter:
         self._worker = worker
         self._readiness = readiness
         self._process = process
+        self._next_write = 0
         self.stopped = False
         self.failure = ""
 
@@ -70,10 +72,11 @@ class Reporter:
         if report_at is not None and report_at <= now:
             self._send_telemetry(now)
             report_at = self._telemetry.next_deadline(now)
-        if self._status.dirty:
+        pause = self._next_write - steady_ms()
+        if self._status.dirty and pause <= 0:
             self.write_status()
-        touch_at = self._status.touch_if_due(now)
-        return touch_at if report_at is None else min(report_at, touch_at)
+        status_at = now + pause if self._status.dirty else self._status.touch_if_due(now)
+        return status_at if report_at is None else min(report_at, status_at)
 
     def not_ready_reason(self) -> str:
         """Return why the device cannot take part in rounds now; empty if it can."""
@@ -108,6 +111,7 @@ class Reporter:
             "certificates": self._session.certificates.check(trust.receiver.certificate),
         }
         self._status.write(trust.clock(), self._session.meter.snapshot(), facts)
+        self._next_write = steady_ms() + round(1000 * health.PAUSE)
 
     def _send_telemetry(self, now: int) -> None:
         models = self._store.models

@@ -191,10 +191,11 @@ class DeviceStore:
                 _log.warning("%s is corrupt. It will be downloaded again", path)
                 self._disk.remove(path)
         held, release = self._record.models, self._record.release
-        if release is not None and not self._is_intact(release):
+        intact = tuple(filter(self._is_intact, held))
+        if release is not None and release not in intact and not self._is_intact(release):
             self._disk.remove(self.model_path(release))
             release = None
-        self._record = replace(self._record, models=tuple(filter(self._is_intact, held)), release=release)
+        self._record = replace(self._record, models=intact, release=release)
         return len(self._record.models) < len(held)
 
     def _is_intact(self, model: HeldModel) -> bool:

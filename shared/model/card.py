@@ -11,6 +11,7 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from functools import lru_cache
 from typing import Annotated, TypedDict
 
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
@@ -218,10 +219,7 @@ class ModelCard:
         Raises:
             RemoteProtocolError: `TOO_LARGE`, `MALFORMED`, `UNKNOWN_VERSION` or `OUT_OF_RANGE`, and nothing else.
         """
-        codec.check_format(data, what="the model card", expected=FORMAT, limit=limits.MAX_MANIFEST)
-        card = codec.decode(cls, data, limit=limits.MAX_MANIFEST)
-        card.validate()
-        return card
+        return _decode(bytes(data))
 
     def validate(self) -> None:
         """Check what the fields' own bounds cannot: that they agree with each other.
@@ -281,6 +279,15 @@ class ModelCard:
         else:
             return
         raise ConfigError(f"model {self.name}: {problem}. Use a model and a card from the same build")
+
+
+# A device reads the same card six times in a round.
+@lru_cache(maxsize=2)
+def _decode(data: bytes) -> ModelCard:
+    codec.check_format(data, what="the model card", expected=FORMAT, limit=limits.MAX_MANIFEST)
+    card = codec.decode(ModelCard, data, limit=limits.MAX_MANIFEST)
+    card.validate()
+    return card
 
 
 def _malformed(detail: str) -> RemoteProtocolError:

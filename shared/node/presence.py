@@ -71,11 +71,14 @@ class OwnPresence:
         """Return the presence for another state; no node answers it."""
         return self._encode(state, since=self._clock())
 
-    def content(self) -> bytes:
+    def content(self) -> Presence:
         """Return a value that changes only with what others can read in the presence."""
-        return self._encode(MemberState.READY, since=0, problem=self.problem or self.resting)
+        return self._make(MemberState.READY, since=0, problem=self.problem or self.resting)
 
     def _encode(self, state: MemberState, *, since: int, problem: str = "") -> bytes:
+        return codec.encode(self._make(state, since=since, problem=problem))
+
+    def _make(self, state: MemberState, *, since: int, problem: str) -> Presence:
         connected = state in (MemberState.READY, MemberState.RESTING, MemberState.NOT_READY)
         presence = Presence(
             state=state,
@@ -96,4 +99,4 @@ class OwnPresence:
             transfer_percent=self.transfer_percent if connected else 0,
             on_demand=self.on_demand,
         )
-        return codec.encode(self._redact(presence))
+        return self._redact(presence)

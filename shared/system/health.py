@@ -17,6 +17,8 @@ from fleetfed.shared.system import console
 
 EVERY: Final = 20.0
 """Seconds between two writings where nothing happens."""
+PAUSE: Final = 0.25
+"""Least seconds between two writes of a status file, so that a burst of changes shares one."""
 OLD: Final = 60.0
 """Seconds after which a status file counts as left by a dead or hanging program."""
 

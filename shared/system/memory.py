@@ -20,6 +20,7 @@ _M_TRIM_THRESHOLD: Final = -1
 _M_MMAP_THRESHOLD: Final = -3
 _M_ARENA_MAX: Final = -8
 _OWN_PAGES_FROM: Final = 128 * 1024
+_REUSED_BELOW: Final = 1 << 20
 _MADV_DONTNEED: Final = 4
 
 _WORTH_TRIMMING: Final = 250_000
@@ -62,11 +63,15 @@ _saving = threading.Event()
 """Set in a process that is short of memory. Elsewhere, as in a simulation, trimming costs more than training."""
 
 
-def configure_allocator() -> None:
+def configure_allocator(*, reuse: bool = False) -> None:
     """Configure malloc to save memory, and let `trim` work. Call this once, before numpy is imported.
 
     All threads share one heap, and large blocks return to the system when they are freed: by default, glibc makes a
     heap per thread and keeps large blocks. The linear algebra library starts no threads, which a device does not need.
+
+    Args:
+        reuse: whether to keep freed blocks below 1 MiB, and up to 2 MiB of free heap. A round copies a small model many
+            times, and fresh pages for each copy cost more than the work on it.
     """
     _saving.set()
     os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
@@ -74,8 +79,8 @@ def configure_allocator() -> None:
     mallopt = _libc("mallopt")
     if mallopt is not None:
         mallopt(_M_ARENA_MAX, 1)
-        mallopt(_M_MMAP_THRESHOLD, _OWN_PAGES_FROM)
-        mallopt(_M_TRIM_THRESHOLD, _OWN_PAGES_FROM)
+        mallopt(_M_MMAP_THRESHOLD, _REUSED_BELOW if reuse else _OWN_PAGES_FROM)
+        mallopt(_M_TRIM_THRESHOLD, 2 * _REUSED_BELOW if reuse else _OWN_PAGES_FROM)
 
 
 def trim(parameters: int = _WORTH_TRIMMING) -> None:

@@ -223,6 +223,7 @@ class Service(ABC):
             except OSError as error:
                 # A full disk also stops the database, whose error ends the process. This file alone must not.
                 _log.warning("cannot write %s: %s", self._state / STATUS_FILE, error)
+            await asyncio.sleep(health.PAUSE)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(health.EVERY):
                     await self._status_due.wait()

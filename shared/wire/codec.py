@@ -47,15 +47,14 @@ def _field_names(cls: type) -> tuple[str, ...] | None:
 
 def _plain(value: Any) -> Any:
     kind: Any = type(value)
-    if kind in _ATOMS:
-        return value
+    # Most values are atoms, and a call for each would take half of the time.
     if kind is tuple or kind is list:
-        return [_plain(item) for item in value]
+        return [item if type(item) in _ATOMS else _plain(item) for item in value]
     if kind is dict:
-        return {key: _plain(value[key]) for key in sorted(value)}
+        return {key: item if type(item := value[key]) in _ATOMS else _plain(item) for key in sorted(value)}
     names = _field_names(kind)
     if names is not None:
-        return {name: _plain(getattr(value, name)) for name in names}
+        return {name: item if type(item := getattr(value, name)) in _ATOMS else _plain(item) for name in names}
     if isinstance(value, Enum):
         return value.value
     return value

@@ -154,7 +154,7 @@ import sys, threading
 from fleetfed.device import cli
 assert not any(name == "numpy" for name in sys.modules), "numpy before the allocator was set up"
 from fleetfed.shared.system import memory
-memory.configure_allocator()  # as `run` does before it imports the rest
+memory.configure_allocator(reuse=True)  # as `run` does before it imports the rest
 from fleetfed.device.runtime import DeviceRuntime
 stop = DeviceRuntime.run
 def run(self, once, wait):

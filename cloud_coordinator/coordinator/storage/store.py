@@ -60,6 +60,9 @@ _COPIED: Final = 50
 """Rows that are copied at once; one can have megabytes."""
 _BATCH: Final = 500
 """Ids per query: PostgreSQL and SQLite both limit the parameters of a statement."""
+# A round uses these 15 times, and building a statement takes longer than running it.
+_GET_DOCUMENT: Final = sa.select(tables.documents.c.value).where(tables.documents.c.name == sa.bindparam("key"))
+_SET_DOCUMENT: Final = sa.update(tables.documents).where(tables.documents.c.name == sa.bindparam("key"))
 
 
 _CLAIM: Final = int.from_bytes(b"fleetfed", "big")
@@ -252,9 +255,9 @@ class CoordinatorStore:
             )
             return result.rowcount
 
-    def _read(self, statement: Any) -> Sequence[Any]:
+    def _read(self, statement: Any, **parameters: object) -> Sequence[Any]:
         try:
-            rows = self._connection.execute(statement).mappings().all()
+            rows = self._connection.execute(statement, parameters).mappings().all()
             if not self._depth:
                 # A read opens a transaction as well, which would keep the log from being truncated.
                 self._connection.rollback()
@@ -293,8 +296,7 @@ class CoordinatorStore:
 
     def document(self, name: str) -> bytes | None:
         """Return the stored value of ``name``; None if there is none."""
-        t = tables.documents
-        rows = self._read(sa.select(t.c.value).where(t.c.name == name))
+        rows = self._read(_GET_DOCUMENT, key=name)
         return bytes(rows[0]["value"]) if rows else None
 
     def decoded_document(self, name: str, kind: type[T], *, what: str) -> T | None:
@@ -318,10 +320,9 @@ class CoordinatorStore:
 
     def put_document(self, name: str, value: bytes) -> None:
         """Store the value of ``name``."""
-        t = tables.documents
         with self.transaction():
-            if not self._write(sa.update(t).where(t.c.name == name).values(value=value)):
-                self._write(sa.insert(t).values(name=name, value=value))
+            if not self._write(_SET_DOCUMENT, [{"key": name, "value": value}]):
+                self._write(sa.insert(tables.documents).values(name=name, value=value))
 
     def delete_document(self, name: str) -> None:
         """Delete the value of ``name``, if there is one."""
@@ -331,12 +332,12 @@ class CoordinatorStore:
 
     def add_version(self, record: VersionRecord) -> None:
         """Store a new version."""
-        self._write(sa.insert(tables.versions).values(**_values(tables.versions, record)))
+        self._write(sa.insert(tables.versions), [_values(tables.versions, record)])
 
     def update_version(self, record: VersionRecord) -> None:
         """Store a changed version."""
         t = tables.versions
-        self._write(sa.update(t).where(t.c.version == record.version).values(**_values(t, record)))
+        self._write(sa.update(t).where(t.c.version == record.version), [_values(t, record)])
 
     def forget_objects(self, names: Sequence[bytes]) -> None:
         """Mark the files and states with these names as no longer kept."""
@@ -401,12 +402,12 @@ class CoordinatorStore:
 
     def open_round(self, record: RoundRecord) -> None:
         """Store a new round."""
-        self._write(sa.insert(tables.rounds).values(**_values(tables.rounds, record)))
+        self._write(sa.insert(tables.rounds), [_values(tables.rounds, record)])
 
     def update_round(self, record: RoundRecord) -> None:
         """Store a changed round."""
         t = tables.rounds
-        self._write(sa.update(t).where(t.c.number == record.number).values(**_values(tables.rounds, record)))
+        self._write(sa.update(t).where(t.c.number == record.number), [_values(t, record)])
 
     def round(self, number: int) -> RoundRecord | None:
         """Return one round; None if it does not exist."""
