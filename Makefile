@@ -160,8 +160,9 @@ test-tflite-runtime: .venv-tflite/.ready
 	@touch $@
 
 .PHONY: test-executors
-test-executors: .venv-executors/.ready ## Simulate on Dask, on Ray and through Globus Compute's SDK
-	PYTHONPATH=tests/support:. .venv-executors/bin/python -m pytest --noconftest -m slow -rs tests/sdk/simulation/test_worker.py
+test-executors: .venv-executors/.ready ## Simulate on Dask, Ray and Globus Compute's SDK; unmask on Dask
+	PYTHONPATH=tests/support:. .venv-executors/bin/python -m pytest --noconftest -m slow -rs tests/sdk/simulation/test_worker.py \
+		tests/cloud_coordinator/coordinator/test_workers.py
 
 .PHONY: lint
 lint: $(VENV)/.dev ## Check style and import layers

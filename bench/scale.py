@@ -1,41 +1,50 @@
 """Rounds of a large fleet with default settings: a real coordinator, real gateways, and Mosquitto.
 
-For each round it prints how many devices trained, how many updates were accepted, how many of these were not counted,
-and the bytes of broadcasts that each device received. The devices are synthetic. Each has its own key, and reads plans
-and makes updates with the device's own functions, but all share one connection. The broker's cost of sessions is
-therefore not measured; `load.py` does that.
+For each round it prints how many updates were accepted and counted, the bytes that a device sent and received, the
+processor time and memory of the coordinator with its workers, and how long an operator waited for `round.status`. The
+operator asks again 0.1 s after each answer, which is about all that its rate limit allows.
+
+The model is FedKeeper's CNN. The devices are synthetic. Each has its own key, and masks and signs with the device's own
+functions. They share a few random deltas and one connection, so the broker's cost of sessions is not measured;
+`load.py` does that. Gateways run at the lowest priority, because real ones have their own machines.
 
     python bench/scale.py --devices 1200 --sites 2 --mode plain --mode masked --mode private
     python bench/scale.py --devices 10000 --sites 5 --tiers 2
+    python bench/scale.py --devices 100 1000 5000 20000 50000 --mode masked --plot docs/images/scale.png
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import contextlib
+import copy
 import dataclasses
 import itertools
+import math
+import multiprocessing
 import os
 import sys
 import tempfile
 import time
 from collections import Counter
 from collections.abc import Iterator
+from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import numpy as np
-from load_client import Line, cpu_seconds, peak_megabytes
-from overhead import write_model
+from load_client import Line, children, cpu_seconds, peak_megabytes
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.device import update
-from fleetfed.device.events import CosignArrived, PlanArrived, SignUpdate
+from fleetfed.device.events import CosignArrived, PlanArrived, PreparedUpdate, SignUpdate
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.device.receiver import DeviceReceiver
 from fleetfed.device.training.trainer import Trained
-from fleetfed.sdk.client.control import ControlClient
+from fleetfed.models import zoo
+from fleetfed.sdk.client.control import ControlClient, OperatorConfig
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit
 from fleetfed.shared.clock import unix_ms
@@ -53,21 +62,116 @@ from fleetfed.shared.wire.messages import Command, MemberState, Presence, Receip
 from fleetfed.shared.wire.selection import is_selected
 from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
 
-PARAMETERS = 6090
+MODEL = "fedkeeper_cnn"
 MODES: dict[str, dict[str, Any]] = {
     "plain": {"mode": "plain"},
     "masked": {"mode": "secure"},
+    "helper": {"mode": "secure", "seed_holders": 2},
     "private": {"mode": "secure", "weighting": "uniform", "privacy": {"noise_multiplier": 3.0}},
 }
-UNANSWERED = 200
+SITE = 1000
+"""Devices per site by default: the default cohort cap."""
+UNANSWERED = 40
 """Updates of one site without a receipt at a time."""
+DELTAS = 32
+"""Different deltas per round. Quantizing one for each device would take most of the benchmark's time."""
+LIMITS = {"milliseconds": 1.0, "megabytes": 500.0, "wait": 0.2}
+LARGE = 10_000
+"""Participants from which the limit of processor time applies. Smaller rounds mostly pay for the model's step."""
+
+
+@dataclasses.dataclass
+class Cost:
+    """What a round cost the coordinator and its workers.
+
+    Attributes:
+        seconds: processor time.
+        megabytes: the sum of the processes' peaks of resident memory.
+        cores: the most processor seconds in one second.
+        wait: the longest time that a command took, in seconds.
+    """
+
+    participants: int = 0
+    seconds: float = 0.0
+    megabytes: float = 0.0
+    cores: float = 0.0
+    wait: float = 0.0
+
+    @property
+    def milliseconds(self) -> float:
+        return 1000 * self.seconds / max(self.participants, 1)
+
+    @property
+    def within_limits(self) -> bool:
+        judged = LIMITS.keys() - ({"milliseconds"} if self.participants < LARGE else set())
+        return all(getattr(self, name) <= LIMITS[name] for name in judged)
+
+
+def observe(config: OperatorConfig, coordinator: int, pipe: Connection) -> None:
+    """The process of an operator. It measures from one message on the pipe to the next, and answers with a `Cost`."""
+    used: dict[int, float] = {}
+
+    def sample() -> tuple[float, float]:
+        megabytes = 0.0
+        for pid in (coordinator, *children(coordinator)):
+            with contextlib.suppress(OSError):
+                used[pid] = cpu_seconds(pid)
+                megabytes += peak_megabytes(pid)
+        return sum(used.values()), megabytes
+
+    async def measure_round() -> Cost:
+        async with ControlClient(config, timeout=600) as client:
+            cost, before = Cost(), sample()[0]
+            samples = [(time.monotonic(), before)]
+            pipe.send("measuring")
+            while not pipe.poll():
+                began = time.monotonic()
+                await client.request(Command.ROUND_STATUS)
+                cost.wait = max(cost.wait, time.monotonic() - began)
+                await asyncio.sleep(0.1)
+                (seconds, megabytes), now = sample(), time.monotonic()
+                then, earlier = next((each for each in reversed(samples) if each[0] <= now - 1), (now - 1, before))
+                samples.append((now, seconds))
+                cost.cores = max(cost.cores, (seconds - earlier) / (now - then))
+                cost.seconds, cost.megabytes = seconds - before, max(cost.megabytes, megabytes)
+        pipe.recv()
+        return cost
+
+    while pipe.recv():
+        pipe.send(asyncio.run(measure_round()))
+
+
+class Fleet(FleetProcesses):
+    def command(self, name: str) -> tuple[str, ...]:
+        return (*(() if name == layout.COORDINATOR else ("nice", "-n", "19")), *super().command(name))
+
+
+class Updates:
+    """Random updates for the latest plan, not yet masked."""
+
+    def __init__(self, card: ModelCard) -> None:
+        self._card, self._rng = card, np.random.default_rng()
+        self._round, self._prepared = 0, list[PreparedUpdate]()
+
+    def draw(self, signed: SignedPlan) -> PreparedUpdate:
+        if self._round != signed.plan.round:
+            self._round, self._prepared = signed.plan.round, [self._prepare(signed) for _ in range(DELTAS)]
+        chosen = self._prepared[self._rng.integers(DELTAS)]
+        # Masks are added in place.
+        return dataclasses.replace(chosen, body=copy.copy(chosen.body))
+
+    def _prepare(self, signed: SignedPlan) -> PreparedUpdate:
+        delta = self._rng.normal(0, 1e-3, self._card.parameters).astype(np.float32)
+        trained = Trained(delta=delta, examples=100, seen=100, steps=1, training_loss=1.0)
+        return update.prepare(trained, signed, self._card, rng=self._rng, residual=None)
 
 
 class Site:
     """The synthetic devices of one site.
 
     Attributes:
-        counts: of the current round: devices that ``trained``, receipts by reason, and bytes of ``broadcasts``.
+        counts: of the current round: devices that ``trained``, receipts by reason, and bytes of ``broadcasts``
+            and of ``updates``.
     """
 
     def __init__(
@@ -79,6 +183,7 @@ class Site:
         self.counts = Counter[str]()
         self._receipts = 0
         self._plan: SignedPlan | None = None
+        self._helper_key = b""
         self._cosigns: dict[bytes, bytes] = {}
         verifier = identity.verifier()
         trust = TrustStore(directory.path / f"trust-{name}.bin", identity, verifier)
@@ -115,8 +220,8 @@ class Site:
             self.counts["broadcasts"] += len(payload)
         if what in ("trust", "plan", "cosign"):
             match self._receiver.receive(topic, payload, unix_ms()):
-                case PlanArrived(plan):
-                    self._plan = plan
+                case PlanArrived() as arrived:
+                    self._plan, self._helper_key = arrived.plan, arrived.verdict.helper_key
                 case CosignArrived() as cosign:
                     self._cosigns[cosign.plan] = cosign.seal_key
 
@@ -127,7 +232,7 @@ class Site:
             line.publish(self._topic(signer, Verb.STATE), presence, retain=True)
         await line.confirmed(before + len(self.signers))
 
-    async def answer(self, line: Line, number: int, card: ModelCard) -> None:
+    async def answer(self, line: Line, number: int, updates: Updates) -> None:
         """Send an update for each device that the round invites."""
         while not (  # noqa: ASYNC110 - a protocol's callback takes the plan
             (signed := self._plan)
@@ -135,18 +240,15 @@ class Site:
             and (signed.plan.secure is None or signed.hash in self._cosigns)
         ):
             await asyncio.sleep(0.02)
-        rng, self._receipts = np.random.default_rng(), 0
+        self._receipts = 0
         for signer in self.signers:
             if not is_selected(signed.hash, signer.certificate.id, signed.plan.eligibility.fraction):
                 continue
-            delta = rng.normal(0, 1e-3, PARAMETERS).astype(np.float32)
-            trained = Trained(delta=delta, examples=100, seen=100, steps=1, training_loss=1.0)
-            prepared = update.prepare(trained, signed, card, rng=rng, residual=None)
-            order = SignUpdate(signed, prepared, self._cosigns.get(signed.hash, b""))
+            order = SignUpdate(signed, updates.draw(signed), self._cosigns.get(signed.hash, b""), self._helper_key)
             message = update.sign(order, signer=signer, now=unix_ms(), hedge=lambda: bytes(32))
             for frame in split(message.id, message.encode()):
                 line.publish(self._topic(signer, Verb.UPDATE), frame)
-            self.counts["trained"] += 1
+            self.counts.update(trained=1, updates=len(message.body))
             await self._receipts_but(UNANSWERED)
         await self._receipts_but(0)
 
@@ -165,11 +267,19 @@ async def keep_alive(line: Line) -> None:
         line.ping()
 
 
-async def run_rounds(fleet: FleetProcesses, port: int, sites: list[Site], line: Line, rounds: int) -> bool:
-    """Print a line for each round; return whether every accepted update was counted."""
-    card, passed = ModelCard.decode((fleet.directory.path / "model.card").read_bytes()), True
-    devices, coordinator = sum(len(site.signers) for site in sites), fleet.supervisor.pid(layout.COORDINATOR)
-    assert coordinator is not None
+async def run_rounds(fleet: FleetProcesses, port: int, sites: list[Site], line: Line, rounds: int) -> tuple[bool, Cost]:
+    """Print each round. Return whether all kept their limits, and the cost of the last one."""
+    updates, passed = Updates(zoo.load_card(MODEL)), True
+    devices, spawn = sum(len(site.signers) for site in sites), multiprocessing.get_context("spawn")
+    observer, theirs = spawn.Pipe()
+    watched = fleet.operator(layout.OPERATOR, port), fleet.supervisor.pid(layout.COORDINATOR), theirs
+    spawn.Process(target=observe, args=watched, daemon=True).start()
+    theirs.close()
+
+    async def tell_observer() -> Any:
+        observer.send(True)
+        return await asyncio.to_thread(observer.recv)
+
     async with ControlClient(fleet.operator(layout.OPERATOR, port), timeout=600) as client:
         for site in sites:
             await site.join(line)
@@ -178,9 +288,10 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: list[Site], line: 
         for number in range(1, rounds + 1):
             for site in sites:
                 site.counts.clear()
-            began, used = time.monotonic(), cpu_seconds(coordinator)
+            await tell_observer()
+            began = time.monotonic()
             await client.request(Command.ROUND_START)
-            await asyncio.gather(*(site.answer(line, number, card) for site in sites))
+            await asyncio.gather(*(site.answer(line, number, updates) for site in sites))
             async for status in client.watch():
                 if status.history and status.history[-1]["round"] == number:
                     break
@@ -188,44 +299,54 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: list[Site], line: 
             seconds, counted = time.monotonic() - began, row["contributors"]
             # The gateways relay the round's end and its results a moment later.
             await asyncio.sleep(2)
+            cost = dataclasses.replace(await tell_observer(), participants=counted)
             counts = sum((site.counts for site in sites), Counter[str]())
-            passed &= counts["accepted"] == counted
+            passed &= counts["accepted"] == counted and cost.within_limits
             print(
-                f"  round {number}: {row['outcome']}, {counts['trained']} trained, {counts['accepted']} accepted, "
-                f"{counts['accepted'] - counted} of them not counted (limit 0), {counts['cohort_full']} without room, "
-                f"{counts['late']} after the quorum; {max(site.counts['broadcasts'] for site in sites)} bytes of "
-                f"broadcasts per device; {seconds:.0f} s, coordinator {cpu_seconds(coordinator) - used:.1f} s of "
-                f"processor and {peak_megabytes(coordinator):.0f} MB",
+                f"  round {number}: {row['outcome']} in {seconds:.0f} s, {counts['trained']} trained, "
+                f"{counts['accepted']} accepted, {counts['accepted'] - counted} of them not counted (limit 0), "
+                f"{counts['cohort_full']} without room, {counts['late']} after the quorum\n"
+                f"    per device: an update of {counts['updates'] // counts['trained']} bytes, "
+                f"{max(site.counts['broadcasts'] for site in sites)} bytes of broadcasts\n"
+                f"    coordinator and workers: {cost.seconds:.1f} s of processor, {cost.milliseconds:.2f} ms per "
+                f"participant (limit {LIMITS['milliseconds']:g} from {LARGE}), {cost.megabytes:.0f} MB (limit "
+                f"{LIMITS['megabytes']:g}), up to {cost.cores:.1f} of {os.cpu_count()} cores\n"
+                f"    longest command: {cost.wait:.3f} s (limit {LIMITS['wait']:g})",
                 flush=True,
             )
-    return passed
+    observer.send(False)
+    return passed, cost
 
 
-async def measure(options: argparse.Namespace, mode: str, root: Path) -> bool:
-    print(f"{options.devices} devices at {options.sites} sites, {options.tiers} tiers, {mode} rounds", flush=True)
-    tree = topology.plan(devices=options.sites, gateways=options.sites, tiers=options.tiers)
+async def measure(options: argparse.Namespace, mode: str, devices: int, root: Path) -> tuple[bool, Cost]:
+    gateways, helper = options.sites or math.ceil(devices / SITE), mode == "helper"
+    print(f"{devices} devices at {gateways} sites, {options.tiers} tiers, {mode} rounds", flush=True)
+    tree = topology.plan(devices=gateways, gateways=gateways, tiers=options.tiers)
     tree = dataclasses.replace(tree, devices=())
     directory = layout.FleetDirectory(root)
     directory.prepare()
-    keyring, serials = layout.make_keys(directory, tree, now=unix_ms(), policy=UNRESTRICTED), itertools.count(10**6)
+    keyring = layout.make_keys(directory, tree, now=unix_ms(), policy=UNRESTRICTED, helper=helper)
+    serials = itertools.count(10**6)
     leaves = [gateway.site for gateway in tree.gateways if gateway.level == 0]
-    sites = {name: Site(name, options.devices // len(leaves), keyring, directory, serials) for name in leaves}
+    sites = {name: Site(name, devices // len(leaves), keyring, directory, serials) for name in leaves}
 
     def hear(topic: str, payload: memoryview) -> None:
         if site := sites.get(topic.split("/")[2]):
             site.hear(topic, bytes(payload))
 
-    fleet, render = FleetProcesses(directory, tree, broker="mosquitto"), vars(layout)["render_acl"]
+    fleet, render = Fleet(directory, tree, broker="mosquitto", helper=helper), vars(layout)["render_acl"]
     async with stop_on_exit(fleet):
         # One connection speaks for all devices.
         everything = f"\nuser {layout.WATCHER}\ntopic readwrite #\n"
         with mock.patch.object(layout, "render_acl", lambda inventory: render(inventory, exact=True) + everything):
             port = await fleet.start_broker(keyring)
         model = directory.path / "model.tflite"
-        write_model(model, PARAMETERS)
+        built = zoo.load(MODEL)
+        model.write_bytes(built.data)
+        model.with_suffix(".card").write_bytes(built.card.encode())
         rounds, tables = {"rounds": 1, **MODES[mode]}, {"autostart": False}
         settings = layout.Settings(model=model, validation=None, data={}, rounds=rounds, tables=tables)
-        layout.write_roles(directory, tree, settings, port=port)
+        layout.write_roles(directory, tree, settings, port=port, helper=helper)
         await fleet.start_roles()
         line = Line(layout.WATCHER, ["ff1/+/+/b/#", "ff1/+/+/d/+/dn/#"], hear, receive_maximum=1000, window=16)
         await line.connect(port, directory.keys / "identities" / layout.WATCHER)
@@ -238,17 +359,46 @@ async def measure(options: argparse.Namespace, mode: str, root: Path) -> bool:
             directory.release()
 
 
+def plot(costs: dict[str, list[Cost]], path: Path) -> None:
+    """Draw the last round of each fleet against the limits."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(10, 3.2), layout="constrained")
+    most = max(cost.participants for each in costs.values() for cost in each)
+    panels = (
+        ("seconds", "CPU time per round (s)", (0, most * LIMITS["milliseconds"] / 1000)),
+        ("megabytes", "Peak memory (MB)", (LIMITS["megabytes"],) * 2),
+        ("wait", "Longest command (s)", (LIMITS["wait"],) * 2),
+    )
+    for axes, (name, title, limit) in zip(figure.subplots(1, 3), panels, strict=True):
+        for mode, each in costs.items():
+            axes.plot([cost.participants for cost in each], [getattr(cost, name) for cost in each], "o-", label=mode)
+        axes.plot((0, most), limit, "--", color="gray", label="limit")
+        axes.set(title=title, xlabel="Participants", ylim=(0, None))
+    figure.axes[0].legend()
+    figure.savefig(path, dpi=100)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    for name, default in {"devices": 1200, "sites": 2, "tiers": 1, "rounds": 2}.items():
+    parser.add_argument("--devices", type=int, nargs="+", default=[1200], help="one fleet for each; default: 1200")
+    parser.add_argument("--sites", type=int, help=f"default: one per {SITE} devices")
+    for name, default in {"tiers": 1, "rounds": 2}.items():
         parser.add_argument(f"--{name}", type=int, default=default, help=f"default: {default}")
     parser.add_argument("--mode", choices=MODES, action="append", help="default: all")
     parser.add_argument("--dir", type=Path, help="keep the fleets and their logs here")
+    parser.add_argument("--plot", type=Path, help="draw the costs into this PNG file")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as temporary:
-        directory = options.dir or Path(temporary)
-        passed = [asyncio.run(measure(options, mode, directory / mode)) for mode in options.mode or MODES]
-    return 0 if all(passed) else 1
+    passed, costs = True, dict[str, list[Cost]]()
+    for mode, devices in itertools.product(options.mode or MODES, options.devices):
+        with tempfile.TemporaryDirectory() as temporary:
+            root = (options.dir or Path(temporary)) / f"{mode}-{devices}"
+            kept, cost = asyncio.run(measure(options, mode, devices, root))
+        passed &= kept
+        costs.setdefault(mode, []).append(cost)
+    if options.plot:
+        plot(costs, options.plot)
+    return 0 if passed else 1
 
 
 if __name__ == "__main__":

@@ -20,6 +20,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY, Round
 from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, ring_of
 from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
+from fleetfed.cloud_coordinator.coordinator.workers import WorkerConfig, Workers
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.robust import Robust
@@ -50,6 +51,7 @@ class ActiveRound:
     signer: Signer
     clock: Callable[[], int]
     counters: CoordinatorCounters
+    workers: WorkerConfig
     config: RoundConfig
     updates: PlainUpdates | None = field(default=None, init=False)
     sum: RoundSum | None = field(default=None, init=False)
@@ -63,14 +65,16 @@ class ActiveRound:
             quarantined = quarantined_by(plan, self.store.document(PLAN_QUARANTINE) or b"")
         except RemoteProtocolError as error:
             raise CorruptStateError(f"round {plan.round} is open but cannot be resumed: {error}") from error
+        workers = Workers(self.workers)
         if plan.secure is None:
-            self.updates = PlainUpdates(plan, plan_hash, ring, secret)
+            self.updates = PlainUpdates(plan, plan_hash, ring, secret, workers=workers)
         else:
             self.updates = MaskedUpdates(
                 plan,
                 plan_hash,
                 ring,
                 secret,
+                workers=workers,
                 store=self.store,
                 helpers=self.helpers,
                 signer=self.signer,
@@ -118,7 +122,7 @@ class ActiveRound:
                 contributors=len(each.contributors),
             )
             round_.holder |= {member.device: each.gateway for member in each.members}
-            round_.seeds |= self.updates.stored_seeds(each)
+            round_.seeds |= self.updates.restore_seeds(each)
             if each.reveal_header is not None and not each.result.failed:
                 try:
                     parts = self.updates.stored_parts(self.store.words(record.number, each.gateway), each)

@@ -39,6 +39,7 @@ from pathlib import Path
 from typing import Annotated
 
 from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
+from fleetfed.cloud_coordinator.coordinator.workers import WorkerConfig
 from fleetfed.shared import config
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.robust import Robust
@@ -517,6 +518,7 @@ class CoordinatorConfig:
         release: Which versions are released to applications.
         costs: The prices that `fleetfed report` uses.
         storage: The database and retention settings.
+        workers: The workers that verify proposals and sum masks.
         monitoring: The metrics endpoint for Prometheus.
         autostart: Whether to start rounds when the coordinator first starts, without waiting for
             `fleetfed round start`.
@@ -537,6 +539,7 @@ class CoordinatorConfig:
     release: ReleaseConfig = field(default_factory=ReleaseConfig)
     costs: CostConfig = field(default_factory=CostConfig)
     storage: StorageConfig = field(default_factory=StorageConfig)
+    workers: WorkerConfig = field(default_factory=WorkerConfig)
     monitoring: MonitoringConfig = field(default_factory=MonitoringConfig)
     autostart: bool = False
     log_level: LogLevel = LogLevel.INFO

@@ -11,12 +11,12 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.config import CostConfig
-from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import UpdateHeader
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
 from fleetfed.shared.control.replies import CostRow
 from fleetfed.shared.model.metric import Metric
-from fleetfed.shared.wire.messages import Proposal
 from fleetfed.shared.wire.topics import CLOUD_SITE
+from fleetfed.shared.wire.update import Usage
 
 SERVERS: Final = "(servers)"
 """The owner of the processor time of gateways and coordinator."""
@@ -39,17 +39,27 @@ def round_costs(
     found: defaultdict[tuple[str, str], Counter[str]] = defaultdict(Counter)
     found[CLOUD_SITE, SERVERS]["server_processor"] = processor
     for exchange in exchanges:
+        groups = _by_row(exchange.members)
         # A gateway can name any site, so only its members' sites get their own rows.
-        sites = {member.site for member in exchange.members}
-        for site, used in own_message(exchange.proposal, Proposal)[0].processor.items():
+        sites = {site for site, _ in groups}
+        for site, used in exchange.processor.items():
             found[site if site in sites else OTHER_SITES, SERVERS]["server_processor"] += used
-        for member in exchange.members:
-            row = found[member.site, member.owner]
-            row["sent"] += member.size * sizes
-            row.update({"unmeasured": 1} if member.usage is None else member.usage._asdict())
-        for member in exchange.contributors if counted else ():
-            found[member.site, member.owner]["updates"] += 1
+        for row, members in groups.items():
+            usages = [member.usage for member in members if member.usage is not None]
+            found[row].update(dict(zip(Usage._fields, map(sum, zip(*usages, strict=True)), strict=False)))
+            found[row].update(
+                sent=sum(member.size for member in members) * sizes, unmeasured=len(members) - len(usages)
+            )
+        for row, members in _by_row(exchange.contributors if counted else ()).items():
+            found[row]["updates"] += len(members)
     return found
+
+
+def _by_row(members: Iterable[UpdateHeader]) -> dict[tuple[str, str], list[UpdateHeader]]:
+    groups = defaultdict(list)
+    for member in members:
+        groups[member.site, member.owner].append(member)
+    return groups
 
 
 def gain(before: Mapping[str, float], after: Mapping[str, float]) -> float | None:

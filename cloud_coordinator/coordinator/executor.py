@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
-from typing import assert_never
+from typing import Any, assert_never
 
 from fleetfed.cloud_coordinator.coordinator import events
 from fleetfed.cloud_coordinator.coordinator.active_round import ActiveRound
@@ -32,7 +32,7 @@ class InstructionExecutor:
     """The only caller of the state machine.
 
     Attributes:
-        failed: Receives the exception of a step that fails in its own task. It is None before `start`.
+        failed: Receives the exception of a step or a message that fails in its own task. It is None before `start`.
     """
 
     machine: CoordinatorMachine
@@ -47,7 +47,7 @@ class InstructionExecutor:
     clock: Callable[[], int]
     wake: Callable[[], None]
     failed: asyncio.Future[None] | None = field(default=None, init=False)
-    _step: asyncio.Task[None] | None = field(default=None, init=False)
+    _tasks: set[asyncio.Task[None]] = field(default_factory=set, init=False)
 
     def start(self) -> None:
         """Let the machine continue from its restored state. Call this once, on the event loop."""
@@ -68,10 +68,23 @@ class InstructionExecutor:
                     queue.extend(self._perform(instruction, now))
         self.wake()
 
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run work that handles its own events in a task, which `idle` waits for."""
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._ended)
+        return task
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if isinstance(error, Exception) and self.failed is not None and not self.failed.done():
+            self.failed.set_exception(error)
+
     async def idle(self) -> None:
-        """Wait until no step is being computed. An interrupted step would be repeated after a restart."""
-        while self._step is not None and not self._step.done():
-            await asyncio.wait({self._step})
+        """Wait until no step or message is being computed. Interrupted work would be repeated after a restart."""
+        while self._tasks:
+            await asyncio.wait(self._tasks)
 
     def _perform(self, instruction: events.Instruction, now: int) -> list[events.Event]:
         """Execute one instruction, and return the resulting events."""
@@ -95,7 +108,7 @@ class InstructionExecutor:
             case events.SendRejection():
                 self.responder.reject(instruction.message, instruction.reason, instruction.detail)
             case events.StartStep(number):
-                self._step = asyncio.get_running_loop().create_task(self._take_step(number), name=f"step-{number}")
+                self.spawn(self._take_step(number))
             case events.StoreAbort(number, reason):
                 return self.rounds.abort(number, reason, now)
             case events.PublishModel():
@@ -112,15 +125,9 @@ class InstructionExecutor:
         # The task starts only after the current transaction ends, so a restart finds all sums of a version.
         if self.outbox.broken:
             return
-        try:
-            async with self.rounds.step(number) as ended:
-                for event in ended:
-                    self.handle(event)
-        except BaseException as error:
-            if self.failed is not None and not self.failed.done() and isinstance(error, Exception):
-                self.failed.set_exception(error)
-                return
-            raise
+        async with self.rounds.step(number) as ended:
+            for event in ended:
+                self.handle(event)
 
     def _exchange(self, gateway: str) -> ExchangeRecord:
         assert self.active.updates is not None

@@ -23,6 +23,7 @@ class UpdateHeader:
         signed_at: When the device signed it, in unix milliseconds by its clock; 0 from a device without a clock.
         usage: The resource usage that the device reports, or None.
         seed: Hash of its mask seed, in secure mode; never stored.
+        serial: The serial number of its certificate; never stored.
     """
 
     device: str
@@ -34,6 +35,7 @@ class UpdateHeader:
     signed_at: int = 0
     usage: Usage | None = None
     seed: bytes = field(default=b"", repr=False, compare=False)
+    serial: int = field(default=0, compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,6 +80,8 @@ class ProposalVerified:
         excluded: The reason for each bad header, by its hash in hex.
         sites: The site of each bad header that its leaf gateway could not know to be bad, by its hash in hex.
         declined, rejected: The subtree's counts, by reason.
+        processor: The processor milliseconds of the subtree's gateways, by site.
+        keys: The key of each good header's mask, by the header's hash, in secure mode; never stored.
     """
 
     message: MessageReference
@@ -88,6 +92,8 @@ class ProposalVerified:
     sites: dict[str, str] = field(default_factory=dict)
     declined: dict[str, int] = field(default_factory=dict)
     rejected: dict[str, int] = field(default_factory=dict)
+    processor: dict[str, int] = field(default_factory=dict)
+    keys: dict[bytes, bytes] = field(default_factory=dict, repr=False, compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -8,22 +8,27 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import ClassVar, Final
 
 from fleetfed.cloud_coordinator.coordinator.gateway_messages import MessageReference, ProposalVerified, RevealVerified
+from fleetfed.cloud_coordinator.coordinator.proposals import HeaderRules, leave_out, verify_proposal
 from fleetfed.cloud_coordinator.coordinator.round_state import SiteRules
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
+from fleetfed.cloud_coordinator.coordinator.workers import Workers
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, decode_words, max_words_body
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure.box import SealSecret
+from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import Digest, SignedHeader
 from fleetfed.shared.wire.masking import MaskSums
-from fleetfed.shared.wire.messages import Plan, Proposal, Reveal
-from fleetfed.shared.wire.update import PLAIN, UpdateExtension
+from fleetfed.shared.wire.messages import Plan, Reveal
 
 _OVERHEAD: Final = 1024
 """Most bytes of a reveal besides its words."""
+_VERIFY_SECONDS: Final = 0.7e-6
+"""Estimated processor seconds to verify one byte of a proposal."""
 _THREAD_FROM: Final = 256 * limits.KIB
 """Size of a sum in bytes from which it is decoded in a thread."""
 
@@ -36,6 +41,7 @@ class PlainUpdates:
         plan_hash: Its header hash, which identifies the round.
         ring: Its arithmetic.
         secret: The secret of the round, or None once that is over.
+        workers: The workers of the round.
     """
 
     keeps_secret: ClassVar[bool] = False
@@ -43,13 +49,16 @@ class PlainUpdates:
     equal_sizes: ClassVar[bool] = False
     """Whether the updates of a round all have the same size."""
 
-    def __init__(self, plan: Plan, plan_hash: Digest, ring: Ring, secret: SealSecret | None) -> None:
+    def __init__(
+        self, plan: Plan, plan_hash: Digest, ring: Ring, secret: SealSecret | None, *, workers: Workers
+    ) -> None:
         self.plan = plan
         self.hash = plan_hash
         self.ring = ring
         self.quarantined: frozenset[str] = frozenset()
         """The devices on the plan's quarantine list."""
         self.secret = secret
+        self.workers = workers
 
     @property
     def site_rules(self) -> SiteRules | None:
@@ -59,33 +68,36 @@ class PlainUpdates:
     def close(self) -> None:
         """Discard the round's secret and any work in progress, because the round is over."""
         self.secret = None
+        self.workers.close()
 
     # --- Proposals ----------------------------------------------------------------------------------------------------
 
-    def check_shape(self, header: SignedHeader, extension: UpdateExtension) -> None:
-        """Check that an update is masked, or not, as the plan specifies.
+    def header_rules(self) -> HeaderRules:
+        """Return the rules for the headers of updates."""
+        return HeaderRules(plan=self.plan, hash=self.hash, layout=self.ring.layout, quarantined=self.quarantined)
+
+    async def on_proposal(
+        self, message: MessageReference, header: SignedHeader, body: memoryview, *, verifier: Verifier, now: int
+    ) -> ProposalVerified:
+        """Let a worker verify a proposal.
 
         Raises:
-            RemoteProtocolError: `WRONG_SHAPE`.
+            RemoteProtocolError: It is rejected, and nothing has changed.
         """
-        del header
-        if (extension.mode, extension.suite, extension.boxes) != (PLAIN, 0, ()):
-            detail = f"the update has mode {extension.mode}, but the plan is plain"
-            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
+        signed, before = header.encode() + body, verifier.snapshot()
+        task = partial(verify_proposal, signed, message, current=self.header_rules(), verifier=before, now=now)
+        found = await self.workers.run(task, seconds=header.fields.raw_size * _VERIFY_SECONDS)
+        # Operators were answered meanwhile, and what they revoked must not be committed.
+        if before.authorities != verifier.authorities:
+            raise RemoteProtocolError(
+                RejectReason.OVERLOADED, "the authorities changed while the proposal was verified"
+            )
+        found = leave_out(found, RejectReason.REVOKED, lambda member: verifier.is_revoked(member.serial))
+        return replace(found, signed=signed)
 
-    def seed_of(self, header: SignedHeader) -> bytes:
-        """Return the hash of an update's mask seed; empty for none.
-
-        Raises:
-            RemoteProtocolError: `BAD_BOX`: the coordinator cannot read it.
-        """
-        del header
-        return b""
-
-    def check_sites(self, found: ProposalVerified, proposal: Proposal) -> ProposalVerified:
-        """Leave out the updates of sites whose gateway did not send what the mode needs with a proposal."""
+    def on_commit(self, proposal: ProposalVerified) -> None:
+        """Keep in memory what the reveal needs from a proposal that was committed."""
         del proposal
-        return found
 
     def commit_nonce(self, randomness: Callable[[int], bytes]) -> bytes:
         """Return the nonce of a commit: 16 bytes."""
@@ -142,7 +154,7 @@ class PlainUpdates:
         """
         return (decode_words(words, self.ring, count=len(exchange.members)),)
 
-    def stored_seeds(self, exchange: ExchangeRecord) -> set[bytes]:
+    def restore_seeds(self, exchange: ExchangeRecord) -> set[bytes]:
         """Return the hashes of the committed updates' mask seeds."""
         del exchange
         return set()

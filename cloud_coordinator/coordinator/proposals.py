@@ -1,7 +1,12 @@
-"""Verify the update headers in a proposal. Devices sign their headers, so the gateway need not be trusted."""
+"""Verify the update headers in a proposal. Devices sign their headers, so the gateway need not be trusted.
+
+Workers run this module, so it must not import the coordinator's database or configuration.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from dataclasses import dataclass, replace
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.gateway_messages import (
@@ -9,14 +14,14 @@ from fleetfed.cloud_coordinator.coordinator.gateway_messages import (
     ProposalVerified,
     UpdateHeader,
 )
-from fleetfed.cloud_coordinator.coordinator.plain_updates import PlainUpdates
+from fleetfed.shared.aggregate.lanes import LaneLayout
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import claimed_site
 from fleetfed.shared.trust.verifier import Verifier
-from fleetfed.shared.wire.envelope import MessageKind, digest, parse_header
-from fleetfed.shared.wire.messages import Proposal
+from fleetfed.shared.wire.envelope import Digest, MessageKind, SignedHeader, decode_message, digest, parse_header
+from fleetfed.shared.wire.messages import Plan, Proposal
 from fleetfed.shared.wire.selection import check_invited
-from fleetfed.shared.wire.update import UpdateExtension
+from fleetfed.shared.wire.update import PLAIN, UpdateExtension
 
 _LEAF_MAY_ADMIT: Final = frozenset(
     {
@@ -31,42 +36,106 @@ _LEAF_MAY_ADMIT: Final = frozenset(
 came from elsewhere in the tree, and does not count against the site that it names."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class HeaderRules:
+    """The rules for the update headers of a plain round. Secure rounds use the subclass in `secure.seeds`.
+
+    Attributes:
+        plan, hash: The plan that the headers must answer, and its header hash.
+        layout: The layout of the plan's words.
+        quarantined: The devices on the plan's quarantine list.
+    """
+
+    plan: Plan
+    hash: Digest
+    layout: LaneLayout
+    quarantined: frozenset[str]
+
+    def check_shape(self, header: SignedHeader, extension: UpdateExtension) -> None:
+        """Check that an update is masked, or not, as the plan specifies.
+
+        Raises:
+            RemoteProtocolError: `WRONG_SHAPE`.
+        """
+        del header
+        if (extension.mode, extension.suite, extension.boxes) != (PLAIN, 0, ()):
+            detail = f"the update has mode {extension.mode}, but the plan is plain"
+            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
+
+    def open_seed(self, header: SignedHeader) -> tuple[bytes, bytes]:
+        """Return the hash of an update's mask seed and the key of its mask; both are empty without a mask.
+
+        Raises:
+            RemoteProtocolError: `BAD_BOX`: the coordinator cannot read the seed.
+        """
+        del header
+        return b"", b""
+
+    def check_sites(self, found: ProposalVerified, proposal: Proposal) -> ProposalVerified:
+        """Leave out the updates of sites whose gateway did not send what the mode needs with a proposal."""
+        del proposal
+        return found
+
+
 def verify_proposal(
-    proposal: Proposal, message: MessageReference, signed: bytes, *, current: PlainUpdates, verifier: Verifier, now: int
+    signed: bytes, message: MessageReference, *, current: HeaderRules, verifier: Verifier, now: int
 ) -> ProposalVerified:
     """Verify the headers of a proposal one by one; a bad one does not affect the others.
 
     Args:
-        proposal: A proposal for this plan.
-        message, signed: The message that it came in.
-        current: The plan that the headers must answer.
+        signed, message: The proposal as received, and its reference. The result does not repeat ``signed``.
+        current: The rules of the open round.
         verifier: The verifier of the fleet. Only its certificate cache changes.
         now: The current time, in unix milliseconds.
+
+    Raises:
+        RemoteProtocolError: The proposal cannot be decoded, or is for another plan.
     """
+    proposal = decode_message(Proposal, signed)[0]
+    if proposal.plan != current.hash:
+        raise RemoteProtocolError(RejectReason.WRONG_PLAN)
     members, excluded, sites = [], {}, {}
+    keys: dict[bytes, bytes] = {}
     for raw in proposal.headers:
         try:
-            members.append(verify_header(raw, current=current, verifier=verifier, now=now))
+            member, key = _verify_header(raw, current=current, verifier=verifier, now=now)
         except RemoteProtocolError as error:
             name, site = _claims(raw)
             excluded[name] = error.reason
             if site is not None and error.reason in _LEAF_MAY_ADMIT:
                 sites[name] = site
+        else:
+            members.append(member)
+            keys[member.header] = key
     found = ProposalVerified(
         message=message,
-        signed=signed,
         plan=current.hash,
         members=tuple(members),
         excluded=excluded,
         sites=sites,
         declined=proposal.declined,
         rejected=proposal.rejected,
+        processor=proposal.processor,
+        keys=keys,
     )
     return current.check_sites(found, proposal)
 
 
-def verify_header(raw: bytes, *, current: PlainUpdates, verifier: Verifier, now: int) -> UpdateHeader:
-    """Verify one update's header against the plan.
+def leave_out(
+    found: ProposalVerified, reason: RejectReason, is_bad: Callable[[UpdateHeader], bool]
+) -> ProposalVerified:
+    """Return a proposal without its bad members. They count against their sites."""
+    bad = {member.header.hex(): member.site for member in found.members if is_bad(member)}
+    return replace(
+        found,
+        members=tuple(member for member in found.members if not is_bad(member)),
+        excluded=found.excluded | dict.fromkeys(bad, reason),
+        sites=found.sites | bad,
+    )
+
+
+def _verify_header(raw: bytes, *, current: HeaderRules, verifier: Verifier, now: int) -> tuple[UpdateHeader, bytes]:
+    """Verify one update's header against the plan; return it and the key of its mask.
 
     Raises:
         RemoteProtocolError: The first check that fails.
@@ -85,7 +154,7 @@ def verify_header(raw: bytes, *, current: PlainUpdates, verifier: Verifier, now:
         raise RemoteProtocolError(RejectReason.WRONG_PLAN)
     if extension.model_sha256 != plan.model_sha256:
         raise RemoteProtocolError(RejectReason.WRONG_MODEL)
-    layout = current.ring.layout
+    layout = current.layout
     shape = (extension.bits, extension.lane_bits, extension.dimension, extension.meta_words)
     wanted = (plan.quantization.bits, plan.quantization.lane_bits, layout.dimension, layout.meta_words)
     if shape != wanted:
@@ -93,7 +162,8 @@ def verify_header(raw: bytes, *, current: PlainUpdates, verifier: Verifier, now:
         raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
     current.check_shape(header, extension)
     check_invited(current.hash, certificate.id, plan.eligibility, current.quarantined)
-    return UpdateHeader(
+    seed, key = current.open_seed(header)
+    member = UpdateHeader(
         device=certificate.id,
         site=certificate.site,
         owner=certificate.owner,
@@ -102,8 +172,10 @@ def verify_header(raw: bytes, *, current: PlainUpdates, verifier: Verifier, now:
         size=header.message_size,
         signed_at=header.fields.issued_at,
         usage=extension.usage,
-        seed=current.seed_of(header),
+        seed=seed,
+        serial=certificate.serial,
     )
+    return member, key
 
 
 def _claims(raw: bytes) -> tuple[str, str | None]:

@@ -193,6 +193,7 @@ class Runtime(Service):
 
     async def say_goodbye(self) -> None:
         """Finish a step in progress, so that a restart need not repeat it, and notify the fleet."""
+        self._receiver.stop()
         await self.coordinator.executor.idle()
         with contextlib.suppress(TimeoutError, SessionLostError, PublishRejectedError):
             async with asyncio.timeout(_SHUTDOWN):
@@ -200,8 +201,11 @@ class Runtime(Service):
                 await self._session.say_goodbye(self._presence(self.last_state), patience=_SHUTDOWN - 1)
 
     async def close(self) -> None:
-        """Close the database once no step uses it."""
+        """Close the database once no step uses it, and stop the workers."""
+        self._receiver.stop()
         await self.coordinator.executor.idle()
+        if (updates := self.coordinator.active.updates) is not None:
+            updates.workers.close()
         self._store.close()
 
     async def _connected(self, session_present: bool) -> None:
@@ -266,7 +270,7 @@ class Runtime(Service):
         self.coordinator.status.write_audit()
 
     async def _watch_steps(self) -> None:
-        """Fail with the error of a step that failed in its own task."""
+        """Fail with the error of a step or a message that failed in its own task."""
         assert self.coordinator.executor.failed is not None
         await self.coordinator.executor.failed
 

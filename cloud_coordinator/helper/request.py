@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 
-from fleetfed.shared.aggregate.lanes import LaneLayout
-from fleetfed.shared.secure.prg import add_masks
+from fleetfed.shared.secure.prg import sum_masks
 from fleetfed.shared.wire.envelope import Digest
 
 
@@ -48,9 +46,4 @@ class CheckedRequest:
 
     def add_up(self) -> tuple[bytes, ...]:
         """Return the sums of masks, encoded for sending."""
-        return tuple(self._sum(keys) for keys in self.sums)
-
-    def _sum(self, keys: Iterable[bytes]) -> bytes:
-        words = LaneLayout(self.n_words, 64).zeros()
-        add_masks(words, keys)
-        return words.astype("<u8", copy=False).tobytes()
+        return sum_masks(self.sums, self.n_words)

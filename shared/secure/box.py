@@ -62,6 +62,10 @@ class SealSecret:
     def __repr__(self) -> str:
         return f"SealSecret({self.public.hex()[:16]})"
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        # The libraries' key objects cannot all be pickled.
+        return SealSecret.from_bytes, (self._secret, self.suite)
+
     @classmethod
     def from_bytes(cls, secret: bytes, suite: int = SEALED_BOX) -> SealSecret:
         """Return the pair of a 32-byte secret, for any suite.

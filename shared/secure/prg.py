@@ -52,6 +52,16 @@ def add_masks(words: Words, keys: Iterable[bytes], *, negate: bool = False) -> N
             _add_batch(words, [_encryptor(key) for key in batch], combine)
 
 
+def sum_masks(groups: Iterable[Iterable[bytes]], n_words: int) -> tuple[bytes, ...]:
+    """Return the sum of the streams of each group of keys, as ``n_words`` little-endian words."""
+    sums = []
+    for keys in groups:
+        words = np.zeros(n_words, dtype=np.uint64)
+        add_masks(words, keys)
+        sums.append(words.astype("<u8", copy=False).tobytes())
+    return tuple(sums)
+
+
 def add_mask(words: Words, key: bytes, *, negate: bool = False) -> None:
     """Add or subtract the stream of one key, like `add_masks`."""
     add_masks(words, (key,), negate=negate)

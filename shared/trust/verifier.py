@@ -10,9 +10,11 @@
 
 from __future__ import annotations
 
+import copy
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final, TypeVar
 
 from fleetfed.shared.clock import format_time
@@ -153,6 +155,22 @@ class Verifier:
     def revocations(self) -> Revocations:
         """The current list."""
         return self._revocations
+
+    @property
+    def authorities(self) -> frozenset[Authority]:
+        """The keys whose certificates count."""
+        return frozenset(self._authorities.values())
+
+    def is_revoked(self, serial: int) -> bool:
+        """Return whether the current list revokes the certificate with this serial number."""
+        return serial in self._revoked
+
+    def snapshot(self) -> Verifier:
+        """Return a copy for another thread or process. It can be pickled, and later changes do not affect it."""
+        other = copy.copy(self)
+        other._known = OrderedDict()
+        other.expiry_lead = partial(int, self.expiry_lead())
+        return other
 
     def revoke(self, revocations: Revocations, *, by: Certificate | None = None) -> bool:
         """Apply a verified list, and return whether it is new.

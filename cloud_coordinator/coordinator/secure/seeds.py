@@ -1,72 +1,58 @@
 """Decrypt the mask seeds that update headers carry for the coordinator.
 
-Seeds are never stored. Only their hashes stay in memory: they show that two updates share a seed (a copied SD card, a
-broken random generator). To unmask a sum, the seeds are opened again from the stored proposal.
+Each seed is opened once, and never stored. Its hash stays in memory to show that two updates share a seed (a copied SD
+card, a broken random generator). So does the key of its mask, until the sum is unmasked.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import ProposalVerified
+from fleetfed.cloud_coordinator.coordinator.proposals import HeaderRules, leave_out
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure.box import Recipient, SealSecret
 from fleetfed.shared.secure.masking import binding_of, body_size, mask_key, open_seed
-from fleetfed.shared.wire.envelope import Digest, SignedHeader, digest, parse_header
+from fleetfed.shared.wire.envelope import SignedHeader, digest
 from fleetfed.shared.wire.masking import NonceHash, SecureAggregation
+from fleetfed.shared.wire.messages import Proposal
 from fleetfed.shared.wire.update import SECURE, UpdateExtension
 
 
-def boxes_due(secure: SecureAggregation) -> int:
-    """Return the number of sealed boxes in every update of a round: gateway, coordinator and perhaps helper."""
-    return 3 if secure.helper else 2
+@dataclass(frozen=True, kw_only=True)
+class MaskedHeaderRules(HeaderRules):
+    """The rules for the update headers of a secure round.
 
-
-def check_shape(header: SignedHeader, extension: UpdateExtension, secure: SecureAggregation, *, n_words: int) -> None:
-    """Check that an update is masked as the plan specifies.
-
-    Raises:
-        RemoteProtocolError: `WRONG_SHAPE`.
-    """
-    fields = header.fields
-    shape = (extension.mode, extension.suite, len(extension.boxes), fields.body_size, fields.raw_size)
-    size = body_size(n_words)
-    wanted = (SECURE, secure.suite, boxes_due(secure), size, size)
-    if shape != wanted or fields.compressed:
-        detail = f"the update is masked as {shape}, but the plan requires {wanted}"
-        raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
-
-
-def seed_hash(header: SignedHeader, secret: SealSecret) -> Digest:
-    """Return the hash of an update's seed.
-
-    Raises:
-        RemoteProtocolError: `BAD_BOX`: the box does not open, or was sealed for another header.
-    """
-    return digest(b"ff-seed" + open_seed(header, Recipient.COORDINATOR, secret))
-
-
-def seed_hashes(headers: Iterable[bytes], members: Collection[bytes], secret: SealSecret) -> set[bytes]:
-    """Return the hashes of committed members' seeds from a stored proposal, for a restart.
-
-    Args:
-        headers: The update headers of the proposal.
-        members: Hashes of the headers that were committed.
+    Attributes:
+        secure: The plan's settings for masks.
         secret: The secret of the round.
     """
-    return {seed_hash(header, secret) for header in map(parse_header, headers) if header.hash in members}
 
+    secure: SecureAggregation
+    secret: SealSecret
 
-def mask_keys(headers: Iterable[bytes], members: Collection[bytes], secret: SealSecret) -> dict[bytes, bytes]:
-    """Return the key of each committed member's mask, by the hash of its header.
+    def check_shape(self, header: SignedHeader, extension: UpdateExtension) -> None:
+        """Check that an update is masked as the plan specifies, with a box for each recipient."""
+        fields = header.fields
+        shape = (extension.mode, extension.suite, len(extension.boxes), fields.body_size, fields.raw_size)
+        size = body_size(self.layout.n_words)
+        wanted = (SECURE, self.secure.suite, 3 if self.secure.helper else 2, size, size)
+        if shape != wanted or fields.compressed:
+            detail = f"the update is masked as {shape}, but the plan requires {wanted}"
+            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
 
-    Raises:
-        RemoteProtocolError: `BAD_BOX`; cannot happen for members that were committed with this secret.
-    """
-    return {
-        header.hash: mask_key(open_seed(header, Recipient.COORDINATOR, secret), binding_of(header))
-        for header in map(parse_header, headers)
-        if header.hash in members
-    }
+    def open_seed(self, header: SignedHeader) -> tuple[bytes, bytes]:
+        """Return the hash of an update's mask seed and the key of its mask."""
+        seed = open_seed(header, Recipient.COORDINATOR, self.secret)
+        return digest(b"ff-seed" + seed), mask_key(seed, binding_of(header))
+
+    def check_sites(self, found: ProposalVerified, proposal: Proposal) -> ProposalVerified:
+        """With buckets, leave out the updates of sites whose gateway did not commit to its nonce."""
+        if not self.secure.bucket:
+            return found
+        committed = nonce_hashes(proposal.nonces)
+        return leave_out(found, RejectReason.BAD_NONCE, lambda member: member.site not in committed)
 
 
 def nonce_hashes(nonces: Iterable[NonceHash]) -> Mapping[str, bytes]:

@@ -8,7 +8,7 @@ so a bad sum is dropped whole and never divided further.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -16,13 +16,11 @@ import msgpack
 import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.gateway_messages import RevealResult, UpdateHeader
-from fleetfed.cloud_coordinator.coordinator.secure.seeds import mask_keys, nonce_hashes
+from fleetfed.cloud_coordinator.coordinator.secure.seeds import nonce_hashes
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, check_partial
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError
-from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.secure.buckets import assign_buckets, check_nonce
-from fleetfed.shared.secure.prg import add_masks
 from fleetfed.shared.wire.envelope import MessageId
 from fleetfed.shared.wire.masking import SecureAggregation
 from fleetfed.shared.wire.messages import Proposal, Reveal
@@ -155,18 +153,16 @@ def read_words(data: bytes, ring: Ring) -> Words:
     return np.frombuffer(data, dtype="<u8").astype(np.uint64)
 
 
-def subtract_masks(sums: Iterable[RevealedSum], headers: Iterable[bytes], secret: SealSecret) -> None:
-    """Subtract the coordinator's masks of all members, in place.
+def subtract_masks(sums: Collection[RevealedSum], masks: Sequence[bytes], ring: Ring) -> None:
+    """Subtract a seed holder's sum of masks from each sum of a reveal, in place.
 
-    Args:
-        sums: The sums of one reveal.
-        headers: The update headers of the stored proposal.
-        secret: The secret of the round.
+    Raises:
+        RemoteProtocolError: `WRONG_SHAPE`; nothing has changed.
     """
-    sums = tuple(sums)
-    keys = mask_keys(headers, {member.header for each in sums for member in each.members}, secret)
-    for each in sums:
-        add_masks(each.words, (keys[member.header] for member in each.members), negate=True)
+    if len(masks) != len(sums):
+        raise RemoteProtocolError(RejectReason.WRONG_SHAPE, f"the answer has {len(masks)} sums, expected {len(sums)}")
+    for each, mask in zip(sums, [read_words(words, ring) for words in masks], strict=True):
+        each.words[:] -= mask
 
 
 def judge(

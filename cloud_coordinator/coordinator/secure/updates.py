@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final, TypeVar
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
@@ -23,7 +24,7 @@ from fleetfed.cloud_coordinator.coordinator.gateway_messages import (
 from fleetfed.cloud_coordinator.coordinator.plain_updates import PlainUpdates
 from fleetfed.cloud_coordinator.coordinator.round_state import SiteRules
 from fleetfed.cloud_coordinator.coordinator.secure.helper import Helpers
-from fleetfed.cloud_coordinator.coordinator.secure.seeds import check_shape, nonce_hashes, seed_hash, seed_hashes
+from fleetfed.cloud_coordinator.coordinator.secure.seeds import MaskedHeaderRules
 from fleetfed.cloud_coordinator.coordinator.secure.unmask import (
     RevealedSum,
     decode_parts,
@@ -32,28 +33,30 @@ from fleetfed.cloud_coordinator.coordinator.secure.unmask import (
     max_reveal_bytes,
     nonces_of,
     read_sums,
-    read_words,
     subtract_masks,
     sums_due,
 )
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
+from fleetfed.cloud_coordinator.coordinator.workers import Workers
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure.box import SealSecret
+from fleetfed.shared.secure.prg import sum_masks
 from fleetfed.shared.trust.signer import Signer
-from fleetfed.shared.wire.envelope import Digest, MessageKind, SignedHeader
+from fleetfed.shared.wire.envelope import Digest, MessageKind, parse_header
 from fleetfed.shared.wire.masking import MaskRequest, MaskSums, SealKey, SecureAggregation
 from fleetfed.shared.wire.messages import Commit, Mode, Plan, Proposal, Reveal
 from fleetfed.shared.wire.quarantine import encode_quarantine
-from fleetfed.shared.wire.update import UpdateExtension
 
 _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
 _THREAD_FROM: Final = 1 << 20
-"""Size of the masks in bytes from which they are subtracted in a thread."""
+"""Size in bytes from which messages and sums are read in a thread."""
+_MASK_SECONDS: Final = 5e-9
+"""Estimated processor seconds to generate and add one word of a mask."""
 _OVERHEAD: Final = 4096
 
 
@@ -90,7 +93,7 @@ class _Pending:
 
 
 class MaskedUpdates(PlainUpdates):
-    """The updates of one secure round; headers may be checked in another thread."""
+    """The updates of one secure round."""
 
     keeps_secret = True
     equal_sizes = True
@@ -102,19 +105,22 @@ class MaskedUpdates(PlainUpdates):
         ring: Ring,
         secret: SealSecret | None,
         *,
+        workers: Workers,
         store: CoordinatorStore,
         helpers: Helpers,
         signer: Signer,
         clock: Callable[[], int],
         counters: CoordinatorCounters,
     ) -> None:
-        super().__init__(plan, plan_hash, ring, secret)
+        super().__init__(plan, plan_hash, ring, secret, workers=workers)
         self._store = store
         self._helpers = helpers
         self._signer = signer
         self._clock = clock
         self._counters = counters
         self._pending: dict[str, _Pending] = {}
+        self._keys: dict[str, dict[bytes, bytes]] = {}
+        """The mask keys of each gateway whose sum is still masked, by header hash."""
 
     @property
     def _secure(self) -> SecureAggregation:
@@ -130,30 +136,18 @@ class MaskedUpdates(PlainUpdates):
         """Forget the round's secret and the sums that are being unmasked, and cancel helper requests."""
         super().close()
         self._pending.clear()
+        self._keys.clear()
         self._helpers.stop_asking()
 
     # --- Proposals ----------------------------------------------------------------------------------------------------
 
-    def check_shape(self, header: SignedHeader, extension: UpdateExtension) -> None:
-        """Check that an update is masked as the plan specifies."""
-        check_shape(header, extension, self._secure, n_words=self.ring.layout.n_words)
+    def header_rules(self) -> MaskedHeaderRules:
+        """Return the rules for the headers of masked updates."""
+        return MaskedHeaderRules(**vars(super().header_rules()), secure=self._secure, secret=self._open_secret())
 
-    def seed_of(self, header: SignedHeader) -> bytes:
-        """Return the hash of an update's mask seed."""
-        return seed_hash(header, self._open_secret())
-
-    def check_sites(self, found: ProposalVerified, proposal: Proposal) -> ProposalVerified:
-        """With buckets, leave out the updates of sites whose gateway did not commit to its nonce."""
-        if not self._secure.bucket:
-            return found
-        committed = nonce_hashes(proposal.nonces)
-        bad = [member for member in found.members if member.site not in committed]
-        return replace(
-            found,
-            members=tuple(member for member in found.members if member.site in committed),
-            excluded=found.excluded | {member.header.hex(): RejectReason.BAD_NONCE for member in bad},
-            sites=found.sites | {member.header.hex(): member.site for member in bad},
-        )
+    def on_commit(self, proposal: ProposalVerified) -> None:
+        """Keep the keys of the masks, so that no seed is opened twice."""
+        self._keys[proposal.message.gateway] = proposal.keys
 
     def commit_nonce(self, randomness: Callable[[int], bytes]) -> bytes:
         """Return the coordinator's part of the seed that assigns members to buckets."""
@@ -179,16 +173,14 @@ class MaskedUpdates(PlainUpdates):
             return None
         if reveal.reason is not None:
             return self._rejected(event, reveal)
-        secret, record = self._open_secret(), self._store.exchange(self.plan.round, gateway)
+        record = self._store.exchange(self.plan.round, gateway)
         assert record is not None
         pending = self._pending[gateway] = _Pending(event=event)
-        size = 8 * self.ring.layout.n_words * len(record.members)
         try:
-            pending.sums = await _work(size, self._subtract_own_masks, reveal, record, secret)
+            pending.sums = await self._subtract_own_masks(reveal, record)
         except RemoteProtocolError:
             self._pending.pop(gateway, None)
             raise
-        self._open_secret()
         if self._secure.helper:
             self._request_masks(gateway, record, reveal)
             return None
@@ -212,14 +204,20 @@ class MaskedUpdates(PlainUpdates):
             raise RemoteProtocolError(RejectReason.LATE, "the round is over, and its secret was destroyed")
         return self.secret
 
-    def _subtract_own_masks(
-        self, reveal: Reveal, record: ExchangeRecord, secret: SealSecret
-    ) -> dict[tuple[str, int], RevealedSum]:
+    async def _subtract_own_masks(self, reveal: Reveal, record: ExchangeRecord) -> dict[tuple[str, int], RevealedSum]:
+        sums = await _work(len(record.proposal) + len(reveal.words), self._read_sums, reveal, record)
+        self._open_secret()
+        keys, n_words = self._keys[record.gateway], self.ring.layout.n_words
+        groups = [[keys[member.header] for member in each.members] for each in sums.values()]
+        seconds = len(record.members) * n_words * _MASK_SECONDS
+        masks = await self.workers.run(partial(sum_masks, groups, n_words), seconds=seconds)
+        subtract_masks(sums.values(), masks, self.ring)
+        return sums
+
+    def _read_sums(self, reveal: Reveal, record: ExchangeRecord) -> dict[tuple[str, int], RevealedSum]:
         proposal = own_message(record.proposal, Proposal)[0]
         nonce = own_message(record.commit, Commit)[0].nonce
-        sums = read_sums(reveal, record.members, proposal=proposal, plan=self._secure, nonce=nonce, ring=self.ring)
-        subtract_masks(sums.values(), proposal.headers, secret)
-        return sums
+        return read_sums(reveal, record.members, proposal=proposal, plan=self._secure, nonce=nonce, ring=self.ring)
 
     async def _finish(self, pending: _Pending) -> RevealVerified:
         """Check the unmasked sums, and return the event that carries them."""
@@ -239,6 +237,7 @@ class MaskedUpdates(PlainUpdates):
 
     def _complete(self, event: RevealVerified) -> RevealVerified:
         self._pending.pop(event.message.gateway, None)
+        self._keys.pop(event.message.gateway, None)
         self._counters.count_reveal(event.result)
         return event
 
@@ -286,22 +285,14 @@ class MaskedUpdates(PlainUpdates):
             # After a restart the gateway must first send its reveal again. Then the helper is asked again.
             return None
         if answer.reason is None:
-            return await self._subtract(pending, answer)
+            subtract_masks(pending.sums.values(), answer.sums, self.ring)
+            self._helpers.answered(gateway)
+            return await self._finish(pending)
         # Without the helper's masks the sum is noise.
         self._helpers.answered(gateway)
         about = (message.gateway, gateway, answer.reason, answer.detail)
         _log.error("%s rejected the request for the masks of %s, so these devices do not count: %s: %s", *about)
         return self._complete(replace(pending.event, result=RevealResult(failed=answer.reason), bad=answer.bad))
-
-    async def _subtract(self, pending: _Pending, answer: MaskSums) -> RevealVerified:
-        if len(answer.sums) != len(pending.sums):
-            detail = f"the answer has {len(answer.sums)} sums, expected {len(pending.sums)}"
-            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
-        masks = [read_words(words, self.ring) for words in answer.sums]
-        self._helpers.answered(answer.gateway)
-        for each, mask in zip(pending.sums.values(), masks, strict=True):
-            each.words[:] -= mask
-        return await self._finish(pending)
 
     # --- After a restart ----------------------------------------------------------------------------------------------
 
@@ -309,10 +300,14 @@ class MaskedUpdates(PlainUpdates):
         """Decode the stored sums of a reveal."""
         return decode_parts(words, self.ring)
 
-    def stored_seeds(self, exchange: ExchangeRecord) -> set[bytes]:
-        """Return the hashes of the committed updates' mask seeds."""
-        proposal = own_message(exchange.proposal, Proposal)[0]
-        return seed_hashes(proposal.headers, {member.header for member in exchange.members}, self._open_secret())
+    def restore_seeds(self, exchange: ExchangeRecord) -> set[bytes]:
+        """Open the seeds of the committed updates, keep the keys of their masks, and return their hashes."""
+        rules, members = self.header_rules(), {member.header for member in exchange.members}
+        headers = map(parse_header, own_message(exchange.proposal, Proposal)[0].headers)
+        opened = {header.hash: rules.open_seed(header) for header in headers if header.hash in members}
+        if exchange.reveal_header is None:
+            self._keys[exchange.gateway] = {name: key for name, (_, key) in opened.items()}
+        return {seed for seed, _ in opened.values()}
 
 
 async def _work(size: int, function: Callable[..., T], *arguments: object) -> T:

@@ -15,6 +15,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -51,11 +52,6 @@ NOISE: Final = "noise"
 _SCHEMA_KEY: Final = "schema"
 _INLINE: Final = 4 * limits.MIB
 """Largest partial sum in bytes that is stored in the database itself, which needs one sync instead of three."""
-_EXCHANGE: Final = tuple(
-    column
-    for column in tables.exchanges.c
-    if column.name not in ("reveal_words", "reveal_blob", "update_bytes", "count")
-)
 _COPIED: Final = 50
 """Rows that are copied at once; one can have megabytes."""
 _BATCH: Final = 500
@@ -138,8 +134,20 @@ def _values(table: sa.Table, record: object) -> dict[str, Any]:
 
 def _exchange(row: Mapping[str, Any]) -> ExchangeRecord:
     fields = dict(row)
-    declined, rejected, excluded = fields.pop("counts")
-    return ExchangeRecord(declined=declined, rejected=rejected, excluded=excluded, **fields)
+    declined, rejected, excluded, processor = fields.pop("counts")
+    return ExchangeRecord(declined=declined, rejected=rejected, excluded=excluded, processor=processor, **fields)
+
+
+def _device(row: Mapping[str, Any]) -> DeviceRecord:
+    """Return a device's record, which includes its pending round if that made a version."""
+    made = row["pending"] if row["version"] else 0
+    return DeviceRecord(
+        id=row["id"],
+        site=row["site"],
+        first_round=row["first_round"] or made,
+        last_round=made or row["last_round"],
+        contributions=row["contributions"] + bool(made),
+    )
 
 
 class CoordinatorStore:
@@ -166,6 +174,9 @@ class CoordinatorStore:
         elif self._engine.dialect.name == "postgresql":
             sa.event.listen(self._engine, "connect", _claim_postgresql)
         self._depth = 0
+        # Decoding all exchanges of a large round at its end would hold up the event loop.
+        self._cached_round = 0
+        self._cached: dict[str, ExchangeRecord] = {}
         # The last process may have died after it deleted a secret and before it emptied the log.
         self._wipe_due = True
         with ExitStack() as opened:
@@ -224,6 +235,7 @@ class CoordinatorStore:
             yield
         except BaseException as error:
             self._depth = 0
+            self._cached.clear()
             self._connection.rollback()
             if isinstance(error, StatementError):
                 raise self._error(error) from error
@@ -276,6 +288,7 @@ class CoordinatorStore:
         engine = sa.create_engine(
             url, poolclass=NullPool, isolation_level="SERIALIZABLE" if file else "REPEATABLE READ"
         )
+        self._cached.clear()
         with self.transaction():
             for table in tables.metadata.sorted_tables:
                 self._write(sa.delete(table))
@@ -433,14 +446,8 @@ class CoordinatorStore:
 
     def add_exchange(self, record: ExchangeRecord) -> None:
         """Store a proposal with its commit."""
-        self._write(
-            sa.insert(tables.exchanges).values(
-                **_values(tables.exchanges, record),
-                count=len(record.members),
-                update_bytes=sum(member.size for member in record.members),
-                counts=[record.declined, record.rejected, record.excluded],
-            )
-        )
+        counts = [record.declined, record.rejected, record.excluded, record.processor]
+        self._write(sa.insert(tables.exchanges).values(**_values(tables.exchanges, record), counts=counts))
 
     def add_reveal(
         self,
@@ -453,16 +460,12 @@ class CoordinatorStore:
         result: RevealResult = GOOD,
     ) -> None:
         """Store a partial sum, or its failure, together with its receipt."""
-        t = tables.exchanges
         if len(words) <= _INLINE:
             kept: dict[str, bytes] = {"reveal_words": words}
         else:
             kept = {"reveal_blob": self._blobs.put(words)[0]}
-        self._write(
-            sa.update(t)
-            .where(t.c.round == round, t.c.gateway == gateway)
-            .values(reveal_header=header, receipt=receipt, result=result, **kept)
-        )
+        row = {"round": round, "gateway": gateway, "reveal_header": header, "receipt": receipt, "result": result}
+        self._write(sa.insert(tables.reveals).values(**row, **kept))
 
     def words(self, round: int, gateway: str) -> bytes:
         """Return the partial sum of a gateway in an open round, as bytes.
@@ -470,7 +473,7 @@ class CoordinatorStore:
         Raises:
             StorageError: It is missing.
         """
-        t = tables.exchanges
+        t = tables.reveals
         query = sa.select(t.c.reveal_words, t.c.reveal_blob).where(t.c.round == round, t.c.gateway == gateway)
         for row in self._read(query):
             if row["reveal_words"] is not None:
@@ -481,26 +484,48 @@ class CoordinatorStore:
 
     def forget_words(self, round: int) -> None:
         """Delete the partial sums of a closed round."""
-        t = tables.exchanges
+        t = tables.reveals
         self._write(sa.update(t).where(t.c.round == round).values(reveal_words=None, reveal_blob=None))
 
     def exchange(self, round: int, gateway: str) -> ExchangeRecord | None:
         """Return the messages between the coordinator and one gateway in a round; None if there are none."""
-        t = tables.exchanges
-        rows = self._read(sa.select(*_EXCHANGE).where(t.c.round == round, t.c.gateway == gateway))
-        return _exchange(rows[0]) if rows else None
+        return next(iter(self._exchanges(round, tables.exchanges.c.gateway == gateway)), None)
 
     def exchanges(self, round: int) -> list[ExchangeRecord]:
         """Return all exchanges of a round, ordered by gateway."""
-        t = tables.exchanges
-        rows = self._read(sa.select(*_EXCHANGE).where(t.c.round == round).order_by(t.c.gateway))
-        return [_exchange(row) for row in rows]
+        return self._exchanges(round)
+
+    def _exchanges(self, round: int, *conditions: Any) -> list[ExchangeRecord]:
+        e, r = tables.exchanges, tables.reveals
+        query = (
+            sa.select(e.c.gateway, r.c.reveal_header, r.c.receipt, r.c.result)
+            .outerjoin(r, sa.and_(r.c.round == e.c.round, r.c.gateway == e.c.gateway))
+            .where(e.c.round == round, *conditions)
+            .order_by(e.c.gateway)
+        )
+        return [replace(self._committed(round, row["gateway"]), **row) for row in self._read(query)]
+
+    def _committed(self, round: int, gateway: str) -> ExchangeRecord:
+        """Return an existing exchange without its reveal. Those of the latest round are decoded only once."""
+        if round > self._cached_round:
+            self._cached_round, self._cached = round, {}
+        cached, t = self._cached if round == self._cached_round else {}, tables.exchanges
+        if gateway not in cached:
+            cached[gateway] = _exchange(self._read(sa.select(t).where(t.c.round == round, t.c.gateway == gateway))[0])
+        return cached[gateway]
+
+    def forget_exchanges(self, *, below: int, gateway: str | None = None) -> None:
+        """Delete the exchanges of rounds below this number, with one gateway or with all."""
+        with self.transaction():
+            for t in (tables.exchanges, tables.reveals):
+                whose = sa.true() if gateway is None else t.c.gateway == gateway
+                self._write(sa.delete(t).where(t.c.round < below, whose))
 
     def forget_messages(self, *, below: int) -> None:
         """Delete the messages of rounds below this number; the rounds stay in the history."""
-        e, r = tables.exchanges, tables.rounds
+        r = tables.rounds
         with self.transaction():
-            self._write(sa.delete(e).where(e.c.round < below))
+            self.forget_exchanges(below=below)
             query = sa.select(r).where(r.c.number < below, r.c.plan != b"").order_by(r.c.number).limit(_BATCH)
             old = [dict(row) | {"plan": b"", "awaited": frozenset()} for row in self._read(query)]
             if old:
@@ -551,39 +576,30 @@ class CoordinatorStore:
     # --- Devices ------------------------------------------------------------------------------------------------------
 
     def count_contributions(self, members: Sequence[UpdateHeader], round: int) -> None:
-        """Count a round's contributors."""
+        """Record some contributors of the open round. They count once the round has made a version."""
         t = tables.devices
         with self.transaction():
-            known: set[str] = set()
             for start in range(0, len(members), _BATCH):
-                ids = [member.device for member in members[start : start + _BATCH]]
-                known |= {row["id"] for row in self._read(sa.select(t.c.id).where(t.c.id.in_(ids)))}
-            old = [{"b_id": m.device, "b_site": m.site} for m in members if m.device in known]
-            new = [
-                {"id": m.device, "site": m.site, "first_round": round, "last_round": round, "contributions": 1}
-                for m in members
-                if m.device not in known
-            ]
-            if old:
+                sites = {member.device: member.site for member in members[start : start + _BATCH]}
+                rows = {name: {"first_round": 0, "last_round": 0, "contributions": 0} for name in sites}
+                rows |= {each.id: _values(t, each) for each in self._devices(t.c.id.in_(sites))}
+                self._write(sa.delete(t).where(t.c.id.in_(sites)))
                 self._write(
-                    sa.update(t)
-                    .where(t.c.id == sa.bindparam("b_id"))
-                    .values(site=sa.bindparam("b_site"), last_round=round, contributions=t.c.contributions + 1),
-                    old,
+                    sa.insert(t), [rows[id_] | {"id": id_, "site": sites[id_], "pending": round} for id_ in sites]
                 )
-            if new:
-                self._write(sa.insert(t), new)
 
     def devices(self) -> list[DeviceRecord]:
         """Return all devices that ever contributed, ordered by id."""
-        rows = self._read(sa.select(tables.devices).order_by(tables.devices.c.id))
-        return [DeviceRecord(**row) for row in rows]
+        return self._devices()
 
     def device(self, device: str) -> DeviceRecord | None:
         """Return one device; None if it never contributed."""
-        t = tables.devices
-        rows = self._read(sa.select(t).where(t.c.id == device))
-        return DeviceRecord(**rows[0]) if rows else None
+        return next(iter(self._devices(tables.devices.c.id == device)), None)
+
+    def _devices(self, *conditions: Any) -> list[DeviceRecord]:
+        t, r = tables.devices, tables.rounds
+        query = sa.select(t, r.c.version).outerjoin(r, r.c.number == t.c.pending).where(*conditions).order_by(t.c.id)
+        return [each for each in map(_device, self._read(query)) if each.contributions]
 
     # --- Costs --------------------------------------------------------------------------------------------------------
 
@@ -661,7 +677,7 @@ class CoordinatorStore:
 
     def references(self) -> set[bytes]:
         """Return the names of all blobs that the database refers to."""
-        v, e = tables.versions, tables.exchanges
+        v, e = tables.versions, tables.reveals
         names: set[bytes] = set()
         # The rows are distinct because nearly all versions of a long history share a card and have no file any more.
         for row in self._read(sa.select(v.c.file, v.c.card, v.c.state).distinct()):

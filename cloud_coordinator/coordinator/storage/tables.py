@@ -177,6 +177,7 @@ class ExchangeRecord:
         members: The committed updates.
         declined, rejected: The subtree's counts, by reason.
         excluded: Number of headers that were left out, by reason.
+        processor: The processor milliseconds of the subtree's gateways, by site.
         reveal_header: Hash of the reveal's header, or None until it arrives.
         receipt: The signed receipt of the reveal.
         result: The outcome of the reveal.
@@ -192,6 +193,7 @@ class ExchangeRecord:
     declined: dict[str, int] = field(default_factory=dict)
     rejected: dict[str, int] = field(default_factory=dict)
     excluded: dict[str, int] = field(default_factory=dict)
+    processor: dict[str, int] = field(default_factory=dict)
     reveal_header: bytes | None = None
     receipt: bytes | None = None
     result: RevealResult = GOOD
@@ -209,7 +211,7 @@ class ExchangeRecord:
         if self.reveal_header is None or self.result.failed:
             return ()
         lost = frozenset(self.result.lost)
-        return tuple(member for member in self.members if member.message_id not in lost)
+        return tuple(member for member in self.members if member.message_id not in lost) if lost else self.members
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -390,17 +392,23 @@ exchanges = Table(
     Column("commit_header", LargeBinary(32), nullable=False),
     Column("commit", LargeBinary, nullable=False),
     Column("members", Packed(_plain_members, _members), nullable=False),
-    Column("count", Integer, nullable=False),
-    Column("update_bytes", BigInteger, nullable=False),
     Column("counts", Packed(), nullable=False),
-    Column("reveal_header", LargeBinary(32)),
+)
+"""One gateway's proposal in a round, and its commit. A row never changes."""
+
+reveals = Table(
+    "reveals",
+    metadata,
+    Column("round", BigInteger, primary_key=True, autoincrement=False),
+    Column("gateway", String(48), primary_key=True),
+    Column("reveal_header", LargeBinary(32), nullable=False),
+    Column("receipt", LargeBinary, nullable=False),
+    Column("result", Packed(_plain_result, _result)),
     Column("reveal_words", LargeBinary),
     Column("reveal_blob", LargeBinary(32)),
-    Column("receipt", LargeBinary),
-    Column("result", Packed(_plain_result, _result)),
 )
-"""The messages between the coordinator and one gateway in a round. A small partial sum is in ``reveal_words``, which
-saves a sync, a large one in the blob store under ``reveal_blob``; both are deleted when the round is closed."""
+"""One gateway's reveal in a round, and its receipt. A small partial sum is in ``reveal_words``, which saves a sync, a
+large one in the blob store under ``reveal_blob``; both are deleted when the round is closed."""
 
 seals = Table(
     "seals",
@@ -418,8 +426,10 @@ devices = Table(
     Column("first_round", BigInteger, nullable=False),
     Column("last_round", BigInteger, nullable=False),
     Column("contributions", Integer, nullable=False),
+    Column("pending", BigInteger, nullable=False),
 )
-"""Devices that contributed to a version."""
+"""Devices whose updates were in a sum. ``pending`` is the last such round. The other columns do not include it: readers
+add it if it made a version. The end of a round therefore writes nothing per device."""
 
 COSTS: Final = ("updates", "unmeasured", *Usage._fields, "server_processor")
 """The counts in a row of `costs`: updates that count, committed ones without a `Usage`, the sum of the others' usage,

@@ -9,9 +9,12 @@ import pytest
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.signed_fleet import SignedFleet
 
+from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.verifier import Authority
 from fleetfed.shared.wire.envelope import FIELDS_SIZE, MessageKind
 from fleetfed.shared.wire.messages import Commit
+from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.plain_round import Open, _revoke
 
 
@@ -105,6 +108,24 @@ async def test_a_device_revoked_between_ingest_and_commit_is_left_out(round_: Op
     commit = await round_.propose(round_.north, headers)
     assert len(commit.members) == 2 * 16
     assert reasons(commit) == ["revoked"]
+
+
+async def test_a_device_revoked_while_its_proposal_is_verified_is_left_out(round_: Open) -> None:
+    async with round_.world.busy_workers():
+        await round_.world.deliver("north", Verb.PROPOSE, round_.proposal(round_.north))
+        await _revoke(round_, "b")
+    commit = round_.world.commits("north")[-1][0]
+    assert len(commit.members) == 2 * 16
+    assert reasons(commit) == ["revoked"]
+
+
+async def test_a_proposal_must_be_repeated_if_the_authorities_change_while_it_is_verified(round_: Open) -> None:
+    world = round_.world
+    async with world.busy_workers():
+        await world.deliver("north", Verb.PROPOSE, round_.proposal(round_.north))
+        world.coordinator.verifier.trust([Authority(bytes(32), frozenset(Role))])
+    assert not world.commits("north")
+    assert world.receipts("north")[-1].reason is RejectReason.OVERLOADED
 
 
 async def test_two_devices_under_one_message_id_count_for_the_first(round_: Open) -> None:

@@ -10,13 +10,14 @@ from typing import Any
 import pytest
 from fleetfed_testing.coordinator_harness import facts
 
+from fleetfed.cloud_coordinator.coordinator import receiver
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.node.member_limits import BURST
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire import codec, limits
-from fleetfed.shared.wire.chunks import split
+from fleetfed.shared.wire.chunks import inquiry, split
 from fleetfed.shared.wire.envelope import BODY_LIMITS, Digest, MessageKind
-from fleetfed.shared.wire.messages import MemberState, Presence
+from fleetfed.shared.wire.messages import Command, MemberState, Presence
 from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.plain_round import Open
 
@@ -169,3 +170,56 @@ async def test_a_gateway_that_floods_the_coordinator_is_rejected_and_the_round_g
     assert world.coordinator.rejected.snapshot()["overloaded"] >= 2 * BURST - 2
     assert "south" not in world.coordinator.fleet.summary().gateways
     assert (await round_.propose(round_.north)).members
+
+
+# --- While the workers are busy ---------------------------------------------------------------------------------------
+
+
+async def test_operators_are_answered_while_a_proposal_is_verified(round_: Open) -> None:
+    world = round_.world
+    async with world.busy_workers():
+        await world.deliver("north", Verb.PROPOSE, round_.proposal(round_.north))
+        assert not (await world.ask(Command.ROUND_STATUS)).error
+        assert not world.commits("north")
+    assert len(world.commits("north")) == 1
+
+
+async def test_a_gateway_is_not_asked_for_a_body_that_is_being_verified(round_: Open) -> None:
+    world, proposal = round_.world, round_.proposal(round_.north)
+    async with world.busy_workers():
+        await world.deliver("north", Verb.PROPOSE, proposal)
+        await world.hear("north", Verb.PROPOSE, inquiry(proposal.encode()))
+    await world.hear("north", Verb.PROPOSE, inquiry(proposal.encode()))
+    assert not world.receipts("north")
+    first, again = world.commits("north")
+    assert first == again
+
+
+async def test_a_gateway_that_stops_after_its_proposal_is_still_awaited(round_: Open) -> None:
+    world = round_.world
+    async with world.busy_workers():
+        await world.deliver("north", Verb.PROPOSE, round_.proposal(round_.north))
+        for gateway in (round_.north, round_.south):
+            await world.hear(gateway.name, Verb.STATE, gateway.presence(MemberState.DISCONNECTED))
+    assert world.coordinator.machine.awaited == {"north"}
+    assert world.coordinator.fleet.state("north") is MemberState.DISCONNECTED
+
+
+async def test_messages_that_wait_for_the_workers_are_bounded(round_: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+    world = round_.world
+    monkeypatch.setattr(receiver, "_BUDGET", 100)
+    async with world.busy_workers():
+        for gateway in (round_.north, round_.south):
+            await world.deliver(gateway.name, Verb.PROPOSE, round_.proposal(gateway))
+    assert [receipt.reason for receipt in world.receipts("south")] == [RejectReason.OVERLOADED]
+    assert (await round_.propose(round_.south)).members
+
+
+async def test_a_stop_abandons_the_proposals_that_wait(round_: Open) -> None:
+    world = round_.world
+    before = facts(world)
+    async with world.busy_workers():
+        await world.deliver("north", Verb.PROPOSE, round_.proposal(round_.north))
+        world.inbox.stop()
+        await world.deliver("south", Verb.PROPOSE, round_.proposal(round_.south))
+    assert facts(world) == before

@@ -130,3 +130,8 @@ def test_openssl_is_loaded_by_whoever_masks_and_by_nobody_else() -> None:
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["False", "True"]
+
+
+def test_each_group_of_keys_gives_its_own_sum() -> None:
+    one, other = (np.frombuffer(randombytes_deterministic(24, key), dtype="<u8") for key in (KEY, bytes(32)))
+    assert prg.sum_masks([[KEY, bytes(32)], [KEY]], 3) == ((one + other).tobytes(), one.tobytes())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import pickle
 from collections.abc import Callable
 from contextlib import nullcontext
 
@@ -258,3 +259,16 @@ def test_a_stored_list_is_verified_as_of_its_issue_and_an_enrollers_only_adds(is
     verifier.revoke(Revocations(version=1, serials=(3, 4), for_devices=(3,)))
     verifier.restore(revocations(Role.ENROLLER, now=issued).encode(), now=now)
     assert verifier.revocations == Revocations(version=2, serials=(3, 4, 8, 9), for_devices=(3, 9))
+
+
+def test_a_snapshot_can_be_pickled_and_does_not_follow_later_changes() -> None:
+    verifier, who, other = Verifier("fleet", AUTHORITY.public), identity(), Authority(bytes(32), frozenset(Role))
+    verifier.expiry_lead = lambda: -YEAR
+    snapshot = verifier.snapshot()
+    verifier.revoke(Revocations(version=2, serials=(7,)))
+    verifier.trust([other])
+    assert (verifier.is_revoked(7), verifier.is_revoked(8), verifier.authorities) == (True, False, frozenset({other}))
+    for each in (snapshot, pickle.loads(pickle.dumps(snapshot))):
+        assert each.certificate(who.encoded_certificate, now=NOW + 2 * YEAR) == who.certificate
+    with pytest.raises(RemoteProtocolError, match="untrusted authority"):
+        verifier.certificate(who.encoded_certificate, now=NOW)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, TypeVar
@@ -112,7 +115,7 @@ class World:
         self.identity = self.fleet.identity("coordinator", Role.COORDINATOR, "_")
         self._store, self._blobs = store, blobs
         self._signer = self.fleet.signer("coordinator", Role.COORDINATOR, "_")
-        self._open = False
+        self._open = self._busy = False
         if start:
             self.open()
 
@@ -187,9 +190,19 @@ class World:
             await self.settle()
         self.clock.now = end
 
+    @asynccontextmanager
+    async def busy_workers(self) -> AsyncIterator[None]:
+        """Inside the block, the tasks of the open round wait for their turn."""
+        assert self.coordinator.active.updates is not None
+        async with self.coordinator.active.updates.workers._one_thread:
+            self._busy = True
+            yield
+            self._busy = False
+        await self.settle()
+
     async def settle(self) -> None:
-        """A step in progress ends; whatever failed is raised."""
-        await self.coordinator.executor.idle()
+        """The work in progress ends, unless the workers are busy; whatever failed is raised."""
+        await (asyncio.sleep(0) if self._busy else self.coordinator.executor.idle())
         failed = self.coordinator.executor.failed
         if failed is not None and failed.done():
             failed.result()

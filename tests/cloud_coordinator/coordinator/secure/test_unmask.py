@@ -10,7 +10,6 @@ from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.scripted_helper import ScriptedHelper
 
-from fleetfed.cloud_coordinator.coordinator import receiver
 from fleetfed.cloud_coordinator.coordinator.secure import updates as masked
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire.messages import Outcome
@@ -97,7 +96,6 @@ async def test_threads_give_what_one_thread_gives(worlds: Any, monkeypatch: pyte
     found = []
     for threads in (False, True):
         if threads:
-            monkeypatch.setattr(receiver, "THREAD_FROM", 1)
             monkeypatch.setattr(masked, "_THREAD_FROM", 0)
         world = worlds(rounds=secure_settings(seed_holders=2, bucket=3, rounds=1))
         helper = ScriptedHelper(world.fleet)

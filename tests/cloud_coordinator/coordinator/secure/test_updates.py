@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
+from unittest import mock
 
 import pytest
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
-from fleetfed.cloud_coordinator.coordinator.secure import updates as masked
+from fleetfed.cloud_coordinator.coordinator.secure import seeds
 from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.secure.masking import open_seed
 from fleetfed.shared.wire.messages import Command, Mode
 from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.secure.rounds import DEVICES, secure_settings
@@ -37,19 +38,14 @@ async def test_every_commit_has_a_fresh_nonce(worlds: Any) -> None:
     assert len({*nonces, bytes(16)}) == 3
 
 
-class Gate:
-    """Holds the work that a thread would do until it is opened."""
-
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.open = asyncio.Event()
-        self.calls = 0
-        monkeypatch.setattr(masked, "_work", self._work)
-
-    async def _work(self, size: int, function: Any, *arguments: Any) -> Any:
-        del size
-        self.calls += 1
-        await self.open.wait()
-        return function(*arguments)
+async def test_each_seed_is_opened_once(worlds: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    counted = mock.Mock(wraps=open_seed)
+    monkeypatch.setattr(seeds, "open_seed", counted)
+    world = worlds(rounds=secure_settings(rounds=1))
+    gateway = ScriptedGateway(world.fleet, "g", DEVICES)
+    await world.join(gateway)
+    await world.run_round(gateway)
+    assert world.store.latest_version().contributors == counted.call_count == len(DEVICES)
 
 
 async def proposed(world: World, gateway: ScriptedGateway) -> Any:
@@ -61,35 +57,25 @@ async def proposed(world: World, gateway: ScriptedGateway) -> Any:
     return gateway.reveal(plan, ring, commit, commit_hash)
 
 
-async def test_a_reveal_that_is_unmasked_when_its_round_ends_is_late(
-    worlds: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    gate = Gate(monkeypatch)
+async def test_a_reveal_that_is_unmasked_when_its_round_ends_is_late(worlds: Any) -> None:
     world = worlds()
     gateway = ScriptedGateway(world.fleet, "g", DEVICES)
     await world.join(gateway)
-    task = asyncio.create_task(world.deliver("g", Verb.REVEAL, await proposed(world, gateway)))
-    await asyncio.sleep(0)
-    await world.ask(Command.ROUND_ABORT, reason="test")
-    gate.open.set()
-    await task
+    message = await proposed(world, gateway)
+    async with world.busy_workers():
+        await world.deliver("g", Verb.REVEAL, message)
+        await world.ask(Command.ROUND_ABORT, reason="test")
     assert world.receipts("g")[-1].reason is RejectReason.LATE
     assert world.store.latest_version().version == 1
 
 
-async def test_a_reveal_that_comes_again_while_it_is_unmasked_is_unmasked_once(
-    worlds: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    gate = Gate(monkeypatch)
+async def test_a_reveal_that_comes_again_while_it_is_unmasked_is_unmasked_once(worlds: Any) -> None:
     world = worlds(rounds=secure_settings(rounds=1))
     gateway = ScriptedGateway(world.fleet, "g", DEVICES)
     await world.join(gateway)
     message = await proposed(world, gateway)
-    tasks = [asyncio.create_task(world.deliver("g", Verb.REVEAL, message)) for _ in range(3)]
-    for _ in range(5):
-        await asyncio.sleep(0)
-    assert gate.calls == 1
-    gate.open.set()
-    await asyncio.gather(*tasks)
+    async with world.busy_workers():
+        for _ in range(3):
+            await world.deliver("g", Verb.REVEAL, message)
     assert [receipt.reason for receipt in world.receipts("g")] == [None]
     assert world.store.latest_version().contributors == len(DEVICES)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sqlite3
 import tracemalloc
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -81,21 +81,47 @@ def test_a_transaction_is_durable_as_a_whole_or_not_at_all(store: CoordinatorSto
     again.close()
 
 
-def test_contributions_are_counted_per_device(store: CoordinatorStore) -> None:
-    for number in (1, 2):
+def test_contributions_are_counted_per_device_once_their_round_has_made_a_version(store: CoordinatorStore) -> None:
+    for number, version in ((1, 0), (2, 2), (3, 0), (4, 3), (5, 0)):
+        store.open_round(replace(ROUND, number=number))
+        before = store.devices()
         store.count_contributions([MEMBER, replace(MEMBER, device=f"new{number}")], number)
+        assert store.devices() == before
+        store.update_round(replace(ROUND, number=number, version=version))
     device = store.device("d")
     assert device is not None
-    assert (device.first_round, device.last_round, device.contributions) == (1, 2, 2)
-    assert [each.id for each in store.devices()] == ["d", "new1", "new2"]
+    assert (device.first_round, device.last_round, device.contributions) == (2, 4, 2)
+    assert [each.id for each in store.devices()] == ["d", "new2", "new4"]
+    assert store.device("new5") is None
 
 
 def test_many_contributors_are_counted(store: CoordinatorStore) -> None:
     members = [replace(MEMBER, device=f"d{i}") for i in range(1_203)]
-    store.count_contributions(members, 1)
-    store.count_contributions(members, 2)
+    for number in (1, 2):
+        store.open_round(replace(ROUND, number=number, version=number + 1))
+        store.count_contributions(members, number)
     assert {each.contributions for each in store.devices()} == {2}
     assert len(store.devices()) == 1_203
+
+
+def test_an_exchange_that_was_read_and_rolled_back_is_forgotten(store: CoordinatorStore) -> None:
+    with suppress(KeyboardInterrupt), store.transaction():
+        store.add_exchange(EXCHANGE)
+        assert store.exchanges(3) == [EXCHANGE]
+        raise KeyboardInterrupt
+    other = replace(EXCHANGE, commit=b"other")
+    store.add_exchange(other)
+    assert store.exchanges(3) == [other]
+
+
+def test_old_exchanges_are_forgotten_one_gateway_at_a_time(store: CoordinatorStore) -> None:
+    for number, gateway in ((2, "g"), (2, "h"), (3, "g")):
+        store.add_exchange(replace(EXCHANGE, round=number, gateway=gateway))
+        store.add_reveal(round=number, gateway=gateway, header=b"r" * 32, words=b"words", receipt=b"")
+    store.forget_exchanges(below=3, gateway="g")
+    assert [(each.round, each.gateway) for each in store.exchanges(2) + store.exchanges(3)] == [(2, "h"), (3, "g")]
+    with pytest.raises(StorageError, match="no partial sum from g"):
+        store.words(2, "g")
 
 
 def test_answers_are_forgotten_once_their_requests_have_expired(store: CoordinatorStore) -> None:

@@ -34,7 +34,8 @@ def test_what_a_reveal_came_to_comes_back_and_tells_who_contributed(store: Coord
     assert found.members == members
     assert [member.device for member in found.contributors] == ["d1", "d3"]
     failed = RevealResult(failed="out_of_range")
-    store.add_reveal(round=3, gateway="g", header=b"r" * 32, words=b"", receipt=b"", result=failed)
+    store.add_exchange(replace(EXCHANGE, gateway="a", members=members))
+    store.add_reveal(round=3, gateway="a", header=b"r" * 32, words=b"", receipt=b"", result=failed)
     assert store.exchanges(3)[0].contributors == ()
 
 
