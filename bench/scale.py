@@ -56,11 +56,12 @@ from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.bulletin import Bulletin
 from fleetfed.shared.wire.chunks import split
 from fleetfed.shared.wire.envelope import decode_message
 from fleetfed.shared.wire.messages import Command, MemberState, Presence, Receipt
 from fleetfed.shared.wire.selection import is_selected
-from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
+from fleetfed.shared.wire.topics import DEVICE_BROADCASTS, MemberKind, SiteTopics, Verb
 
 MODEL = "fedkeeper_cnn"
 MODES: dict[str, dict[str, Any]] = {
@@ -216,8 +217,9 @@ class Site:
         if topic.endswith("/receipt"):
             self._receipts += 1
             self.counts[decode_message(Receipt, payload)[0].reason or "accepted"] += 1
-        elif what != "blob":
-            self.counts["broadcasts"] += len(payload)
+        elif what in DEVICE_BROADCASTS:
+            patch = Bulletin.decode(payload).patch if what == "bulletin" else b""
+            self.counts["broadcasts"] += len(payload) - len(patch)
         if what in ("trust", "plan", "cosign"):
             match self._receiver.receive(topic, payload, unix_ms()):
                 case PlanArrived() as arrived:

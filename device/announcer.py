@@ -18,6 +18,8 @@ _DISK_PROBLEM: Final = "disk_unwritable"
 """Label in the last presence of a device that stopped because its disk is full or broken."""
 _FORGET_FAILURE_AFTER: Final = 10
 """Updates after which the presence no longer names the last failure of the training process."""
+_TIMING_NOISE: Final = 1000
+"""Milliseconds by which a training's duration varies on a busy device, which is not worth a presence in every round."""
 _LAST_STATE: Final = {StopAs.SLEEPING: MemberState.SLEEPING, StopAs.DISCONNECTED: MemberState.DISCONNECTED}
 
 
@@ -70,8 +72,9 @@ class Announcer:
             self.report_failure("", 0)
 
     def report_speed(self, work_time: int) -> None:
-        """Announce the milliseconds that training takes, if they changed by more than a quarter."""
-        if abs(work_time - self._presence.work_time) > self._presence.work_time / 4:
+        """Announce the milliseconds that training takes, if they changed by more than a quarter and a second."""
+        before = self._presence.work_time
+        if abs(work_time - before) > (max(before / 4, _TIMING_NOISE) if before and work_time else 0):
             self._presence.work_time = work_time
             self.announce_changes()
 

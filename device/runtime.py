@@ -16,6 +16,7 @@ from typing import Final, assert_never
 from fleetfed.device import events
 from fleetfed.device.announcer import Announcer
 from fleetfed.device.answers import Answers
+from fleetfed.device.bulletin import BulletinReader
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.disclosure import Disclosure, redact
 from fleetfed.device.enrollment.renewal import CertificateRenewed, Renewal
@@ -133,6 +134,7 @@ class DeviceRuntime:
             redact=lambda each: redact(each, self._executor.disclosure),
         )
         self._session = self._make_session()
+        self._bulletin = BulletinReader(self._session, self._topics, store.messages())
         self._sender = Sender(
             self._session,
             self._topics,
@@ -247,6 +249,7 @@ class DeviceRuntime:
             self._reporter.stopped = True
             self._systemd.stopping()
             goodbye = self._announcer.goodbye(self._config.run.stop_as)
+            self._store.save_messages(self._bulletin.cache)
         except Exception as error:
             remedy = disk_remedy(error, self._store.directory)
             self._reporter.failure = remedy or str(error) or type(error).__name__
@@ -289,7 +292,7 @@ class DeviceRuntime:
             case None:
                 pass
             case ReceivedMessage(topic, payload, retained):
-                self._on_message(topic, payload, retained=retained)
+                self._on_received(topic, payload, retained=retained)
                 self._session.ack()
                 self._received = self._session.meter.snapshot().received
             case LinkProbed(sent):
@@ -349,7 +352,8 @@ class DeviceRuntime:
         watch, now = self._idle_watch, steady_ms()
         if watch is None:
             return False
-        workload = Workload.BUSY if self._is_busy() else Workload.EXPECTED if self._sync.is_fetching else Workload.NONE
+        fetching = self._sync.is_fetching or self._bulletin.is_fetching
+        workload = Workload.BUSY if self._is_busy() else Workload.EXPECTED if fetching else Workload.NONE
         if not self._worker.data.problem and not self._readiness.current.missing:
             workload = max(workload, watch.expected_from(self._receiver.node, now=now, fleet_time=self._clock()))
         reason = "" if self._sender.online else self._reporter.not_ready_reason()
@@ -382,6 +386,7 @@ class DeviceRuntime:
     def _on_connected(self) -> None:
         self._sender.online = True
         self._receiver.on_connected()
+        self._bulletin.deliver_again()
         self._sync.on_connected(self._clock())
         self._executor.handle(events.Connected())
         self._systemd.ready("connected")
@@ -404,6 +409,16 @@ class DeviceRuntime:
         # The gateway must learn the new certificate: a later revocation does not name the expired one.
         self._announcer.announce()
 
+    def _on_received(self, topic: str, payload: bytes, *, retained: bool) -> None:
+        try:
+            messages = self._bulletin.receive(topic, payload, self._clock())
+        except RemoteProtocolError as error:
+            self._executor.count_rejection(error.reason, f"{topic}: {error.detail}")
+            return
+        for each in messages:
+            self._on_message(*each, retained=retained)
+        self._presence.node_serial = self._receiver.node_serial
+
     def _on_message(self, topic: str, payload: bytes, *, retained: bool) -> None:
         try:
             message = self._receiver.receive(topic, payload, self._clock(), retained=retained)
@@ -415,7 +430,7 @@ class DeviceRuntime:
                 pass
             case ManifestArrived():
                 before = self._sync.releases
-                self._on_model(self._sync.on_manifest(message, self._clock()))
+                self._on_model(self._sync.on_manifest(message, self._clock(), self._bulletin.patch))
                 if self._sync.releases != before:
                     self._update_applications()
             case ChunkArrived():
@@ -489,6 +504,7 @@ class DeviceRuntime:
     def _restart_machine(self) -> None:
         """Resume from the durable state, as after a restart of the process."""
         self._sync.forget()
+        self._bulletin.deliver_again()
         self._executor.restart()
         if self._sender.online:
             self._executor.handle(events.Connected())

@@ -10,6 +10,7 @@
       hedge          32 random bytes that go into every mask's seed; made once
       sequence       see `fleetfed.shared.trust.sequence`
       revoked        the authority's latest revocation list, as signed
+      messages       the last bulletin's messages at the last clean stop, so that the next one can be decoded
       models/HASH.tflite      cards/DIGEST.card      parts/DIGEST
       answers/       see `fleetfed.device.outbox`
       release/       for applications; see `fleetfed.device.serving.directory`
@@ -26,7 +27,7 @@ import hashlib
 import logging
 import os
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Final
@@ -46,6 +47,7 @@ from fleetfed.shared.system.files import Disk, add_checksum, lock_directory, str
 from fleetfed.shared.system.state_directory import check_format
 from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
 from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire.bulletin import TOPIC_OF, MessageCache
 from fleetfed.shared.wire.envelope import KeyId
 from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Release
@@ -57,7 +59,17 @@ _KEPT_OUTCOMES: Final = 8
 _MOST_FLOORS: Final = 16
 """Coordinators' keys for which the record holds how far they raised the floor."""
 _FORMAT: Final = 1
-_REPLACEABLE: Final = ("record", "models", "cards", "parts", "answers", "revoked", "revoked-own", "optimizer.bin")
+_REPLACEABLE: Final = (
+    "record",
+    "models",
+    "cards",
+    "parts",
+    "answers",
+    "revoked",
+    "revoked-own",
+    "messages",
+    "optimizer.bin",
+)
 """What is discarded of a state directory of another format. The ledger stays, and so does the applications' model."""
 
 
@@ -70,6 +82,11 @@ class _Record:
     outcomes: Annotated[tuple[Answer, ...], Length(0, _KEPT_OUTCOMES)] = ()
     spent: Count = 0
     floors: Annotated[dict[str, Count], Length(0, _MOST_FLOORS)] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Messages:
+    messages: Annotated[tuple[bytes, ...], Length(0, len(TOPIC_OF))]
 
 
 class DeviceStore:
@@ -412,6 +429,20 @@ class DeviceStore:
             secret = os.urandom(_HEDGE)
             self._replace(path, secret)
         return secret
+
+    # --- Bulletins ----------------------------------------------------------------------------------------------------
+
+    def save_messages(self, cache: MessageCache) -> None:
+        """Store the messages that the next bulletin refers to."""
+        self._replace(self.directory / "messages", codec.encode(_Messages(messages=tuple(cache.messages.values()))))
+
+    def messages(self) -> MessageCache:
+        """Return what `save_messages` stored last. If that is corrupt, the device fetches the messages again."""
+        cache, raw = MessageCache(), self._read_if_present("messages") or b""
+        with suppress(RemoteProtocolError):
+            for message in codec.decode(_Messages, raw, limit=len(raw)).messages:
+                cache.add(message)
+        return cache
 
     # --- Revocations --------------------------------------------------------------------------------------------------
 

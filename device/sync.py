@@ -28,7 +28,7 @@ from fleetfed.device.stored_records import HeldModel
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.mqtt.download import Download
 from fleetfed.shared.trust.policy import Policy
-from fleetfed.shared.wire.blobs import check_ref
+from fleetfed.shared.wire.blobs import check_ref, is_chunk
 from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Release
 from fleetfed.shared.wire.progress import Progress
 
@@ -143,8 +143,10 @@ class ModelSync:
         self._chain = ()
         self._fetched.clear()
 
-    def on_manifest(self, event: ManifestArrived, now: int) -> ModelInstalled | ModelUnavailable | None:
-        """Follow a verified manifest, unless its version is held or being fetched."""
+    def on_manifest(
+        self, event: ManifestArrived, now: int, patch: bytes = b""
+    ) -> ModelInstalled | ModelUnavailable | None:
+        """Follow a verified manifest, unless its version is held or being fetched. ``patch`` came with the bulletin."""
         manifest = event.manifest
         try:
             held = self._check(manifest)
@@ -162,6 +164,8 @@ class ModelSync:
         self._pause = _FIRST_PAUSE
         self._choose_chain(manifest)
         self._collect(self._objects(manifest))
+        if self._chain and is_chunk(self._chain[-1].blob, 0, patch):
+            self._store.downloads.write_chunk(self._chain[-1].blob, 0, patch)
         return self._continue(manifest, now)
 
     def _collect(self, needed: Iterable[BlobRef] = ()) -> None:

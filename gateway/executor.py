@@ -12,6 +12,7 @@ from typing import Any, Final, TypeVar, assert_never
 
 from fleetfed.gateway import events as ev
 from fleetfed.gateway import journal as rows
+from fleetfed.gateway.bulletin import BulletinPublisher
 from fleetfed.gateway.journal import Journal, JournalContents, Rows
 from fleetfed.gateway.modes.base import Summation
 from fleetfed.gateway.round_state import RoundMachine
@@ -26,6 +27,7 @@ from fleetfed.shared.mqtt.errors import PublishRejectedError, SessionLostError
 from fleetfed.shared.trust.signer import SignedMessage, Signer
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.chunks import split
+from fleetfed.shared.wire.delta import encode_reply
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.envelope import Digest, MessageId, MessageKind, decode_message, digest, parse_header
 from fleetfed.shared.wire.limits import MAX_LISTED, MAX_USAGE
@@ -61,6 +63,7 @@ class InstructionExecutor:
         worker: runs slow jobs.
         signer: signs in the gateway's name.
         below, above: connections to the gateway's site and upstream.
+        bulletin: publishes plans, cosignatures and results.
         site, upstream: their topics.
         chunk_below, chunk_above: bytes of data that fit into one message on each side, even a retained one.
         rejections: counts of rejected messages by reason.
@@ -80,6 +83,7 @@ class InstructionExecutor:
         signer: Signer,
         below: Connection,
         above: Connection,
+        bulletin: BulletinPublisher,
         site: SiteTopics,
         upstream: SiteTopics,
         rejections: Counters,
@@ -97,6 +101,7 @@ class InstructionExecutor:
         self._worker = worker
         self._signer = signer
         self._below, self._above = below, above
+        self._bulletin = bulletin
         self._site, self._upstream = site, upstream
         self._counters = rejections
         self._randomness = randomness
@@ -137,14 +142,18 @@ class InstructionExecutor:
         self._sum.rebuild(self._journal.updates(rnd.record.own_part()), self._journal.reveals())
 
     def _publish_results(self, results: Results) -> None:
+        full, short = self._sign_results(results), self._sign_results(results.for_devices())
+        self._writer.send(lambda: self._below.retain(self._site.broadcast(Broadcast.RESULTS), full))
+        self._writer.send(lambda: self._bulletin.publish(Broadcast.RESULTS_SHORT, short))
+
+    def _sign_results(self, results: Results) -> bytes:
         results = replace(results, rounds=latest(results.rounds, size=self._chunk_below).rounds)
-        signed = self._sign(MessageKind.RESULTS, results).encode() if results != Results() else b""
-        self._writer.send(lambda: self._below.retain(self._site.broadcast(Broadcast.RESULTS), signed))
+        return self._sign(MessageKind.RESULTS, results).encode() if results != Results() else b""
 
     def send_results(self, device: str, update: bytes) -> None:
         """Send a device the results of the last rounds as they concern one of its updates."""
         signed = self._sign(MessageKind.RESULTS, self._machine.results.about(update)).encode()
-        self._writer.send(lambda: self._publish_receipt(MemberKind.DEVICE, device, signed))
+        self._writer.send(lambda: self._publish_reply(MemberKind.DEVICE, device, signed))
 
     async def drain(self) -> None:
         """Wait until every message was sent or abandoned."""
@@ -201,13 +210,18 @@ class InstructionExecutor:
         # After a lost connection, the member sends its message again.
         self._publish(self._below, self._site.down(kind, member, Verb.RECEIPT), [receipt])
 
+    def _publish_reply(self, kind: MemberKind, member: str, reply: bytes) -> None:
+        """Publish a reply of a normal round, without this gateway's certificate if the member has it."""
+        known = self._machine.members.node_serial(kind, member) == self._signer.certificate.serial
+        self._publish_receipt(kind, member, encode_reply(reply) if known else reply)
+
     def _store_with_receipt(self, message: ev.MemberMessage, rows_of: Callable[[bytes], Rows]) -> None:
         """Store an accepted message with its receipt, and send the receipt once both are on disk."""
         receipt = self._receipt(message.message_id, message.header, None)
         self._writer.store(rows_of(receipt))
         # The message holds decoded values, which must not stay in memory while its receipt waits for the disk.
         kind, member = message.KIND, message.member
-        self._writer.send(lambda: self._publish_receipt(kind, member, receipt))
+        self._writer.send(lambda: self._publish_reply(kind, member, receipt))
 
     def _publish(self, side: Connection, topic: str, frames: list[bytes]) -> None:
         """Publish the frames of one message in the background."""
@@ -368,9 +382,11 @@ class InstructionExecutor:
         def publish() -> None:
             if quarantine:
                 self._below.retain(self._site.broadcast(Broadcast.QUARANTINE), quarantine)
-            self._below.retain(self._site.broadcast(Broadcast.PLAN), raw)
+            self._bulletin.publish(Broadcast.PLAN, raw)
             if cosign:
-                self._below.retain(self._site.broadcast(Broadcast.COSIGN), cosign)
+                self._bulletin.publish(Broadcast.COSIGN, cosign)
+            if rnd:
+                self._bulletin.flush()
 
         self._writer.send(publish)
 

@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
+from fleetfed.gateway.bulletin import BulletinPublisher
 from fleetfed.gateway.events import ModelServed
 from fleetfed.shared.clock import steady_ms
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError, StorageError
@@ -29,6 +30,7 @@ from fleetfed.shared.mqtt.fetcher import Fetcher, Subscriber
 from fleetfed.shared.mqtt.retained import Payload
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.wire.blobs import check_ref, part_count
+from fleetfed.shared.wire.bulletin import MAX_INLINE_PATCH
 from fleetfed.shared.wire.envelope import KeyId, decode_message, parse_header
 from fleetfed.shared.wire.messages import BlobRef, Manifest, Need
 from fleetfed.shared.wire.topics import Broadcast, SiteTopics
@@ -77,6 +79,7 @@ class Relay:
     Args:
         directory: holds the manifest, its files and the list of published ones.
         above, below: connections to the tier above and to the site; may be the same.
+        bulletin: publishes the manifest.
         upstream, site: their topics.
         request_chunks: publishes a `Need` to the tier above.
         on_served: called once a manifest, its model card and its patches are published.
@@ -94,6 +97,7 @@ class Relay:
         *,
         above: Subscriber,
         below: SiteConnection,
+        bulletin: BulletinPublisher,
         upstream: SiteTopics,
         site: SiteTopics,
         request_chunks: Callable[[Need], Awaitable[None]],
@@ -103,6 +107,7 @@ class Relay:
     ) -> None:
         self._is_coordinator = is_coordinator
         self._directory = directory
+        self._bulletin = bulletin
         self._blobs = BlobStore(directory / "blobs")
         log = partial(_log.info, "download: %s")
         self.fetcher = Fetcher(above, upstream, self._blobs, on_progress=log, request=request_chunks, window=window)
@@ -254,7 +259,13 @@ class Relay:
         for ref in refs:
             self._publish(ref)
         if self._retained_manifest != offer.raw:
-            self._below.retain(self._site.broadcast(Broadcast.MODEL), offer.raw)
+            latest = offer.manifest.patches[-1].blob if offer.manifest.patches else None
+            patch = (
+                self._blobs.chunk(latest, 0)
+                if latest and latest in refs and latest.size <= min(MAX_INLINE_PATCH, latest.chunk)
+                else b""
+            )
+            self._bulletin.publish(Broadcast.MODEL, offer.raw, patch=patch)
             self._retained_manifest = offer.raw
 
     async def _fetch(self, ref: BlobRef) -> None:

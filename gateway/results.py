@@ -112,9 +112,9 @@ class SiteResults:
         return replace(settled, closed=self._closed)
 
     def about(self, update: bytes) -> Results:
-        """Return the results for the site, complete for the update with this short id and for no other."""
+        """Return the result of the round that accepted the update with this short id, complete for it alone."""
         rounds = []
-        for each in (each for each in self._rounds if each.settled and each.accepted):
+        for each in (each for each in self._rounds if each.settled and contains_id(each.accepted, update)):
             left_out = {why: update for why, names in each.result.left_out.items() if contains_id(names, update)}
             rounds.append(replace(each.result, abridged=True, left_out=left_out))
         return Results(rounds=tuple(rounds), about=update)

@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any, Final
 
 from fleetfed.gateway import events as ev
+from fleetfed.gateway.bulletin import BulletinPublisher
 from fleetfed.gateway.config import GatewayConfig
 from fleetfed.gateway.coordinator_recovery import HeldMessages
 from fleetfed.gateway.executor import InstructionExecutor
@@ -113,6 +114,7 @@ class Gateway(Service):
         self.writer = JournalWriter(self._journal, self._disk_thread)
         self._worker = WorkQueue(self._work_thread)
         self._make_sessions(identity)
+        self._bulletin = BulletinPublisher(self._below.retain, self.site, limit=self._below.config.chunk)
         with self._closing_on_error():
             stored = self._journal.load()
         context = GatewayContext(
@@ -137,6 +139,7 @@ class Gateway(Service):
             signer=self._signer,
             below=self._below,
             above=self._above,
+            bulletin=self._bulletin,
             site=self.site,
             upstream=self.upstream,
             rejections=self.rejections,
@@ -153,6 +156,7 @@ class Gateway(Service):
             above=spare or self._above,
             window=1 if spare else WINDOW,
             below=self._below,
+            bulletin=self._bulletin,
             upstream=self.upstream,
             site=self.site,
             request_chunks=self._request_chunks,
@@ -287,6 +291,7 @@ class Gateway(Service):
             self._run_timer(),
             self._watch_clock(),
             self.relay.run(),
+            self._bulletin.run(),
             self._held.run(),
             *([self._spare.run()] if self._spare else []),
             *(session.run() for session in dict.fromkeys((self._below, self._above))),
@@ -304,6 +309,7 @@ class Gateway(Service):
 
     async def say_goodbye(self) -> None:
         """Notify the site and the tier above that this gateway is stopping."""
+        self._bulletin.flush()
         gone = self._presence.say(self.last_state)
         if self._below is self._above:
             # The session's will, and so its goodbye, is for the tier above; the site needs its own.
@@ -325,7 +331,7 @@ class Gateway(Service):
             self.machine.workload(self.clock()),
             watch.expected_from(self.receiver.node, now=steady_ms(), fleet_time=self.clock()),
             Workload.EXPECTED if self.relay.is_fetching else Workload.NONE,
-            Workload.BUSY if self._below.is_publishing else Workload.NONE,
+            Workload.BUSY if self._below.is_publishing or self._bulletin.is_holding else Workload.NONE,
         )
 
     async def _run_timer(self) -> None:

@@ -27,7 +27,7 @@ class OwnPresence:
         resting: the condition for which a device rests; empty if it does not.
         held_back: why applications on a device do not get its latest model.
         failure, failure_round, work_time, transfer, transfer_percent: as in `MemberStatus`.
-        on_demand: as in `Presence`.
+        node_serial, on_demand: as in `Presence`.
     """
 
     def __init__(
@@ -47,6 +47,7 @@ class OwnPresence:
         self.work_time = 0
         self.transfer = ""
         self.transfer_percent = 0
+        self.node_serial = 0
         self.on_demand = False
         self._clock = clock
         self._redact = redact
@@ -97,6 +98,7 @@ class OwnPresence:
             work_time=self.work_time,
             transfer=self.transfer if connected else "",
             transfer_percent=self.transfer_percent if connected else 0,
+            node_serial=self.node_serial,
             on_demand=self.on_demand,
         )
         return self._redact(presence)

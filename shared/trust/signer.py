@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.wire import codec
+from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.compression import compress
 from fleetfed.shared.wire.envelope import (
     Digest,
@@ -24,6 +24,12 @@ _LEVEL = 3
 """Level of zstd; a low one, since signed bodies are small or compressed already."""
 _COMPRESS_FROM = 512
 """Bytes from which a body is worth compressing."""
+_IN_BULLETIN = frozenset(
+    {MessageKind.MANIFEST, MessageKind.PLAN, MessageKind.ROUND_END, MessageKind.RESULTS, MessageKind.COSIGN}
+)
+"""Kinds that reach devices as deltas. Compression would hide what two of them have in common."""
+_UNANSWERED = _IN_BULLETIN | {MessageKind.RECEIPT}
+"""Kinds that no other message names by its id. Their id is all zeros, which a delta omits."""
 _NO_HASH = Digest(bytes(32))
 """Hash in a header whose body does not exist yet."""
 
@@ -94,7 +100,8 @@ class Signer:
             extension: kind-specific signed bytes.
         """
         raw = bytes(body) if isinstance(body, bytes | memoryview) else codec.encode(body)
-        compressed = compress(raw, level=_LEVEL) if len(raw) >= _COMPRESS_FROM else raw
+        as_delta = kind in _IN_BULLETIN and len(raw) <= limits.SHORT_MESSAGE
+        compressed = compress(raw, level=_LEVEL) if len(raw) >= _COMPRESS_FROM and not as_delta else raw
         sent = compressed if len(compressed) < len(raw) else raw
         return self.sign_raw(
             kind,
@@ -188,7 +195,7 @@ class Signer:
             sequence=self._sequence(),
             issued_at=now,
             expires_at=now + lifetime if lifetime else 0,
-            message_id=MessageId(self._randomness(16)),
+            message_id=MessageId(bytes(16) if kind in _UNANSWERED else self._randomness(16)),
             body_size=body,
             raw_size=raw,
             compressed=compressed,

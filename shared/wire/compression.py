@@ -1,6 +1,6 @@
 """zstd with a known output size, so that no frame can make a peer allocate more than the plan implies.
 
-One frame, no dictionary, its content size in its header, nothing after it. The frame's blocks are walked before the
+One frame, no dictionary id, its content size in its header, nothing after it. The frame's blocks are walked before the
 decoder runs. So a truncated frame is distinguished from a corrupt one, and trailing bytes are rejected.
 """
 
@@ -61,12 +61,15 @@ def store(raw: bytes) -> bytes:
     return b"".join(frame)
 
 
-def decompress(frame: bytes | bytearray | memoryview, *, size: int) -> bytes:
+def decompress(
+    frame: bytes | bytearray | memoryview, *, size: int, dictionary: zstandard.ZstdCompressionDict | None = None
+) -> bytes:
     """Return the ``size`` bytes that the frame holds, using memory of O(size) for any claim of the frame.
 
     Args:
         frame: exactly one zstd frame.
         size: the content size that the caller derives from what is already trusted.
+        dictionary: raw content that the frame refers to.
 
     Raises:
         RemoteProtocolError: TOO_LARGE (the frame is longer than such content can need), TRUNCATED (it ends early),
@@ -97,7 +100,7 @@ def decompress(frame: bytes | bytearray | memoryview, *, size: int) -> bytes:
     if size == 0:
         return b""
     try:
-        content = zstandard.ZstdDecompressor(max_window_size=max(size, _MIN_WINDOW)).decompress(
+        content = zstandard.ZstdDecompressor(dictionary, max_window_size=max(size, _MIN_WINDOW)).decompress(
             raw, max_output_size=size
         )
     except zstandard.ZstdError as error:

@@ -130,7 +130,7 @@ class HeaderFields:
         sequence: grows with every message that this sender signs, over restarts too.
         issued_at: unix time in milliseconds; 0 from a sender without a clock.
         expires_at: unix time in milliseconds after which it is void; 0 for never.
-        message_id: names this message.
+        message_id: names this message; zeros in a receipt, and in the kinds that a bulletin has.
         body_size: bytes of the body as sent.
         raw_size: bytes of the body once decompressed; equal to ``body_size`` where it is not compressed.
         compressed: whether the body is one zstd frame.

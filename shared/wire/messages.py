@@ -615,6 +615,7 @@ class Presence(MemberStatus):
         connection: counts the process's connection attempts.
         serial: of the member's certificate, so that no round waits for a revoked member; 0 for unknown.
         until: when that certificate ends, because no list names it any more then; 0 for unknown.
+        node_serial: of the gateway certificate that a device has, so that its receipts can omit it; 0 for none.
         on_demand: whether this node exits when it is idle; members that run on demand stay until it says ``sleeping``.
         format: of its program; `fleetfed.shared.wire.presence` reads a presence of any format.
     """
@@ -623,6 +624,7 @@ class Presence(MemberStatus):
     connection: Count = 0
     serial: Count = 0
     until: Millis = 0
+    node_serial: Count = 0
     on_demand: bool = False
     format: Count = FORMAT
 

@@ -13,7 +13,7 @@ devices' updates per round. Beyond that, each device asks about its own, so its 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Annotated, Final
 
 from fleetfed.shared.schema import Length
@@ -102,6 +102,12 @@ class Results:
     def of(self, plan: bytes) -> RoundResult | None:
         """Return the result of the round with this plan hash."""
         return next((each for each in self.rounds if each.plan == short_id(plan)), None)
+
+    def for_devices(self) -> Results:
+        """Return these results without the lists of abridged rounds, which only child gateways need."""
+        return replace(
+            self, rounds=tuple(replace(each, left_out={}) if each.abridged else each for each in self.rounds)
+        )
 
 
 def result_request(message_id: bytes) -> bytes:

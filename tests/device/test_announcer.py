@@ -52,10 +52,10 @@ def test_changes_while_offline_are_announced_once_after_the_reconnect(announcer:
     assert [(each.state, each.problem) for each in broker.presences] == [(MemberState.NOT_READY, "unreadable")]
 
 
-def test_the_speed_is_announced_when_it_changes_by_more_than_a_quarter(announcer: Announcer, broker: Broker) -> None:
-    for work_time in (1000, 1250, 750, 1251):
+def test_the_speed_is_announced_when_it_changes_by_a_quarter_and_a_second(announcer: Announcer, broker: Broker) -> None:
+    for work_time in (200, 1200, 10_000, 12_500, 7500, 12_501):
         announcer.report_speed(work_time)
-    assert [each.work_time for each in broker.presences] == [1000, 1251]
+    assert [each.work_time for each in broker.presences] == [200, 10_000, 12_501]
 
 
 def test_a_failure_is_forgotten_after_ten_updates(announcer: Announcer, broker: Broker) -> None:

@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing.bulletins import Bulletins
 from fleetfed_testing.fragile_disk import FragileDisk, PowerCutError
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import manifest_of, plan_for
@@ -76,15 +77,17 @@ class World:
 
     def __init__(self) -> None:
         self.retained: dict[str, bytes] = {}
+        self.bulletins = Bulletins(TOPICS)
         self.updates: dict[int, list[bytes]] = {}
         self.session: FakeSession | None = None
         self.ledger: Callable[[], PrivacySpending] | None = None
         self.known: list[tuple[int, PrivacySpending]] = []
 
     def publish(self, topic: str, payload: bytes) -> None:
-        self.retained[topic] = payload
-        if self.session is not None and topic in self.session.filters:
-            self.session.deliver(topic, payload)
+        for name, message in self.bulletins.announce(topic, payload):
+            self.retained[name] = message
+            if self.session is not None and name in self.session.filters:
+                self.session.deliver(name, message)
 
     def receive(self, topic: str, frame: bytes, assembler: Assembler) -> None:
         if topic != TOPICS.up(MemberKind.DEVICE, "d-1", Verb.UPDATE):

@@ -572,8 +572,9 @@ async def test_bytes_that_mean_nothing(gateway: GatewayHarness) -> None:
     await gateway.quiet()
     assert gateway.facts() == before
     # The coordinator's status, its trust metadata and what the node above cosigns for its own devices may go unread.
-    # A quarantine list is read only when a plan names it, and the short revocation list only by devices.
+    # A quarantine list is read only when a plan names it, and the bulletin and the short lists only by devices.
     unread = len((Broadcast.STATUS, Broadcast.TRUST, Broadcast.COSIGN, Broadcast.QUARANTINE, Broadcast.REVOKED_SHORT))
+    unread += len((Broadcast.BULLETIN, Broadcast.RESULTS_SHORT))
     assert sum(gateway.rejections.snapshot().values()) >= 4 * (len(topics) - unread)
 
 

@@ -20,6 +20,7 @@ from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.chunks import Assembler
+from fleetfed.shared.wire.delta import decode_reply
 from fleetfed.shared.wire.envelope import MessageKind, SignedHeader, open_body, parse_header
 from fleetfed.shared.wire.masking import MaskSums
 from fleetfed.shared.wire.messages import Commit, Receipt, Response, Reveal
@@ -64,6 +65,7 @@ class Ledger:
         self.secrets: list[bytes] = []
         """All that ever opened a seed or a body."""
         self._senders: dict[bytes, tuple[str, int]] = {}
+        self._gateway_headers: dict[str, SignedHeader] = {}
         self._sets: set[frozenset[bytes]] = set()
         self._said: dict[tuple[object, ...], bytes] = {}
         self._assemblers: dict[tuple[str, str], Assembler] = {}
@@ -73,6 +75,8 @@ class Ledger:
         self.history.append((port, message))
         topic = parse(message.topic)
         if isinstance(topic, BroadcastTopic):
+            if topic.what in (Broadcast.RESULTS, Broadcast.COSIGN) and message.payload:
+                self._gateway_headers[topic.site] = parse_header(message.payload)
             if topic.what in (Broadcast.PLAN, Broadcast.COSIGN) and message.payload:
                 fields = parse_header(message.payload).fields
                 # A plan is the same for all sites, and every gateway passes it on.
@@ -139,7 +143,8 @@ class Ledger:
             self._once(header.encode() + body, topic.verb, masks.gateway, header.fields.round)
 
     def _receipt(self, topic: MemberTopic, payload: bytes) -> None:
-        header = parse_header(payload)
+        payload = decode_reply(payload, self._gateway_headers.get(topic.site))
+        header = self._gateway_headers[topic.site] = parse_header(payload)
         receipt = codec.decode(Receipt, open_body(header.fields, payload[header.size :]), limit=_LIMIT)
         assert receipt.reason not in _NEVER, f"{topic.member} is told {receipt.reason}: {receipt.detail}"
         if topic.kind is MemberKind.DEVICE and receipt.reason is None and receipt.message_id in self._senders:

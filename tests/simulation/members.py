@@ -341,6 +341,7 @@ class DeviceProcess:
         runtime._session.close(runtime._presence.say(MemberState.SLEEPING))
         runtime._reporter.write_status()
         assert self._store is not None
+        self._store.save_messages(runtime._bulletin.cache)
         self._store.close()
         self.runtime, self._store = None, None
 

@@ -25,6 +25,7 @@ from fleetfed.gateway import relay as gateway_relay
 from fleetfed.gateway import runtime as gateway_runtime
 from fleetfed.gateway.modes.secure import RoundSecrets
 from fleetfed.shared.machine import Machine
+from fleetfed.shared.mqtt import fetcher
 from fleetfed.shared.system import service
 from fleetfed.shared.trust import keys
 from tests.simulation.checks import Sum
@@ -50,7 +51,7 @@ def outside(loop: VirtualLoop, randomness: Callable[[int], bytes]) -> Iterator[P
         yield module, "Session", SimulatedSession
     for clocked in (coordinator_runtime, gateway_runtime, service):
         yield clocked, "unix_ms", loop.clock
-    for steady in (coordinator_runtime, gateway_runtime, gateway_relay):
+    for steady in (coordinator_runtime, gateway_runtime, gateway_relay, fetcher):
         yield steady, "steady_ms", loop.clock
     yield device_runtime, "DeviceSession", SimulatedDeviceSession
     yield device_runtime, "TrainingWorker", SimulatedWorker

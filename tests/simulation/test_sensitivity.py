@@ -245,10 +245,10 @@ FAULTS: dict[str, tuple[Callable[[], AbstractContextManager[Any]], tuple[Setting
     "a receipt leaves before the journal is written": (_receipt_before_journal, _round(PLAIN, 8, CrashGateway(3))),
     "an accepted update is not stored": (_update_not_stored, _round(PLAIN)),
     "the gateway's proposal is not stored": (_fact_not_stored("proposal"), _round(PLAIN)),
-    "the commit is not stored": (_fact_not_stored("commit"), _round(PLAIN, 42, _G3_DIES, seed=42)),
+    "the commit is not stored": (_fact_not_stored("commit"), _round(PLAIN, 40, _G3_DIES, seed=40)),
     "the reveal is not stored": (_fact_not_stored("reveal"), _round(PLAIN)),
     "an update is added twice after a restart": (_doubled_after_restart, _round(PLAIN, 40, _G1_DIES)),
-    "partials from below are forgotten by a restart": (_lost_after_restart, _round(PLAIN, 61, _G1_DIES)),
+    "partials from below are forgotten by a restart": (_lost_after_restart, _round(PLAIN, 70, _G1_DIES)),
     "a repeated update counts again": (_duplicate_counts, _round(PLAIN, 20, _G1_DIES)),
     "what a commit leaves out stays in the sum": (_excluded_stays_in_sum, _round(PLAIN, 14, RevokeDevice(4))),
     "the coordinator adds a partial twice": (_partial_doubled, _round(PLAIN)),
@@ -276,7 +276,7 @@ FAULTS: dict[str, tuple[Callable[[], AbstractContextManager[Any]], tuple[Setting
     "a gateway keeps its seal key": (_key_of_gateway_kept, _round(BUCKETS)),
     "the coordinator's log keeps its seal key": (_log_not_emptied, _round(SECURE)),
     "the helper adds up another set": (_helper_adds_another_set, _round(HELPED)),
-    "the helper forgets what it answered": (_helper_forgets_its_answers, _round(HELPED, 99, *_BOTH_RESTART)),
+    "the helper forgets what it answered": (_helper_forgets_its_answers, _round(HELPED, 98, *_BOTH_RESTART)),
 }
 """Each fault with a history that exposes it. If a change of the protocol moves a step, `deaths` finds the new one."""
 

@@ -52,7 +52,7 @@ async def test_a_round_of_one_sum(gateway: GatewayHarness, helper: bool) -> None
 async def test_the_cosignature_names_this_plan_and_follows_it(gateway: GatewayHarness) -> None:
     site = await MaskedGatewayRound(gateway, 2).open()
     topics = [topic for topic, _, retained in gateway.below.sent if retained]
-    assert topics == [gateway.site.broadcast(Broadcast.PLAN), gateway.site.broadcast(Broadcast.COSIGN)]
+    assert topics == [*map(gateway.site.broadcast, (Broadcast.PLAN, Broadcast.COSIGN, Broadcast.BULLETIN))]
     raw = gateway.below.on(topics[1])[0]
     cosign, header, certificate = gateway.verifier.open(raw, Cosign, kind=MessageKind.COSIGN, now=gateway.fleet.now)
     assert (certificate.id, certificate.site) == (gateway.name, gateway.site.site)

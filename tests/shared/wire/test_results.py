@@ -38,3 +38,10 @@ def test_results_keep_the_latest_rounds_that_fit_one_message() -> None:
 def test_a_usual_message_costs_some_hundred_bytes() -> None:
     rounds = [RoundResult(round=number, plan=bytes(8), version=number + 1) for number in range(1000, 1008)]
     assert len(codec.encode(latest(rounds))) < 600
+
+
+def test_devices_get_no_list_of_an_abridged_round() -> None:
+    listed = RoundResult(round=1, plan=bytes(8), version=2, left_out={"outlier": bytes(8)})
+    long = RoundResult(round=2, plan=bytes(8), version=3, left_out={"out_of_range": bytes(8000)}, abridged=True)
+    short = Results(rounds=(listed, long)).for_devices()
+    assert short.rounds == (listed, RoundResult(round=2, plan=bytes(8), version=3, abridged=True))

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from fleetfed.gateway import events as ev
+from fleetfed.gateway.bulletin import BulletinPublisher
 from fleetfed.gateway.coordinator_recovery import HeldMessages
 from fleetfed.gateway.executor import InstructionExecutor
 from fleetfed.gateway.journal import Journal
@@ -26,7 +27,7 @@ from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.monitoring.counters import Counters
 from fleetfed.shared.mqtt.retained import Payload
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.wire import codec
+from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.chunks import split
 from fleetfed.shared.wire.envelope import SignedHeader
 from fleetfed.shared.wire.masking import Cosign
@@ -101,6 +102,7 @@ class GatewayHarness:
             previous=stored.previous,
             results=stored.results,
         )
+        self.bulletin = BulletinPublisher(self.below.retain, self.site, limit=limits.CHUNK_DATA)
         self.executor = InstructionExecutor(
             gateway=self.name,
             machine=self.machine,
@@ -110,6 +112,7 @@ class GatewayHarness:
             signer=fleet.signer(self.name, Role.GATEWAY, self.site.site),
             below=self.below,
             above=self.above,
+            bulletin=self.bulletin,
             site=self.site,
             upstream=self.upstream,
             rejections=self.rejections,
@@ -121,6 +124,7 @@ class GatewayHarness:
             self.state / "relay",
             above=self.above,
             below=self.below,
+            bulletin=self.bulletin,
             upstream=self.upstream,
             site=self.site,
             request_chunks=self._ask,

@@ -33,6 +33,7 @@ from fleetfed.shared.wire.messages import (
     Presence,
 )
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb, parse
+from fleetfed_testing.bulletins import Bulletins
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.waiting import PATIENCE
 
@@ -60,6 +61,7 @@ class LoneGateway:
         self.declines: list[tuple[str, Decline]] = []
         self.needs: list[Need] = []
         self._assemblers: dict[str, Assembler] = {}
+        self._bulletins = Bulletins(self.topics)
         self._connects = 0
         self._inbox: queue.Queue[Any] = queue.Queue()
         self.session = DeviceSession(
@@ -97,8 +99,9 @@ class LoneGateway:
         return message
 
     def publish(self, topic: str, payload: bytes) -> None:
-        """Publish retained."""
-        self.session.publish(topic, payload, retain=True)
+        """Publish retained, and then the bulletin if the topic is part of it."""
+        for each in self._bulletins.announce(topic, payload):
+            self.session.publish(*each, retain=True)
 
     def publish_plan(self, plan: Plan) -> Digest:
         """Publish a plan; returns its hash."""

@@ -1,0 +1,68 @@
+"""Publish the messages of a round at the site: each in full on its own topic, and together as one bulletin."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from fleetfed.shared.wire.bulletin import TOPICS, MessageCache
+from fleetfed.shared.wire.topics import Broadcast, SiteTopics
+
+HOLD: Final = 0.25
+"""Seconds for which a change waits for the next plan, so that both share one bulletin."""
+
+
+class BulletinPublisher:
+    """Keeps the site's bulletin up to date.
+
+    Args:
+        retain: retains a payload on a topic of the site's broker.
+        site: the site's topics.
+        limit: bytes that fit into one retained message.
+    """
+
+    def __init__(self, retain: Callable[[str, bytes], None], site: SiteTopics, *, limit: int) -> None:
+        self._retain, self._site, self._limit = retain, site, limit
+        self._cache = MessageCache()
+        self._current = dict.fromkeys(TOPICS, b"")
+        self._patch = b""
+        self._changed, self._flushed = asyncio.Event(), asyncio.Event()
+
+    @property
+    def is_holding(self) -> bool:
+        """Whether a change is not in a bulletin yet."""
+        return self._changed.is_set()
+
+    def publish(self, what: Broadcast, message: bytes, *, patch: bytes = b"") -> None:
+        """Retain a signed message on its topic now, and add it to a bulletin within `HOLD` seconds.
+
+        Args:
+            what: one of the bulletin's topics.
+            message: the message; empty to clear the topic.
+            patch: with a manifest, its latest patch as published.
+        """
+        self._retain(self._site.broadcast(what), message)
+        self._current[what] = message
+        if what is Broadcast.MODEL:
+            self._patch = patch
+        self._changed.set()
+        self._flushed.clear()
+
+    async def run(self) -> None:
+        """Publish the changes that no plan follows in time, until cancelled."""
+        while True:
+            await self._changed.wait()
+            try:
+                async with asyncio.timeout(HOLD):
+                    await self._flushed.wait()
+            except TimeoutError:
+                self.flush()
+
+    def flush(self) -> None:
+        """Publish the changes now, if there are any."""
+        if self.is_holding:
+            self._changed.clear()
+            self._flushed.set()
+            bulletin = self._cache.write(filter(None, self._current.values()), patch=self._patch, limit=self._limit)
+            self._retain(self._site.broadcast(Broadcast.BULLETIN), bulletin.encode())

@@ -1,0 +1,100 @@
+"""Delta encoding of signed messages: a zstd frame whose dictionary is what the receiver already has.
+
+Decoding restores the signed bytes exactly, and the result is then verified like any other message. A wrong dictionary
+can therefore lose a message, but never change one.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import zstandard
+
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire.compression import decompress
+from fleetfed.shared.wire.envelope import FIELDS_SIZE, SignedHeader, digest, parse_header
+from fleetfed.shared.wire.messages import Receipt
+from fleetfed.shared.wire.results import Results, RoundResult
+from fleetfed.shared.wire.selection import split_fraction
+
+_LEVEL: Final = 13
+"""The lowest level at which zstd uses matches of three bytes in small inputs."""
+_REPLY: Final = b"FFD1"
+_REPLY_BODIES: Final = codec.encode(Results(rounds=(RoundResult(round=1, plan=bytes(8)),))) + codec.encode(
+    Receipt(message_id=bytes(16), header=bytes(32))
+)
+
+
+def header_of(message: bytes) -> SignedHeader:
+    """Parse the header of a signed message, which may follow a selection fraction.
+
+    Raises:
+        RemoteProtocolError: as `parse_header`.
+    """
+    return parse_header(split_fraction(message)[0])
+
+
+def toggle_hash(message: bytes) -> bytes:
+    """XOR the body hash in a message's header with the hash of its body. A second call restores the message.
+
+    This turns 32 incompressible bytes into zeros.
+
+    Raises:
+        RemoteProtocolError: as `parse_header`.
+    """
+    signed = split_fraction(message)[0]
+    header, end = parse_header(signed), len(message) - len(signed) + FIELDS_SIZE
+    toggled = bytes(a ^ b for a, b in zip(header.fields.body_hash, digest(signed[header.size :]), strict=True))
+    return message[: end - len(toggled)] + toggled + message[end:]
+
+
+def encode_delta(message: bytes, known: bytes) -> bytes:
+    """Encode a signed message for a receiver that has the bytes ``known``."""
+    compressor = zstandard.ZstdCompressor(level=_LEVEL, dict_data=_dictionary(known))
+    return compressor.compress(toggle_hash(message)).removeprefix(zstandard.FRAME_HEADER)
+
+
+def decode_delta(delta: bytes, known: bytes) -> bytes:
+    """Restore a signed message of at most `limits.MAX_PACKET` bytes. It is not verified.
+
+    Raises:
+        RemoteProtocolError: the delta is corrupt or too large, or needs other bytes than ``known``.
+    """
+    frame = zstandard.FRAME_HEADER + delta
+    try:
+        size = zstandard.frame_content_size(frame)
+    except zstandard.ZstdError as error:
+        raise RemoteProtocolError(RejectReason.DECOMPRESSION, f"the delta is invalid: {error}") from error
+    if not 0 <= size <= limits.MAX_PACKET:
+        detail = f"the delta declares {size} bytes, but the limit is {limits.MAX_PACKET}"
+        raise RemoteProtocolError(RejectReason.TOO_LARGE, detail)
+    return toggle_hash(decompress(frame, size=size, dictionary=_dictionary(known)))
+
+
+def _dictionary(known: bytes) -> zstandard.ZstdCompressionDict:
+    return zstandard.ZstdCompressionDict(known, dict_type=zstandard.DICT_TYPE_RAWCONTENT)
+
+
+def encode_reply(message: bytes) -> bytes:
+    """Encode a gateway's receipt or results for a device that has the gateway's certificate."""
+    return _REPLY + encode_delta(message, _reply_dictionary(parse_header(message)))
+
+
+def decode_reply(payload: bytes, earlier: SignedHeader | None) -> bytes:
+    """Restore a message from `encode_reply`. Any other payload is returned unchanged.
+
+    Args:
+        payload: the received bytes.
+        earlier: the header of any message that the gateway signed with the same certificate; None if there is none.
+
+    Raises:
+        RemoteProtocolError: as `decode_delta`.
+    """
+    if not payload.startswith(_REPLY):
+        return payload
+    return decode_delta(payload[len(_REPLY) :], b"" if earlier is None else _reply_dictionary(earlier))
+
+
+def _reply_dictionary(header: SignedHeader) -> bytes:
+    return header.fields.fleet + header.fields.sender + header.certificate + _REPLY_BODIES

@@ -1,0 +1,49 @@
+from __future__ import annotations
+
+import contextlib
+
+import pytest
+from fleetfed_testing.signed_fleet import SignedFleet
+from hypothesis import given
+from hypothesis import strategies as st
+
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.delta import decode_delta, decode_reply, encode_delta, encode_reply
+from fleetfed.shared.wire.selection import with_fraction
+
+FLEET = SignedFleet()
+GATEWAY = FLEET.signer("g-north", Role.GATEWAY)
+PLAN, SIGNED = FLEET.plan(1)
+FIRST, SECOND = SIGNED.encode(), FLEET.plan(2)[1].encode()
+
+
+@pytest.mark.parametrize("message", [SECOND, with_fraction(SECOND, 0.5), SECOND + b"a body with another hash"])
+@pytest.mark.parametrize("known", [b"", FIRST])
+def test_a_delta_restores_the_exact_bytes(message: bytes, known: bytes) -> None:
+    assert decode_delta(encode_delta(message, known), known) == message
+
+
+def test_a_delta_cannot_declare_more_than_a_packet() -> None:
+    with pytest.raises(RemoteProtocolError) as caught:
+        decode_delta(encode_delta(FIRST + bytes(limits.MAX_PACKET), b""), b"")
+    assert caught.value.reason is RejectReason.TOO_LARGE
+
+
+@given(data=st.data())
+def test_a_corrupt_delta_raises_only_a_rejection(data: st.DataObject) -> None:
+    delta = bytearray(encode_delta(SECOND, FIRST))
+    delta[data.draw(st.integers(0, len(delta) - 1))] ^= data.draw(st.integers(0, 255))
+    with contextlib.suppress(RemoteProtocolError):
+        decode_delta(bytes(delta[: data.draw(st.integers(0, len(delta)))]), FIRST)
+
+
+def test_a_reply_needs_any_earlier_header_of_its_gateway() -> None:
+    receipt = FLEET.receipt(FLEET.update("d-1", PLAN, SIGNED.header.hash).header, signer=GATEWAY, round=1)
+    earlier = FLEET.cosign(PLAN, SIGNED.header.hash, GATEWAY).header
+    reply = encode_reply(receipt)
+    assert len(reply) < len(receipt) / 2
+    assert decode_reply(reply, earlier) == decode_reply(receipt, None) == receipt
+    with pytest.raises(RemoteProtocolError):
+        decode_reply(reply, None)
