@@ -15,6 +15,7 @@ import argparse
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import gc
 import logging
 import multiprocessing
@@ -45,6 +46,7 @@ from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.mqtt.errors import SessionLostError
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.session import Session
+from fleetfed.shared.mqtt.tls import client_context
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import Command, MemberState, Presence
@@ -140,16 +142,20 @@ def simulate(crew: Crew, port: int, pipe: Connection) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     # Real devices do not share a garbage collector, which would stop thousands of sessions at once.
     gc.disable()
+    # Reading its TLS files for every attempt costs a device little, but 5,000 would take the broker's processor.
+    mock.patch("fleetfed.shared.mqtt.network.client_context", functools.cache(client_context)).start()
+    mock.patch("fleetfed.shared.mqtt.diagnosis.find_local_problem", return_value="").start()
 
     async def run() -> None:
         counts = Counter[str]()
         asyncio.get_running_loop().add_reader(pipe, lambda: pipe.send(pipe.recv() or counts))
         async with asyncio.TaskGroup() as group:
-            for simulated in Workers(crew, pipe).devices:
+            for number, simulated in enumerate(Workers(crew, pipe).devices):
                 device = Device(simulated, port, counts)
                 group.create_task(device.session.run())
                 group.create_task(device.answer_plans())
-                await device.session.wait_connected()
+                if number % 20 == 0:
+                    await device.session.wait_connected()
 
     asyncio.run(run())
 

@@ -136,6 +136,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self._lost: set[str] = set()
         self._connected = connected
         self._closed_above = False
+        self._reconnect_time = 0
         self._retry_at: int | None = None
         self._wait = RETRY
         self._revoked: frozenset[int] = frozenset()
@@ -171,7 +172,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
                 self.context = replace(self.context, settled=settled, awake=awake)
                 return self._close_if_due(now)
             case ev.SiteInterrupted(awake):
-                self.context = replace(self.context, awake=max(awake, self.context.awake))
+                self._reconnect_time = awake - now
+                self._await_reconnects(now)
                 return []
             case ev.UpstreamRoundClosed():
                 self._closed_above = True
@@ -267,7 +269,13 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self._device_of[event.message_id] = event.member
         self._bytes += event.size
         self._participants[MemberKind.DEVICE].record_answer(event.member, now)
+        self._await_reconnects(now)
         return [ev.StoreUpdate(event), *self._close_if_due(now)]
+
+    def _await_reconnects(self, now: int) -> None:
+        """After an outage, extend the wait while updates keep arriving: a broker needs minutes to admit thousands."""
+        if self._reconnect_time:
+            self.context = replace(self.context, awake=max(self.context.awake, now + self._reconnect_time))
 
     def _take_decline(self, event: ev.DeclineArrived, now: int) -> list[ev.Instruction]:
         if event.member in self.record.declined or self.state is not RoundState.OPEN:

@@ -218,12 +218,15 @@ def test_a_quorum_waits_for_devices_whose_timers_start_them_later(make: Make, se
 def test_a_round_waits_for_devices_that_reconnect_after_a_broker_outage(make: Make, quorum: float) -> None:
     plan = FLEET.plan(1)[0]
     plan = replace(plan, training=Training(seconds=1.0), quorum=replace(plan.quorum, fraction=quorum, overdue=0.5))
-    machine = make("a", "b", plan=plan)
+    machine = make("a", "b", "c", "d", plan=plan)
     machine.handle(update("a"), T0 + 500)
+    machine.handle(update("b"), T0 + 500)
     assert machine.next_deadline() in (T0 + 1_200, T0 + 2_400)
     machine.handle(ev.SiteInterrupted(T0 + 10_000), T0 + 600)
     assert machine.handle(TimerFired(), T0 + 9_000) == []
-    assert kinds(machine.handle(update("b"), T0 + 9_500)) == ["StoreUpdate", "MakeProposal"]
+    assert kinds(machine.handle(update("c"), T0 + 9_500)) == ["StoreUpdate"]
+    assert machine.handle(TimerFired(), T0 + 19_000) == [], "devices are still coming back"
+    assert kinds(machine.handle(TimerFired(), T0 + 41_000)) == ["MakeProposal"]
 
 
 @pytest.mark.parametrize("state", [MemberState.DISCONNECTED, MemberState.RESTING, MemberState.NOT_READY])
