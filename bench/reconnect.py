@@ -25,7 +25,7 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable, Sequence
 from multiprocessing.connection import Connection
 from pathlib import Path
 from unittest import mock
@@ -34,6 +34,7 @@ from load_client import cpu_seconds, peak_megabytes
 from load_devices import Crew, SimulatedDevice, Workers
 from overhead import write_model
 
+from fleetfed.device.bulletin import BulletinReader
 from fleetfed.device.state_machine import FIRST_RESEND
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.local import layout, topology
@@ -49,6 +50,7 @@ from fleetfed.shared.mqtt.session import Session
 from fleetfed.shared.mqtt.tls import client_context
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.bulletin import MessageCache
 from fleetfed.shared.wire.messages import Command, MemberState, Presence
 from fleetfed.shared.wire.selection import is_selected
 from fleetfed.shared.wire.topics import DEVICE_BROADCASTS, Broadcast, MemberKind, SiteTopics, Verb
@@ -72,6 +74,8 @@ class Device:
         self._state = TOPICS.up(MemberKind.DEVICE, simulated.id, Verb.STATE)
         self._presence = Presence(state=MemberState.LOST, session=random.getrandbits(62))
         self._heard, self._repeat = asyncio.Event(), False
+        self._bulletin = BulletinReader(self, TOPICS, MessageCache())
+        self._requests: set[asyncio.Task[None]] = set()
         self.session = Session(
             Endpoint(host=layout.HOST, port=port).connection(client_id=simulated.id, identity=simulated.directory),
             subscriptions=[*map(TOPICS.broadcast, DEVICE_BROADCASTS), TOPICS.all_down(MemberKind.DEVICE, simulated.id)],
@@ -81,7 +85,22 @@ class Device:
             will=WillMessage(topic=self._state, payload=codec.encode(self._presence), qos=1, retain=True),
         )
 
+    def subscribe(self, *filters: str) -> None:
+        self._request(self.session.subscribe, filters)
+
+    def unsubscribe(self, *filters: str) -> None:
+        self._request(self.session.unsubscribe, filters)
+
+    def _request(self, call: Callable[[Sequence[str]], Awaitable[None]], filters: Sequence[str]) -> None:
+        async def request() -> None:
+            with contextlib.suppress(SessionLostError):
+                await call(filters)
+
+        self._requests.add(task := asyncio.create_task(request()))
+        task.add_done_callback(self._requests.discard)
+
     async def _on_connect(self, session_present: bool) -> None:
+        self._bulletin.deliver_again()
         self._counts["connected"] += 1
         self._announce()
 
@@ -95,7 +114,8 @@ class Device:
         self._heard.set()
 
     async def _on_message(self, topic: str, payload: bytes, retained: bool) -> None:
-        self._simulated.hear(topic, memoryview(payload))
+        for name, message in self._bulletin.receive(topic, payload, unix_ms()):
+            self._simulated.hear(name, memoryview(message))
         self._heard.set()
         live = topic == TOPICS.broadcast(Broadcast.NODE) and not retained
         if live and codec.decode(Presence, payload, limit=len(payload)).state is MemberState.READY:
@@ -169,7 +189,7 @@ async def measure(options: argparse.Namespace, fleet: FleetProcesses, port: int,
         return sum((pipe.recv() for pipe in pipes), Counter[str]())
 
     async def until(condition: Callable[[Counter[str]], bool]) -> None:
-        async with asyncio.timeout(600):
+        async with asyncio.timeout(900):
             while not condition(await asyncio.to_thread(counts)):  # noqa: ASYNC110 - other processes count
                 await asyncio.sleep(0.2)
 
