@@ -397,7 +397,7 @@ def main() -> int:
             root = (options.dir or Path(temporary)) / f"{mode}-{devices}"
             kept, cost = asyncio.run(measure(options, mode, devices, root))
         passed &= kept
-        costs.setdefault(mode, []).append(cost)
+        costs[mode] = sorted([*costs.get(mode, []), cost], key=lambda each: each.participants)
     if options.plot:
         plot(costs, options.plot)
     return 0 if passed else 1

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import logging
 import os
 import secrets
@@ -353,6 +354,8 @@ def run_coordinator(config: CoordinatorConfig, make: Callable[[], Runtime]) -> N
     Raises:
         ConfigError, StorageError: As `run_program`.
     """
+    # A full garbage collection stops the event loop. It need not visit the imported modules.
+    gc.freeze()
     with naming_remedy(config):
         run_program(config.state, make, replaceable=None)
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 from fleetfed_testing.coordinator_harness import facts
+from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.cloud_coordinator.coordinator import receiver
 from fleetfed.shared.errors import RejectReason
@@ -18,7 +19,7 @@ from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.chunks import inquiry, split
 from fleetfed.shared.wire.envelope import BODY_LIMITS, Digest, MessageKind
 from fleetfed.shared.wire.messages import Command, MemberState, Presence
-from fleetfed.shared.wire.topics import Verb
+from fleetfed.shared.wire.topics import MemberKind, Verb
 from tests.cloud_coordinator.coordinator.plain_round import Open
 
 
@@ -223,3 +224,15 @@ async def test_a_stop_abandons_the_proposals_that_wait(round_: Open) -> None:
         world.inbox.stop()
         await world.deliver("south", Verb.PROPOSE, round_.proposal(round_.south))
     assert facts(world) == before
+
+
+@pytest.mark.parametrize("latest", [1, 3000])
+async def test_long_device_lists_wait_behind_other_packets_and_the_latest_counts(round_: Open, latest: int) -> None:
+    world = round_.world
+    for topic, gateway, devices in (("north", "north", 2000), ("north", "north", latest), ("south", "north", 2000)):
+        listed = ScriptedGateway(world.fleet, gateway, [f"d{i}" for i in range(devices)]).listed(now=world.clock.now)
+        await world.inbox.message(world.topics.up(MemberKind.GATEWAY, topic, Verb.DEVICES), listed)
+    assert len(world.coordinator.fleet.lists["north"].devices) <= 3
+    await world.settle()
+    assert len(world.coordinator.fleet.lists["north"].devices) == latest
+    assert world.coordinator.rejected.snapshot() == {"wrong_sender": 1}
