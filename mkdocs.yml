@@ -133,7 +133,7 @@ nav:
           - adr/0007-the-whole-file-only-now-and-then.md
           - adr/0008-noise-is-integers-and-the-clip-is-in-levels.md
           - adr/0009-trust-metadata-is-tufs.md
-          - adr/0010-small-masked-updates-train-in-a-subspace.md
+          - adr/0010-masked-updates-are-count-sketches.md
           - adr/0011-updates-do-not-pass-through-paho.md
           - adr/0012-any-model-is-traced-and-walked-backwards.md
           - adr/0013-one-mqtt-client-of-our-own.md

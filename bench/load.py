@@ -225,6 +225,8 @@ async def measure(options: argparse.Namespace, root: Path) -> dict[str, Any]:
                     "deadline": 3000.0,
                     "expires": 3600.0,
                     "mode": mode,
+                    # The model has the size that is to be measured, so it must not be sketched.
+                    "update_bytes": 0,
                 }
                 if mode == "plain":
                     # The updates are noise of one length, whatever their weight: none of them is an outlier.

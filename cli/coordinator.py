@@ -47,7 +47,7 @@ expires = 900.0                # seconds until the coordinator closes it
 # weighting = "examples"       # or "uniform"
 mode = "secure"                 # secure aggregation; "plain" needs a policy that allows it
 minimum_cohort = {cohort:<13} # minimum devices per site in a secure sum; not below the policy
-# update_bytes = 100_000       # largest masked update; needs few bits in [clips] and momentum in [optimizer]
+# update_bytes = 40_000        # size limit of a masked update and of a patch; 0 turns the count sketch off
 
 [rounds.training]
 epochs = 1
@@ -62,9 +62,9 @@ learning_rate = 0.05
 # beta1 = 0.5
 
 # [clips]
-# bits = 4                     # bits per coordinate of an update
+# bits = 8                     # bits per coordinate of an update; default: 4 to 6, by the model's size
 # [patch]
-# bits = 4                     # bits per weight in a model patch
+# bits = 16                    # bits per weight in a model patch; default: chosen for each tensor
 # [monitoring]
 # listen = "127.0.0.1:9464"    # /metrics, /healthz and /readyz for Prometheus; default: none
 # [storage]

@@ -81,9 +81,7 @@ def fleet_options(*, gateways: int) -> Callable[[output.F], output.F]:
         click.option(
             "--bits",
             type=click.IntRange(2, 8),
-            default=4,
-            show_default=True,
-            help="Bits per coordinate in updates and patches.",
+            help="Bits per coordinate in updates and patches. Default: chosen by the model's size.",
         ),
         click.option(
             "--epochs",

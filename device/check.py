@@ -20,13 +20,11 @@ from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.personal import personal_tensors
 from fleetfed.device.training.trainer import Trained, Trainer, TrainingDeclinedError, TrainingTask
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
-from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.errors import ConfigError, DirectoryInUseError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.metric import Score
 from fleetfed.shared.mqtt.diagnosis import find_local_problem
-from fleetfed.shared.secure.masking import body_size
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import Eligibility, Plan, Quantization, Training
@@ -179,10 +177,9 @@ def _describe_update(trained: Trained, card: ModelCard) -> str:
     )
     signed = SignedPlan(plan, Digest(bytes(32)))
     prepared = update.prepare(trained, signed, card, rng=np.random.default_rng(), residual=None)
-    masked = body_size(derive_scheme(plan, tuple(slot.size for slot in card.tensors)).ring.layout.n_words)
     norm = math.sqrt(float(np.dot(trained.delta, trained.delta)))
     return (
-        f"update     {len(prepared.body)} bytes at {_BITS} bits ({4 * card.parameters} as float32), "
+        f"update     {len(prepared.body)} bytes in plain mode at {_BITS} bits ({4 * card.parameters} as float32), "
         f"weight {prepared.weight}, norm {norm:.4g}\n"
-        f"masked     {masked} bytes with secure aggregation (a fixed size)"
+        "masked     a fixed size with secure aggregation, at most the coordinator's rounds.update_bytes"
     )

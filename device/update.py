@@ -28,7 +28,6 @@ from fleetfed.device.training import work
 from fleetfed.device.training.supervisor import AnyTrainer, run_on
 from fleetfed.device.training.trainer import Signals, Trained, TrainingDeclinedError
 from fleetfed.device.training.weighting import weigh
-from fleetfed.shared.aggregate.projection import check_projection
 from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.errors import LocalProtocolError
@@ -150,8 +149,7 @@ def check_plan(plan: Plan, card: ModelCard) -> None:
     """Reject a plan that does not fit its model.
 
     Raises:
-        LocalProtocolError: tensors, parameters or metric are not those of the card, or the projection does not fit
-            them.
+        LocalProtocolError: tensors, parameters or metric are not those of the card.
     """
     if plan.dimension != card.parameters or len(plan.quantization.clips) != len(card.tensors):
         raise LocalProtocolError(
@@ -160,11 +158,6 @@ def check_plan(plan: Plan, card: ModelCard) -> None:
         )
     if plan.metric is not card.metric:
         raise LocalProtocolError(f"the plan's metric is {plan.metric}, but the model's metric is {card.metric}")
-    if plan.projection is not None:
-        try:
-            check_projection(plan.projection, tuple(slot.size for slot in card.tensors))
-        except ValueError as error:
-            raise LocalProtocolError(f"the plan's projection is incompatible with the model: {error}") from error
 
 
 def prepare(

@@ -44,7 +44,6 @@ from fleetfed.shared.wire import (
     masking,
     messages,
     privacy,
-    projection,
     results,
     telemetry,
     topics,
@@ -153,7 +152,7 @@ def message_tables() -> str:
     parts = []
     for cls in (
         each
-        for module in (messages, devices, results, masking, privacy, projection, analytics, defense, trust, telemetry)
+        for module in (messages, devices, results, masking, privacy, analytics, defense, trust, telemetry)
         for each in _own_dataclasses(module)
     ):
         hints = typing.get_type_hints(cls, include_extras=True)

@@ -77,6 +77,8 @@ class RejectReason(StrEnum):
     """The body does not decompress to the size in the signed header."""
     OUT_OF_RANGE = "out_of_range"
     """A value is not finite, or is outside the range that the plan allows."""
+    WRAPPED = "wrapped"
+    """A masked sum has more contributors than its lanes were sized for, and its checksum shows that one overflowed."""
     NOT_PROPOSED = "not_proposed"
     """A commit or reveal refers to an update that was never proposed."""
     CONFLICT = "conflict"

@@ -39,9 +39,9 @@ from pathlib import Path
 from typing import Annotated
 
 from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
+from fleetfed.cloud_coordinator.coordinator.training.sketch import default_budget
 from fleetfed.cloud_coordinator.coordinator.workers import WorkerConfig
 from fleetfed.shared import config
-from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.robust import Robust
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
@@ -116,8 +116,7 @@ class RoundConfig:
             not apply while a missing device is asleep, or with ``quorum_fraction = 1``, which waits for every device.
         quorum_minimum: The minimum number of contributors in the whole fleet for a round to produce a version.
         cohort_cap: The maximum number of updates in one gateway's sum, including those from gateways below it. A
-            gateway with more devices selects a different subset in each round. A larger cap makes masked updates
-            larger.
+            gateway with more devices selects a different subset in each round.
         time_budget_factor: The training time limit, as a multiple of the previous round's median training time.
             Stragglers send their partial work when the time is up. 0 means no limit. To set a fixed time, use
             ``training.seconds``.
@@ -131,7 +130,7 @@ class RoundConfig:
             the first table whose ``labels`` it matches.
         statistics_rounds: The number of initial rounds in which a new model's batch normalization statistics are
             updated. They are frozen afterwards. Higher values reduce accuracy if sensors differ. 0 keeps the model's
-            original statistics, which is always the case with differential privacy or ``update_bytes``.
+            original statistics, which is always the case with differential privacy.
         mode: The aggregation mode. ``secure`` uses secure aggregation, so that neither a gateway nor the coordinator
             can read an update (docs/concepts/privacy.md). ``plain`` requires a policy that allows it.
         minimum_cohort: In secure mode, the minimum number of contributors to any sum that is revealed.
@@ -151,9 +150,10 @@ class RoundConfig:
             protects recorded traffic against a quantum computer. With 3, every device needs `cryptography` (the
             ``hybrid`` extra).
         robust: The robust aggregation rule that combines the bucket means. ``none`` adds up all buckets.
-        update_bytes: The maximum size of a masked update's body, in bytes. To meet it, devices train the largest layers
-            in a subspace that changes every round (docs/adr/0010). Fewer bits in ``[clips]`` and a smaller
-            ``cohort_cap`` leave room for a larger subspace. 0 sends every value.
+        update_bytes: In secure mode, the maximum size of an update's body and of a patch, in bytes. Devices send a
+            count sketch of an update that would be larger. Defaults to 40,000 bytes or half a bit per parameter,
+            whichever is more. 0 sends every value, which is also the default with ``error_feedback`` and with the
+            ``matrix`` mechanism.
         privacy: The differential privacy settings (``[rounds.privacy]``). If omitted, no noise is added.
         defense: In plain mode, how gateways handle outliers (``[rounds.defense]``). Disabled if omitted.
         quarantine: When to quarantine a device that repeatedly sends outliers (``[rounds.quarantine]``).
@@ -192,7 +192,7 @@ class RoundConfig:
     seed_holders: Annotated[int, Range(1, 2)] = 1
     suite: Annotated[int, Range(1, 255)] = SEALED_BOX
     robust: Robust = Robust.NONE
-    update_bytes: Annotated[int, Range(0, limits.MAX_UPDATE)] = 0
+    update_bytes: Annotated[int, Range(0, limits.MAX_UPDATE)] | None = None
     privacy: PrivacyConfig | None = None
     defense: Defense | None = None
     quarantine: QuarantineConfig = field(default_factory=QuarantineConfig)
@@ -217,11 +217,6 @@ class RoundConfig:
             )
         if self.update_bytes and self.error_feedback:
             raise ConfigError("update_bytes cannot be combined with error_feedback. Remove one of them.")
-        if self.update_bytes and (self.training.keep_state or self.training.decay):
-            raise ConfigError(
-                "update_bytes cannot be combined with training.keep_state or weight decay, because the subspace "
-                "changes in every round. Set training.optimizer to sgd, adam or nadam, or set update_bytes = 0."
-            )
         if self.drift is not None and self.privacy is not None:
             raise ConfigError(
                 "`drift` needs data statistics that the privacy budget does not cover. Remove `drift` or `privacy`."
@@ -231,6 +226,13 @@ class RoundConfig:
         self._check_secure_aggregation()
         self._check_privacy()
 
+    def update_budget(self, parameters: int) -> int:
+        """Return the maximum size in bytes of a sketched update of a model, or 0 if updates are not sketched."""
+        if self.update_bytes is not None:
+            return self.update_bytes
+        correlated = self.privacy is not None and self.privacy.mechanism is Mechanism.MATRIX
+        return 0 if self.mode is not Mode.SECURE or self.error_feedback or correlated else default_budget(parameters)
+
     def _check_secure_aggregation(self) -> None:
         """Check that the secure aggregation settings are consistent, and that plain rounds have none."""
         if self.mode is not Mode.SECURE:
@@ -239,6 +241,7 @@ class RoundConfig:
                 ("seed_holders", self.seed_holders > 1, "1"),
                 ("suite", self.suite != SEALED_BOX, "1"),
                 ("robust", self.robust is not Robust.NONE, "'none'"),
+                ("update_bytes", bool(self.update_bytes), "0"),
             ):
                 if given:
                     raise ConfigError(
@@ -280,9 +283,10 @@ class RoundConfig:
         privacy = self.privacy
         if privacy is None:
             return
-        if self.update_bytes:
+        if self.update_bytes and privacy.mechanism is Mechanism.MATRIX:
             raise ConfigError(
-                "update_bytes cannot be combined with `privacy`. Remove `privacy`, or set update_bytes = 0."
+                "update_bytes cannot be combined with the matrix mechanism, whose noise cancels only if all rounds "
+                "have the same coordinates. Remove update_bytes."
             )
         if self.defense is not None:
             raise ConfigError(
@@ -381,7 +385,8 @@ class ClipConfig:
     """The settings by which clips follow the size of the deltas.
 
     Attributes:
-        bits: The number of bits per coordinate of an update, in every round except the first.
+        bits: The number of bits per coordinate of an update, in every round except the first. 0 selects 6 bits for
+            models with up to 65,536 parameters. Larger models get 5 bits in a sketch, and otherwise 4.
         first_bits: The number of bits per coordinate of an update in the first round.
         multiplier: The clipping threshold, as a multiple of the deltas' RMS. With b bits, one level is multiplier /
             (2**(b-1) - 1) RMS.
@@ -389,14 +394,14 @@ class ClipConfig:
         first_share: The first round's clip, as a multiple of the RMS of the tensor's weights.
     """
 
-    bits: int = 4
+    bits: int = 0
     first_bits: int = 8
     multiplier: float = 16.0
     target: float = field(default=0.005, metadata=INTERNAL)
     first_share: float = field(default=4.0, metadata=INTERNAL)
 
     def __post_init__(self) -> None:
-        if not (2 <= self.bits <= 16 and 2 <= self.first_bits <= 16):
+        if not ((not self.bits or 2 <= self.bits <= 16) and 2 <= self.first_bits <= 16):
             raise ConfigError(
                 f"`bits` and `first_bits` must be between 2 and 16, not {self.bits} and {self.first_bits}"
             )
@@ -411,19 +416,19 @@ class PatchConfig:
     """The settings of patches, by which new versions are sent to the devices.
 
     Attributes:
-        bits: The number of bits per weight in a patch. The rounding error is carried over to the next patch. Models
-            with up to 1,024 weights use at least 8 bits.
+        bits: A fixed number of bits per weight in a patch. 16 is nearly exact, and fewer than 8 can make training
+            unstable. 0 chooses a resolution for each tensor, within the size limit of ``rounds.update_bytes``.
         clip: The largest difference that a patch can encode, as a multiple of the tensor's RMS.
         level: The zstd compression level. 0 uses settings that are tuned for quantized differences.
     """
 
-    bits: Annotated[int, Range(2, 16)] = 4
+    bits: Annotated[int, Range(0, 16)] = 0
     clip: Annotated[float, Range(0.5, 1000.0)] = field(default=DEFAULT_CLIP, metadata=INTERNAL)
     level: Annotated[int, Range(0, 19)] = field(default=0, metadata=INTERNAL)
 
     def __post_init__(self) -> None:
-        if 8 < self.bits < 16:
-            raise ConfigError(f"`bits` must be 16 or between 2 and 8, not {self.bits}")
+        if self.bits == 1 or 8 < self.bits < 16:
+            raise ConfigError(f"`bits` must be 0, 16 or between 2 and 8, not {self.bits}")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -548,11 +553,6 @@ class CoordinatorConfig:
     def __post_init__(self) -> None:
         if self.validation is not None and self.evaluator:
             raise ConfigError("`validation` and `evaluator` are both set. Remove one of them.")
-        for bits in (self.clips.bits, self.clips.first_bits):
-            try:
-                choose_lane_bits(bits, self.rounds.cohort_cap)
-            except ValueError as error:
-                raise ConfigError(f"the [clips] settings are incompatible with rounds.cohort_cap: {error}") from error
 
     @classmethod
     def load(cls, path: Path) -> CoordinatorConfig:

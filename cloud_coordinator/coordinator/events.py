@@ -48,9 +48,7 @@ class EvaluationRequested:
 
     def apply(self, config: RoundConfig) -> RoundConfig:
         """Return the evaluation round's settings: the training settings without those that concern deltas."""
-        return replace(
-            config, fraction=self.fraction, labels=self.labels, error_feedback=False, update_bytes=0, defense=None
-        )
+        return replace(config, fraction=self.fraction, labels=self.labels, error_feedback=False, defense=None)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -113,6 +113,7 @@ class RoundPlanner:
                 card=card,
                 tiers=self.machine.fleet.tiers,
                 devices=self.machine.fleet.devices,
+                last_sum=self._largest_sum(number - 1, config),
                 now=now,
                 nonce=self.randomness(16),
                 policy=verifier.policy.version,
@@ -125,12 +126,18 @@ class RoundPlanner:
             if config.mode is Mode.SECURE:
                 plan = mask_plan(plan, config, secret, helper)
             if config.privacy is not None:
-                plan = self.privacy.make_private(plan, config.privacy, base.clips)
+                plan = self.privacy.make_private(plan, config, base.clips, card)
         except ValueError as error:
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, str(error)) from error
         ring_of(plan, card)
         verifier.check_plan(plan, now=now)
         return plan
+
+    def _largest_sum(self, number: int, config: RoundConfig) -> int:
+        """Return the size of a round's largest sum, which includes devices that connected during that round."""
+        if config.fraction * self.machine.fleet.devices >= config.cohort_cap:
+            return 0
+        return max((len(each.members) for each in self.store.exchanges(number)), default=0)
 
     def _training_time(self, config: RoundConfig, history: History) -> float:
         """Return a plan's training time in seconds. It is 0 for no limit, or if no device has trained yet.

@@ -140,13 +140,12 @@ def layout_of(plan: Plan) -> LaneLayout:
         RemoteProtocolError: `WRONG_SHAPE`: the plan is inconsistent.
     """
     tensors = len(plan.quantization.clips)
-    if plan.projection is not None:
-        if plan.projection.dimension > plan.dimension:
-            raise _rejected(
-                RejectReason.WRONG_SHAPE, f"the projection's dimension exceeds the model's ({plan.dimension})"
-            )
+    if plan.sketch:
+        if plan.coordinates > plan.dimension:
+            detail = f"the sketch has {plan.coordinates} slots, but the model has only {plan.dimension} values"
+            raise _rejected(RejectReason.WRONG_SHAPE, detail)
         # The helper does not know the model, only the words that are sent, and the layout needs no more.
-        plan = replace(plan, projection=None, dimension=plan.projection.dimension)
+        return derive_scheme(replace(plan, dimension=plan.coordinates), plan.sketch).ring.layout
     if plan.dimension < tensors:
         raise _rejected(
             RejectReason.WRONG_SHAPE,

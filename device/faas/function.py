@@ -136,7 +136,6 @@ class TrainingFunction:
             rng=unpack_rng(call.rng),
             cancelled=lambda: False,
             since=call.since,
-            projection=call.projection,
             until=until,
             time_is_up=lambda needed: time.monotonic() + needed >= until,
         )

@@ -13,7 +13,6 @@ from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.fields import Count, Id
 from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
-from fleetfed.shared.wire.projection import Projection
 
 CONTENT_TYPE: Final = "application/octet-stream"
 SECRET_HEADER: Final = "x-fleetfed-secret"  # noqa: S105 - the name of a header
@@ -53,7 +52,7 @@ class Call:
         action: what to do; `Action.PREPARE` needs only ``device`` and ``card``.
         device: whose data to use.
         card, model: the content of these files.
-        training, eligibility, since, projection: as in `TrainingTask`.
+        training, eligibility, since: as in `TrainingTask`.
         rng: the state of its generator, as `pack_rng` returns it.
         seconds: the time after which to stop training and return the partial work.
     """
@@ -65,7 +64,6 @@ class Call:
     training: Training = field(default_factory=Training)
     eligibility: Eligibility = field(default_factory=Eligibility)
     since: Count = 0
-    projection: Projection | None = None
     rng: Annotated[bytes, Length(32, 32)] = bytes(32)
     seconds: _NonNegative = 0.0
 

@@ -108,7 +108,6 @@ class FunctionTrainer:
                 training=task.training,
                 eligibility=task.eligibility,
                 since=task.since,
-                projection=task.projection,
                 rng=pack_rng(task.rng),
                 seconds=min(left, _FOR_TRAINING * self._config.timeout),
             )

@@ -167,7 +167,7 @@ class NoPrivacy:
             residual = None
         elif residual is None:
             residual = np.zeros(grid.dimension, dtype=np.float32)
-        quantized = quantize(scheme.project(trained.delta), grid, weight=weight, rng=rng, residual=residual)
+        quantized = quantize(scheme.sketch(trained.delta), grid, weight=weight, rng=rng, residual=residual)
         # The fleet measures its own model, before this device fitted it to its data.
         measured = trained.before_loss is not None
         contribution = Contribution(

@@ -63,7 +63,7 @@ class DifferentialPrivacy(NoPrivacy):
         return min(most, floor.max_participations), max(apart, floor.min_separation)
 
     def _cost_after(self, spending: PrivacySpending) -> tuple[float, ...]:
-        return add_costs(spending.cost, participation_cost(self._privacy, self._plan.dimension))
+        return add_costs(spending.cost, participation_cost(self._privacy, self._plan.coordinates))
 
     def rejection(
         self, spending: PrivacySpending, plan_hash: Digest, floor: PrivacyFloor | None
@@ -112,7 +112,7 @@ class DifferentialPrivacy(NoPrivacy):
     ) -> QuantizedUpdate:
         """Bound the norm of the update, add the device's share of the noise, and leave out all metrics."""
         ring = scheme.ring
-        clipped = clip_and_round(trained.delta, scheme.grid, clip=self._privacy.clip, rng=rng)
+        clipped = clip_and_round(scheme.sketch(trained.delta), scheme.grid, clip=self._privacy.clip, rng=rng)
         # The key comes from the operating system and not from ``rng``: anyone who guessed it could remove the noise.
         meta = ring.meta.encode_private(beyond=clipped.beyond)
         values, meta = add_device_noise(clipped.values, meta, ring, self._privacy, os.urandom(_NOISE_KEY))

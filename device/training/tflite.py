@@ -173,12 +173,8 @@ class TfliteTrainer:
         """
         model = self._model(task)
         optimizer = rule_of(task.training, noise=int(task.rng.integers(NOISE_PERIOD)))
-        kept, subspace_training = OptimizerState(self._config.state / "optimizer.bin"), None
-        if task.projection is not None:
-            from fleetfed.device.training.subspace import SubspaceTraining
-
-            subspace_training = SubspaceTraining(model, task.projection, optimizer)
-        elif task.correction is not None:
+        kept = OptimizerState(self._config.state / "optimizer.bin")
+        if task.correction is not None:
             assert isinstance(optimizer, Sgd)
             optimizer = replace(optimizer, corrected=True)
             model.set_slots(optimizer, task.correction, 0)
@@ -194,10 +190,7 @@ class TfliteTrainer:
                 if task.cancelled():
                     raise TrainingCancelledError
                 x, y = training.batch(order[start : start + batch])
-                if subspace_training is None:
-                    loss = model.train_epoch(x, y, optimizer=optimizer, order=within[: len(y)])
-                else:
-                    loss = subspace_training.step(x, y)
+                loss = model.train_epoch(x, y, optimizer=optimizer, order=within[: len(y)])
                 if not np.isfinite(loss):
                     kept.delete()
                     raise TrainingDeclinedError(DeclineReason.DIVERGED, f"the loss is {loss} after {steps.count} steps")
@@ -210,8 +203,6 @@ class TfliteTrainer:
         else:
             kept.delete()
         memory.release_clean_pages(task.card.parameters)
-        if subspace_training is not None:
-            return subspace_training.get_weights()
         weights = model.get_weights()
         if task.training.live_statistics:
             _correct_statistics(weights, task, steps.count)

@@ -22,7 +22,6 @@ from fleetfed.shared.errors import FleetFedError, HeldBack
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.tensors import flat_weights, read_tensors
 from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training
-from fleetfed.shared.wire.projection import Projection
 
 Floats = NDArray[np.float32]
 Scores = NDArray[np.float64]
@@ -82,7 +81,6 @@ class TrainingTask:
         round: The round number.
         counted: The recent rounds whose updates were counted. Do not use state from any other round, because the
             next sum would expose it as this device's.
-        projection: The part of the delta that is sent, or None for all of it. A trainer may train just that part.
         correction: A term to add to each gradient, as float32 of shape (parameters,). Only SCAFFOLD simulations set it.
         cancelled: Returns whether to stop without a result. Call it often.
         until: The end of the plan's training time, on the ``time.monotonic`` clock.
@@ -99,7 +97,6 @@ class TrainingTask:
     since: int = 0
     round: int = 0
     counted: tuple[int, ...] = ()
-    projection: Projection | None = None
     correction: Floats | None = None
     until: float = math.inf
     time_is_up: Callable[[float], bool] = lambda _: False

@@ -65,7 +65,6 @@ class Train:
             since=plan.since,
             round=plan.round,
             counted=self.counted,
-            projection=plan.projection,
             until=self.until,
             time_is_up=lambda needed: signals.finish() or time.monotonic() + needed >= self.until,
         )

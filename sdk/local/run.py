@@ -67,7 +67,7 @@ class Options:
     alpha: float = 0.5
     per_device: int = 0
     fraction: float = 1.0
-    bits: int = 4
+    bits: int | None = None
     epochs: int = 0
     learning_rate: float = 0.0
     optimizer: str = ""
@@ -325,8 +325,8 @@ def _settings(
             **private.rounds(tree),
         },
         tables={
-            "clips": {"bits": options.bits, "first_bits": max(8, options.bits)},
-            "patch": {"bits": options.bits},
+            "clips": {"bits": options.bits or 0},
+            "patch": {"bits": options.bits or 0},
         },
         device={"run": {"seed": options.seed}},
     )

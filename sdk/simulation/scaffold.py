@@ -60,7 +60,5 @@ def check_scaffold(config: RoundConfig) -> None:
     """
     if config.training.optimizer is not Optimizer.SGD or config.training.momentum:
         raise ConfigError("`scaffold` requires plain SGD. Pass optimizer='sgd', momentum=0")
-    if config.privacy or config.update_bytes or config.defense:
-        raise ConfigError(
-            "`scaffold` sends full control variates, so it cannot be used with `privacy`, `update_bytes` or `defense`"
-        )
+    if config.privacy or config.defense:
+        raise ConfigError("`scaffold` sends full control variates, so it cannot be used with `privacy` or `defense`")

@@ -75,11 +75,12 @@ class SimulatedServer:
         self._budget = PrivacyBudget(store, blobs, signer=b"")
         self._spending: defaultdict[str, PrivacySpending] = defaultdict(PrivacySpending)
 
-    def plan(self, *, seed: int) -> SignedPlan:
+    def plan(self, *, seed: int, devices: int) -> SignedPlan:
         """Return the next plan. It is plain even for secure rounds, since masks cancel in the sum.
 
         Args:
             seed: the seed of the simulation.
+            devices: the number of devices in the fleet.
 
         Raises:
             ConfigError: the settings do not fit the model, or the policy forbids them.
@@ -97,12 +98,13 @@ class SimulatedServer:
             card=self.run.card,
             history=History(since=1, rounds=made),
             tiers=1,
+            devices=devices,
             now=0,
             nonce=drawn[:16],
             seconds=default_training_time(config, [round(1000 * each) for each in times]) if adapts else 0.0,
         )
         if config.privacy is not None:
-            plan = self._budget.make_private(plan, config.privacy, self._clips)
+            plan = self._budget.make_private(plan, config, self._clips, self.run.card)
             assert plan.privacy is not None
             self.epsilon = self._budget.spend(plan, plan.privacy).epsilon
         secure = secure_aggregation_of(config, seal_key=b"", helper=b"\0") if config.mode is Mode.SECURE else None

@@ -142,6 +142,8 @@ def simulate(
         )
     strategy, optimizer = (None, server) if isinstance(server, Mapping) else (server, None)
     table = {"cohort_cap": max(RoundConfig().cohort_cap, len(devices))} | rounds_table(rounds, settings)
+    if combine is not None and table.setdefault("update_bytes", 0):
+        raise ConfigError("`combine` receives whole updates, so it cannot be used with `update_bytes`")
     tables = as_toml({"rounds": table, "optimizer": optimizer, "clips": clips, "patch": patch})
     unused = {"identity": ".", "state": ".", "broker": {"host": "none"}}
     configured = build(CoordinatorConfig, unused | tables, where="simulate")
@@ -299,7 +301,7 @@ def _new(simulated: SimulatedRounds, checkpoint: Checkpoint | None) -> _Plans:
     while True:
         if checkpoint is not None:
             checkpoint.store(simulated.server.run, finished=False)
-        yield simulated.server.plan(seed=simulated.seed), None
+        yield simulated.server.plan(seed=simulated.seed, devices=len(simulated.devices)), None
 
 
 def _replayed(simulated: SimulatedRounds, state: Path) -> _Plans:

@@ -101,13 +101,19 @@ class Ring:
         most: int = 1,
         metric: Metric = Metric.ACCURACY,
         analytics: AnalyticsQuery | None = None,
+        checksum: bool = False,
     ) -> Ring:
         """Return the ring of a plan; ``sizes`` come from the model card, ``most`` is its cohort's limit."""
         meta = MetaLayout(sizes, weight_cap, None if noise is None else noise.meta(most), metric, analytics)
-        return cls(LaneLayout(sum(sizes), lane_bits, meta.words), meta, bits, noise)
+        return cls(LaneLayout(sum(sizes), lane_bits, meta.words, checksum), meta, bits, noise)
 
     @property
     def capacity(self) -> int:
+        """The maximum number of contributions in a sum. Only a checksum makes an overflow safe to risk."""
+        return _LARGEST_FLEET if self.layout.checksum and self.noise is None else self.safe_count
+
+    @property
+    def safe_count(self) -> int:
         """The maximum number of contributions for which no lane can overflow."""
         most = self.layout.lane_max // levels(self.bits)
         if self.noise is None or self.limit(most) <= self.layout.lane_max:
@@ -351,10 +357,17 @@ def check_partial(partial: PartialSum) -> MetaSum:
     """Check a plain (or unmasked) partial's lanes and meta words against what its count allows; return the meta.
 
     Raises:
-        RemoteProtocolError: OUT_OF_RANGE or BELOW_MINIMUM.
+        RemoteProtocolError: BELOW_MINIMUM; WRAPPED if honest contributions may have overflowed a lane; OUT_OF_RANGE for
+            any other invalid sum.
     """
     meta = partial.meta()
-    check_range(partial.values(), partial.ring.limit(partial.count), secret=partial.ring.noise is not None)
+    try:
+        values = partial.values()
+    except RemoteProtocolError as error:
+        if partial.count > partial.ring.safe_count:
+            raise
+        raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, error.detail) from error
+    check_range(values, partial.ring.limit(partial.count), secret=partial.ring.noise is not None)
     return meta
 
 

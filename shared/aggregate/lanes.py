@@ -11,6 +11,9 @@ wraps modulo ``2**k`` and moves only the next lane, by one. `choose_lane_bits` r
     layout = LaneLayout(dimension=10, lane_bits=16, meta_words=1)
     total = layout.pack(first, meta_a) + layout.pack(second, meta_b)
     values, meta = layout.unpack(total)  # first + second, meta_a + meta_b
+
+A layout with a checksum has one more value word, ``sum(r_j * v_j) mod 2**64`` for fixed pseudo-random ``r_j``. It is
+linear too, so `LaneLayout.unpack` detects a sum that wrapped. Such lanes need no guard bit.
 """
 
 from __future__ import annotations
@@ -81,11 +84,13 @@ class LaneLayout:
         dimension: number of coordinates D.
         lane_bits: k, width of a lane in bits, 4..64.
         meta_words: whole words after the value words.
+        checksum: whether the last value word is a checksum of the coordinates.
     """
 
     dimension: int
     lane_bits: int
     meta_words: int = 0
+    checksum: bool = False
 
     def __post_init__(self) -> None:
         if self.dimension < 1 or self.meta_words < 0 or not MIN_LANE_BITS <= self.lane_bits <= WORD_BITS:
@@ -97,9 +102,14 @@ class LaneLayout:
         return WORD_BITS // self.lane_bits
 
     @property
-    def value_words(self) -> int:
+    def lane_words(self) -> int:
         """n_w, words that carry coordinates."""
         return -(-self.dimension // self.lanes)
+
+    @property
+    def value_words(self) -> int:
+        """Words before the meta words: the lanes and the checksum."""
+        return self.lane_words + self.checksum
 
     @property
     def n_words(self) -> int:
@@ -161,7 +171,7 @@ class LaneLayout:
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
         if not wrap and (int(values.min()) < self.lane_min or int(values.max()) > self.lane_max):
             raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, f"a value does not fit in {self.lane_bits} bits")
-        n, combine = self.value_words, np.subtract if negate else np.add
+        n, combine = self.lane_words, np.subtract if negate else np.add
         scratch = np.empty(min(_CHUNK, n), dtype=np.int64)
         for start in range(0, n, _CHUNK):
             stop = min(start + _CHUNK, n)
@@ -175,7 +185,7 @@ class LaneLayout:
                 target = words[start : start + part.size]
                 combine(target, lane.view(np.uint64), out=target)
         tail = words[n:]
-        combine(tail, meta, out=tail)
+        combine(tail, np.concatenate((_checksum(values), meta)) if self.checksum else meta, out=tail)
 
     def unpack(self, words: Words) -> tuple[Values, Words]:
         """Return the lanes' sums and the meta words.
@@ -188,10 +198,10 @@ class LaneLayout:
             meta words, uint64 of shape (meta_words,).
 
         Raises:
-            RemoteProtocolError: WRONG_SHAPE.
+            RemoteProtocolError: WRONG_SHAPE, or WRAPPED if the checksum does not match.
         """
         self.check_words(words)
-        n, k = self.value_words, self.lane_bits
+        n, k = self.lane_words, self.lane_bits
         out: Values = np.empty(self.dimension, dtype=np.int32 if k <= 32 else np.int64)
         up, down = np.int64(WORD_BITS - k), np.uint64(k % WORD_BITS)
         for start in range(0, n, _CHUNK):
@@ -204,10 +214,24 @@ class LaneLayout:
                 part[:] = lane[: part.size]
                 rest -= lane.view(np.uint64)
                 rest >>= down
-        return out, words[n:].copy()
+        if self.checksum and _checksum(out)[0] != words[n]:
+            raise RemoteProtocolError(RejectReason.WRAPPED, f"the sum's {k}-bit lanes do not match its checksum")
+        return out, words[self.value_words :].copy()
 
     def check_words(self, words: Words) -> None:
         """Raise RemoteProtocolError (WRONG_SHAPE) unless ``words`` is uint64 of shape (n_words,)."""
         if words.shape != (self.n_words,) or words.dtype != np.uint64:
             detail = f"expected {self.n_words} uint64 words, got {words.dtype} of shape {words.shape}"
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
+
+
+def _checksum(values: Values) -> Words:
+    """Return ``sum(r_j * v_j) mod 2**64`` as uint64 of shape (1,). ``r_j`` is SplitMix64's output j for the seed 0."""
+    total = np.zeros(1, dtype=np.uint64)
+    for start in range(0, values.size, _CHUNK):
+        part = values[start : start + _CHUNK].astype(np.int64).view(np.uint64)
+        r = np.arange(start + 1, start + 1 + part.size, dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15)
+        r = (r ^ (r >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
+        r = (r ^ (r >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
+        total += ((r ^ (r >> np.uint64(31))) * part).sum(keepdims=True)
+    return total

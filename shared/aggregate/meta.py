@@ -59,7 +59,8 @@ _WORD_CAP: Final = (1 << 46) - 1
 _HOLDOUT: Final = slice(4, 7)
 _SCALARS: Final = 8
 _WORK_SPAN: Final = 64
-_PRIVATE: Final = 2
+PRIVATE_WORDS: Final = 2
+"""The number of meta words under differential privacy."""
 _MODULUS: Final = 1 << 64
 
 
@@ -176,7 +177,7 @@ class MetaLayout:
     @property
     def words(self) -> int:
         """M, meta words."""
-        return _PRIVATE if self.private is not None else meta_words(len(self.sizes), self.analytics)
+        return PRIVATE_WORDS if self.private is not None else meta_words(len(self.sizes), self.analytics)
 
     def encode_private(self, *, beyond: bool) -> Words:
         """Return one contribution's meta words under differential privacy: uint64 of shape (words,)."""

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
+from typing import Final
+
+import numpy as np
+from numpy.typing import NDArray
 
 from fleetfed.shared.aggregate.accumulator import Ring, RingNoise
-from fleetfed.shared.aggregate.projection import Floats, Matrix, Subspace, check_projection
-from fleetfed.shared.aggregate.quantize import Grid
+from fleetfed.shared.aggregate.quantize import Floats, Grid
+from fleetfed.shared.aggregate.sketch import CountSketch
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.messages import Mode, Plan
-from fleetfed.shared.wire.projection import Projection
+
+_LEAST_CLIP_SHARE: Final = 0.5
+"""A slot that adds several values has no long tail, so it needs only this fraction of its tensor's clip."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,22 +26,28 @@ class Scheme:
     Attributes:
         ring: lanes, meta words and limits; its dimension is that of the vectors that are sent.
         grid: the quantization grid of the coordinates that are sent.
-        sizes: values of each tensor of the model.
-        projection: the projection of these tensors, or None to send them whole.
+        sketches: the sketch of each tensor, or empty if every value is sent.
+        gains: the factor by which each tensor's sketch is multiplied before it is quantized.
     """
 
     ring: Ring
     grid: Grid
-    sizes: tuple[int, ...] = ()
-    projection: Projection | None = None
+    sketches: tuple[CountSketch, ...] = ()
+    gains: tuple[float, ...] = ()
 
-    def project(self, delta: Floats) -> Floats:
-        """Return the numbers to send for an update, of shape (grid.dimension,): all of it without a projection."""
-        return delta if self.projection is None else Subspace(self.projection, self.sizes).project(delta)
+    def sketch(self, delta: Floats) -> Floats:
+        """Return the values to send, of shape (grid.dimension,), for a delta of shape (parameters,)."""
+        if not self.sketches:
+            return delta
+        parts = np.split(delta, np.cumsum([each.size for each in self.sketches])[:-1])
+        return np.concatenate([each.apply(x) * g for each, x, g in zip(self.sketches, parts, self.gains, strict=True)])
 
-    def lift(self, mean: Matrix) -> Matrix:
-        """Return the model's update for a mean of projected updates."""
-        return mean if self.projection is None else Subspace(self.projection, self.sizes).lift(mean)
+    def lift(self, mean: NDArray[np.float64]) -> NDArray[np.float64]:
+        """Return the unbiased estimate of the mean delta, of shape (parameters,), from the mean of the sent values."""
+        if not self.sketches:
+            return mean
+        parts = np.split(mean, np.cumsum(self.grid.sizes)[:-1])
+        return np.concatenate([each.lift(y / g) for each, y, g in zip(self.sketches, parts, self.gains, strict=True)])
 
 
 def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
@@ -61,14 +74,13 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
         if (plan.mode is Mode.SECURE) != (plan.secure is not None):
             raise ValueError(f"a plan in {plan.mode} mode {'must' if plan.secure is None else 'must not'} use masking")
         noise = _checked_noise(plan)
-        if plan.evaluation and (plan.projection is not None or quantization.error_feedback):
-            raise ValueError("an evaluation cannot be combined with a projection or with error feedback")
-        traveling = (1,) * len(sizes) if plan.evaluation else sizes
-        if plan.projection is not None:
-            if plan.privacy is not None or quantization.error_feedback:
-                raise ValueError("a projection cannot be combined with differential privacy or with error feedback")
-            check_projection(plan.projection, sizes)
-            traveling = plan.projection.sizes
+        if plan.evaluation and (plan.sketch or quantization.error_feedback):
+            raise ValueError("an evaluation cannot be combined with a sketch or with error feedback")
+        traveling = (1,) * len(sizes) if plan.evaluation else plan.sketch or sizes
+        sketches = _sketches(plan, sizes)
+        # The clips follow each tensor's rms, which this gain keeps. Differential privacy bounds the norm instead, which
+        # the sketch itself keeps.
+        gains = tuple(1.0 if plan.privacy else math.sqrt(each.slots / each.size) for each in sketches)
         ring = Ring.of(
             traveling,
             bits=quantization.bits,
@@ -78,13 +90,34 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
             most=plan.quorum.cohort_cap,
             metric=plan.metric,
             analytics=plan.analytics,
+            checksum=bool(plan.sketch),
         )
         if plan.quorum.cohort_cap > ring.capacity:
             raise ValueError(f"cohort_cap {plan.quorum.cohort_cap} exceeds the ring's capacity of {ring.capacity}")
-        grid = Grid(traveling, quantization.clips, quantization.bits, quantization.weight_cap)
+        shares = [max(gain, _LEAST_CLIP_SHARE) for gain in gains] or [1.0] * len(sizes)
+        clips = tuple(clip * share for clip, share in zip(quantization.clips, shares, strict=True))
+        grid = Grid(traveling, clips, quantization.bits, quantization.weight_cap)
     except ValueError as error:
         raise RemoteProtocolError(RejectReason.WRONG_SHAPE, str(error)) from error
-    return Scheme(ring=ring, grid=grid, sizes=sizes, projection=plan.projection)
+    return Scheme(ring=ring, grid=grid, sketches=sketches, gains=gains)
+
+
+def _sketches(plan: Plan, sizes: tuple[int, ...]) -> tuple[CountSketch, ...]:
+    """Return the sketch of each tensor, or nothing if the plan has none.
+
+    Raises:
+        ValueError: the plan's sketch does not fit the model or the other settings.
+    """
+    if not plan.sketch:
+        return ()
+    if len(plan.sketch) != len(sizes):
+        raise ValueError(f"the plan has sketches for {len(plan.sketch)} tensors, but the model has {len(sizes)}")
+    if plan.quantization.error_feedback:
+        raise ValueError("a sketch cannot be combined with error feedback")
+    return tuple(
+        CountSketch(seed=plan.model_sha256, tensor=i, size=size, slots=slots)
+        for i, (size, slots) in enumerate(zip(sizes, plan.sketch, strict=True))
+    )
 
 
 def _checked_noise(plan: Plan) -> RingNoise | None:

@@ -7,17 +7,14 @@ proves it. The quantization error stays with the coordinator and goes into the n
 Layout, all little-endian::
 
     4s   magic "FFP1"
-    u8   bits              2..8 or 16
-    u8   reserved, 0
     u16  tensors           T
-    u32  dimension         D, the sum of the tensors' sizes
-    u64  size              bytes of the file, before and after
     32s  base              SHA-256 of the file to start from
     32s  target            SHA-256 of the file that results
-    u64  peak              largest magnitude among the q
-    zstd frame of
-        f32 x T  scales    of the tensors, 0 for one that did not move
-        packed q           as in `aggregate.body`
+    T times
+        f32  scale         0 for a tensor that did not move
+        u32  slots         the tensor's size, or fewer for a count sketch, whose seed is ``base``
+        u16  peak          largest magnitude among the tensor's q
+    zstd frame of each tensor's q, packed as in `aggregate.body`
 
 The table (where the weights sit in the file) is not in the patch: it belongs to the architecture and is signed with the
 model's card. A patch cannot change anything else in the file.
@@ -27,58 +24,50 @@ Rounds produce these patches. Any other version is sent as a `file_patch`. `appl
 
 from __future__ import annotations
 
+import bisect
 import hashlib
+import math
 import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.shared.aggregate.body import pack_symbols, packed_size, unpack_symbols
-from fleetfed.shared.aggregate.lanes import Values, levels
+from fleetfed.shared.aggregate.lanes import MAX_BITS, Values, levels
+from fleetfed.shared.aggregate.sketch import CountSketch
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model import file_patch
 from fleetfed.shared.model.card import TensorKind
-from fleetfed.shared.model.table import WeightTable
-from fleetfed.shared.wire import limits
+from fleetfed.shared.model.table import TensorSlot, WeightTable
 from fleetfed.shared.wire.compression import compress, decompress
 
-DEFAULT_BITS: Final = 4
 DEFAULT_CLIP: Final = 14.0
 """Largest expressible difference in units of the step's rms."""
 
-_STATISTICS_BITS: Final = 16
 _LEAST_VARIANCE: Final = 0.001
+_LEAST_BUDGET: Final = 40_000
+_BITS_PER_WEIGHT: Final = 1.5
+_COARSENESS: Final = tuple(2 ** (step / 8) for step in range(33))
+"""The factors by which all levels may grow to meet the budget."""
+_LEVEL: Final = 2.0
+"""The finest level of the largest layer, in units of its step's rms."""
+_LARGE_LAYER: Final = 4096
+"""A layer with fewer weights has finer levels even if it is the largest, because its errors do not average out."""
+_SKETCH_LEVEL: Final = 0.5
+"""The finest level of a sketch, in units of its rms. Rounding then adds 4 % to the sketch's own noise."""
+_PACKED: Final = 7
+"""The largest peak at which a byte holds several values. Above it, clipping saves nothing up to a peak of 127."""
 
-_HEADER: Final = struct.Struct("<4sBBHIQ32s32sQ")
+_HEADER: Final = struct.Struct("<4sH32s32s")
+_TENSOR: Final = struct.Struct("<fIH")
 _MAGIC: Final = b"FFP1"
 
 Weights = NDArray[np.float32]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PatchInfo:
-    """The header of a patch.
-
-    Attributes:
-        bits: signed bits of a quantized difference.
-        tensors: number of tensors.
-        dimension: weights in all.
-        size: bytes of the model file.
-        base_sha256: hash of the base file.
-        target_sha256: hash of the resulting file.
-        peak: largest quantized magnitude.
-    """
-
-    bits: int
-    tensors: int
-    dimension: int
-    size: int
-    base_sha256: bytes
-    target_sha256: bytes
-    peak: int
+Vector = NDArray[np.float64]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -98,13 +87,53 @@ class PatchResult:
     target_sha256: bytes
 
 
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class _Change:
+    """The wanted change of one tensor.
+
+    Attributes:
+        wanted: the step with the residual, shape (size,); or the sketch whose lift is the step, shape (slots,).
+        rms: the size of the step, which sets the levels.
+        level: the finest level, in units of ``rms``.
+        dither: offsets within ±0.5 that are added before rounding, in levels, of the same shape as ``wanted``.
+        kind: how the tensor changes.
+    """
+
+    wanted: Vector
+    rms: float
+    level: float
+    dither: Weights
+    kind: TensorKind
+
+    def quantize(self, coarseness: float, *, bits: int, clip: float) -> tuple[np.float32, Values]:
+        """Return the scale and the integers; `make_patch` describes ``bits`` and ``clip``."""
+        dither: Weights | float = 0.0
+        if self.kind is not TensorKind.TRAINED:
+            most = levels(MAX_BITS)
+            scale = np.float32(float(np.abs(self.wanted).max()) / most)
+        elif bits:
+            most = levels(bits)
+            scale = np.float32(clip * self.rms / most)
+        else:
+            most = math.ceil(clip / (coarseness * self.level))
+            most = most if most <= _PACKED else min(max(most, levels(8)), levels(MAX_BITS))
+            scale, dither = np.float32(coarseness * self.level * self.rms), self.dither
+        # A subnormal scale would lose its precision on processors that flush subnormals to zero.
+        if not scale >= np.finfo(np.float32).tiny:
+            return np.float32(0), np.zeros(self.wanted.size, dtype=np.int8)
+        rounded = np.ceil if self.kind is TensorKind.VARIANCE else np.rint
+        return scale, np.clip(rounded(self.wanted / float(scale) + dither), -most, most).astype(np.int16)
+
+
 def make_patch(
     base: bytes,
     step: NDArray[np.floating[Any]],
     table: WeightTable,
     *,
     residual: Weights | None = None,
-    bits: int = DEFAULT_BITS,
+    bits: int = 0,
+    budget: int = 0,
+    sketches: Sequence[CountSketch] = (),
     clip: float = DEFAULT_CLIP,
     level: int | None = None,
     kinds: Sequence[TensorKind] = (),
@@ -112,9 +141,13 @@ def make_patch(
 ) -> PatchResult:
     """Return the patch that moves the base by about ``step``, and the file that it makes.
 
-    A tensor's scale is ``clip * rms / (2**(bits-1) - 1)``: one level is a fixed multiple of the step's rms, which
-    fixes the entropy and so the bytes per weight. The rms, unlike the maximum, is not set by one outlier; what lies
-    beyond the clip goes with the residual into the next patch.
+    One level is a multiple of the step's rms, which one outlier does not set. What lies beyond the clip goes with the
+    residual into the next patch. Without ``bits``, three rules keep the rounding from harming the model:
+
+    - A tensor whose step is the lift of a sketch is sent as that sketch, so it is not compressed a second time.
+    - Small layers get finer levels, because they cost few bytes and affect the output most.
+    - Each weight has a fixed dither. Without it, small steps in the same direction would all round to zero, and the
+      residual would later release them all at once.
 
     Moving statistics are few and soon frozen, so they get 16 bits, and the largest difference sets their scale. A
     variance keeps at least a thousandth of its value despite noise and rounding, so it never reaches zero.
@@ -124,7 +157,10 @@ def make_patch(
         step: the target weights minus the base's, shape (dimension,), finite; float32 or float64.
         table: where the weights sit in it.
         residual: the residual of the previous patch, or None to start without one.
-        bits: 2..8 or 16.
+        bits: 2..8 or 16 to round every weight to the nearest of that many levels, regardless of ``budget``.
+        budget: the maximum size of the patch in bytes, unless even the coarsest levels exceed it. 0 allows 40,000 bytes
+            or 1.5 bits per weight, whichever is more.
+        sketches: the round's sketch of each tensor, if it had any. Their seed is the SHA-256 of ``base``.
         clip: largest expressible difference in units of the tensor's rms.
         level: as in `compression.compress`.
         kinds: how each tensor changes; empty where all are trained.
@@ -133,7 +169,8 @@ def make_patch(
     Raises:
         ValueError: wrong shape, bits or clip, or a step that is not finite.
     """
-    _check_bits(bits)
+    if not (bits in (0, 16) or 2 <= bits <= 8):
+        raise ValueError(f"a patch must use either 2 to 8 bits or 16 bits per weight, not {bits}")
     table.validate(len(base))
     dimension = table.parameters
     if step.shape != (dimension,) or (residual is not None and residual.shape != (dimension,)):
@@ -142,85 +179,45 @@ def make_patch(
         )
     if not clip > 0:
         raise ValueError(f"`clip` must be positive, not {clip}")
-    wanted = step.astype(np.float64)
     if residual is None:
         residual = np.zeros(dimension, dtype=np.float32)
-    wanted += residual
+    wanted = step.astype(np.float64) + residual
     if not np.isfinite(wanted).all():
         raise ValueError("the step contains NaN or infinity")
-    if frozen or not any(kind is not TensorKind.TRAINED for kind in kinds):
-        fine = bits
-    else:
-        fine = max(bits, _STATISTICS_BITS)
-    scales = np.zeros(len(table.tensors), dtype="<f4")
-    values: Values = np.zeros(dimension, dtype=np.int8 if fine <= 8 else np.int16)
+    dither = np.random.default_rng(0).random(dimension, dtype=np.float32) - np.float32(0.5)
+    layers, changes = table.layer_sizes(), list[_Change]()
     for i, (slot, span) in enumerate(zip(table.tensors, table.splits(), strict=True)):
         kind, part = kinds[i] if kinds else TensorKind.TRAINED, wanted[span]
+        # The rms of the step without what was carried: carried errors are as large as the scale makes them, and a
+        # scale that follows them in full would grow without end once a level exceeds 3.5 rms.
+        rms, finest = max(_rms(step[span]), _rms(residual[span]) / 4), _finest_level(layers[i], layers)
         if kind is TensorKind.TRAINED:
-            # The rms of the step without what was carried: carried errors are as large as the scale makes them, and a
-            # scale that follows them in full would grow without end once a level exceeds 3.5 rms.
-            most, largest = levels(bits), clip * max(_rms(step[span]), _rms(residual[span]) / 4)
-        else:
-            if frozen:
-                part[:] = 0
-            elif kind is TensorKind.VARIANCE:
-                old = np.frombuffer(base, dtype="<f4", count=slot.size, offset=slot.offset).astype(np.float64)
-                np.maximum(part, (_LEAST_VARIANCE - 1) * old, out=part)
-            most, largest = levels(fine), float(np.abs(part).max())
-        scale = np.float32(largest / most)
-        # A subnormal scale would lose its precision on processors that flush subnormals to zero.
-        if scale >= np.finfo(np.float32).tiny:
-            scales[i] = scale
-            rounded = np.ceil if kind is TensorKind.VARIANCE else np.rint
-            values[span] = np.clip(rounded(part / float(scale)), -most, most)
-    new = bytearray(base)
-    lost = _add(new, table, values, scales, wanted=wanted)
-    peak = max(-int(values.min()), int(values.max()))
+            if sketches and sketches[i].slots < slot.size and (sketch := sketches[i].unlift(step[span])) is not None:
+                part, rms, finest = sketch.astype(np.float64), _rms(sketch), _SKETCH_LEVEL
+        elif frozen:
+            part[:] = 0
+        elif kind is TensorKind.VARIANCE:
+            np.maximum(part, (_LEAST_VARIANCE - 1) * _weights(base, slot).astype(np.float64), out=part)
+        changes.append(_Change(wanted=part, rms=rms, level=finest, dither=dither[span][: part.size], kind=kind))
+
+    @cache
+    def encode(coarseness: float) -> bytes:
+        return _encode([change.quantize(coarseness, bits=bits, clip=clip) for change in changes], level)
+
+    room = (budget or max(_LEAST_BUDGET, _BITS_PER_WEIGHT * dimension / 8)) - _HEADER.size
+    chosen = 0
+    if not bits and len(encode(_COARSENESS[0])) > room:
+        chosen = bisect.bisect_left(_COARSENESS[:-1], True, key=lambda each: len(encode(each)) <= room)
+    body, seed = encode(_COARSENESS[chosen]), hashlib.sha256(base).digest()
+    new = _patched(base, table, memoryview(body), seed)
+    for slot, span, change in zip(table.tensors, table.splits(), changes, strict=True):
+        wanted[span] -= _weights(new, slot) - _weights(base, slot).astype(np.float64)
+        if change.wanted.size < slot.size:
+            # The next round's sketch has another seed, so it cannot carry this error.
+            wanted[span] = 0
     target = hashlib.sha256(new).digest()
-    head = _HEADER.pack(
-        _MAGIC, fine, 0, len(table.tensors), dimension, len(base), hashlib.sha256(base).digest(), target, peak
-    )
-    body = scales.tobytes() + pack_symbols(values, peak).tobytes()
-    return PatchResult(patch=head + compress(body, level=level), file=bytes(new), residual=lost, target_sha256=target)
-
-
-def read_info(patch: bytes | bytearray | memoryview) -> PatchInfo:
-    """Return a patch's header, checked against every limit but not against a file.
-
-    Raises:
-        RemoteProtocolError: TRUNCATED, UNKNOWN_VERSION, MALFORMED, TOO_LARGE or OUT_OF_RANGE.
-    """
-    if len(patch) < _HEADER.size:
-        raise RemoteProtocolError(RejectReason.TRUNCATED, f"the patch is too short ({len(patch)} bytes)")
-    magic, bits, reserved, tensors, dimension, size, base, target, peak = _HEADER.unpack_from(patch)
-    if magic != _MAGIC:
-        raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, f"the patch has an invalid magic number ({magic!r})")
-    try:
-        _check_bits(bits)
-    except ValueError as error:
-        raise RemoteProtocolError(RejectReason.MALFORMED, str(error)) from error
-    if reserved:
-        raise RemoteProtocolError(RejectReason.MALFORMED, "a reserved byte in the patch header is not zero")
-    if not (
-        1 <= tensors <= limits.MAX_TENSORS
-        and tensors <= dimension <= limits.MAX_PARAMETERS
-        and 4 * dimension <= size <= limits.MAX_BLOB
-    ):
-        detail = f"the patch's sizes are out of range: {tensors} tensors, {dimension} weights, {size} bytes"
-        raise RemoteProtocolError(RejectReason.TOO_LARGE, detail)
-    if peak > levels(bits):
-        raise RemoteProtocolError(
-            RejectReason.OUT_OF_RANGE, f"the maximum magnitude ({peak}) is out of range for {bits} bits"
-        )
-    return PatchInfo(
-        bits=bits,
-        tensors=tensors,
-        dimension=dimension,
-        size=size,
-        base_sha256=base,
-        target_sha256=target,
-        peak=peak,
-    )
+    head = _HEADER.pack(_MAGIC, len(changes), seed, target)
+    return PatchResult(patch=head + body, file=bytes(new), residual=wanted.astype(np.float32), target_sha256=target)
 
 
 def apply_patch(
@@ -237,63 +234,78 @@ def apply_patch(
         patch: what `make_patch` or `file_patch.make_file_patch` made.
 
     Raises:
-        RemoteProtocolError: what `read_info` raises; WRONG_MODEL (the patch starts from another file); MALFORMED or
-            WRONG_SHAPE (the table does not fit the file, or the patch); DECOMPRESSION, TRUNCATED, TOO_LARGE, MALFORMED
-            or OUT_OF_RANGE (the content); BODY_MISMATCH (the result is not the promised file).
+        RemoteProtocolError: UNKNOWN_VERSION; WRONG_MODEL (the patch starts from another file); MALFORMED or WRONG_SHAPE
+            (the table does not fit the file, or the patch); DECOMPRESSION, TRUNCATED, TOO_LARGE, MALFORMED or
+            OUT_OF_RANGE (the content); BODY_MISMATCH (the result is not the promised file).
     """
     if patch[:4] == file_patch.MAGIC:
         return file_patch.apply_file_patch(base, patch)
-    info = read_info(patch)
-    if info.size != len(base) or hashlib.sha256(base).digest() != info.base_sha256:
+    if len(patch) < _HEADER.size:
+        raise RemoteProtocolError(RejectReason.TRUNCATED, f"the patch is too short ({len(patch)} bytes)")
+    magic, tensors, base_sha256, target_sha256 = _HEADER.unpack_from(patch)
+    if magic != _MAGIC:
+        raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, f"the patch has an invalid magic number ({magic!r})")
+    if hashlib.sha256(base).digest() != base_sha256:
         raise RemoteProtocolError(RejectReason.WRONG_MODEL, "the patch was made for a different base file")
     table.validate(len(base))
-    if table.parameters != info.dimension or len(table.tensors) != info.tensors:
-        detail = f"the patch ({info.tensors} tensors, {info.dimension} weights) does not match the model"
+    if tensors != len(table.tensors):
+        detail = f"the patch has {tensors} tensors, but the model has {len(table.tensors)}"
         raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
-    scale_bytes = 4 * info.tensors
-    size = scale_bytes + packed_size(info.dimension, info.peak)
-    content = decompress(memoryview(patch)[_HEADER.size :], size=size)
-    scales = np.frombuffer(content, dtype="<f4", count=info.tensors)
-    if not (np.isfinite(scales).all() and (scales >= 0).all()):
-        raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, "a scale in the patch is negative or not finite")
-    values = unpack_symbols(np.frombuffer(content, dtype=np.uint8, offset=scale_bytes), info.peak, info.dimension)
-    new = bytearray(base)
-    _add(new, table, values, scales)
-    if hashlib.sha256(new).digest() != info.target_sha256:
+    new = _patched(base, table, memoryview(patch)[_HEADER.size :], base_sha256)
+    if hashlib.sha256(new).digest() != target_sha256:
         raise RemoteProtocolError(RejectReason.BODY_MISMATCH, "the patched file does not have the expected hash")
     return new
 
 
-def _add(
-    file: bytearray,
-    table: WeightTable,
-    values: Values,
-    scales: Weights,
-    *,
-    wanted: NDArray[np.float64] | None = None,
-) -> Weights:
-    """Add ``values * scale`` to the file's weights in place; return what is left of ``wanted`` (nothing without it)."""
-    lost = np.empty(0 if wanted is None else values.size, dtype=np.float32)
-    at = 0
-    for slot, scale in zip(table.tensors, scales, strict=True):
-        weights = np.frombuffer(file, dtype="<f4", count=slot.size, offset=slot.offset)
-        change = values[at : at + slot.size].astype("<f4")
+def _finest_level(layer: int, layers: Sequence[int]) -> float:
+    """Return the finest level of a layer with this many weights, in units of its step's rms."""
+    return _LEVEL * math.pow(layer / max(*layers, _LARGE_LAYER), 0.75)
+
+
+def _encode(tensors: Sequence[tuple[np.float32, Values]], level: int | None) -> bytes:
+    """Return what follows the header, from each tensor's scale and integers."""
+    entries, packed = [], []
+    for scale, values in tensors:
+        peak = max(-int(values.min()), int(values.max()))
+        entries.append(_TENSOR.pack(scale, values.size, peak))
+        packed.append(pack_symbols(values, peak).tobytes())
+    return b"".join(entries) + compress(b"".join(packed), level=level)
+
+
+def _patched(base: bytes | bytearray | memoryview, table: WeightTable, body: memoryview, seed: bytes) -> bytearray:
+    """Return a copy of the file with the changes that `_encode` wrote.
+
+    Raises:
+        RemoteProtocolError: the body is invalid, or does not fit the table.
+    """
+    frame = _TENSOR.size * len(table.tensors)
+    if len(body) < frame:
+        raise RemoteProtocolError(RejectReason.TRUNCATED, "the patch ends in its list of tensors")
+    entries = list(_TENSOR.iter_unpack(body[:frame]))
+    for slot, (scale, slots, peak) in zip(table.tensors, entries, strict=True):
+        if not 1 <= slots <= slot.size:
+            detail = f"the patch has {slots} values for {slot.name}, which has {slot.size} weights"
+            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
+        if not 0 <= scale < math.inf or peak > levels(MAX_BITS):
+            detail = f"the patch's scale ({scale}) or maximum magnitude ({peak}) for {slot.name} is out of range"
+            raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, detail)
+    sizes = [packed_size(slots, peak) for _, slots, peak in entries]
+    content = np.frombuffer(decompress(body[frame:], size=sum(sizes)), dtype=np.uint8)
+    new, parts = bytearray(base), np.split(content, np.cumsum(sizes)[:-1])
+    for i, (slot, (scale, slots, peak), packed) in enumerate(zip(table.tensors, entries, parts, strict=True)):
+        sketch = CountSketch(seed=seed, tensor=i, size=slot.size, slots=slots)
+        weights, change = _weights(new, slot), sketch.lift(unpack_symbols(packed, peak, slots)).astype("<f4")
         # Two statements, two roundings: contracting them into a fused multiply-add would give other bytes.
         with np.errstate(over="ignore", invalid="ignore"):
-            change *= scale
-            before = None if wanted is None else weights.astype(np.float64)
+            change *= np.float32(scale)
             weights += change
-        if wanted is not None and before is not None:
-            lost[at : at + slot.size] = wanted[at : at + slot.size] - (weights - before)
-        at += slot.size
-    return lost
+    return new
+
+
+def _weights(file: bytes | bytearray, slot: TensorSlot) -> Weights:
+    return np.frombuffer(file, dtype="<f4", count=slot.size, offset=slot.offset)
 
 
 def _rms(part: NDArray[np.floating[Any]]) -> float:
-    wide = part.astype(np.float64)
-    return float(np.sqrt(np.dot(wide, wide) / wide.size))
-
-
-def _check_bits(bits: int) -> None:
-    if not (2 <= bits <= 8 or bits == 16):
-        raise ValueError(f"a patch must use either 2 to 8 bits or 16 bits per weight, not {bits}")
+    # This is not `dot`, whose order of additions depends on the library and the number of threads.
+    return float(np.sqrt(np.square(part, dtype=np.float64).sum() / part.size))

@@ -16,6 +16,7 @@ import hashlib
 import itertools
 import math
 import struct
+from collections import Counter
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -78,6 +79,14 @@ class WeightTable:
             slices.append(slice(position, position + slot.size))
             position += slot.size
         return tuple(slices)
+
+    def layer_sizes(self) -> tuple[int, ...]:
+        """Return each tensor's size, or for a part of a kernel (``hidden/kernel[0:128]``) the whole kernel's size."""
+        names = [slot.name.partition("[")[0] for slot in self.tensors]
+        sizes = Counter[str]()
+        for name, slot in zip(names, self.tensors, strict=True):
+            sizes[name] += slot.size
+        return tuple(sizes[name] for name in names)
 
     def layout_hash(self) -> bytes:
         """BLAKE2b-256 over names, shapes, dtypes and offsets: equal for files whose weights are interchangeable."""

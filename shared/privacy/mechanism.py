@@ -111,7 +111,7 @@ def check_privacy(plan: Plan) -> None:
             "the norm bound is below the clipping norm, so devices would be excluded based on their data, and the "
             "noise does not hide such exclusions"
         )
-    unrounded_norm(privacy.clip, plan.dimension)
+    unrounded_norm(privacy.clip, plan.coordinates)
     secure = plan.secure if plan.mode is Mode.SECURE else None
     if privacy.mechanism in (Mechanism.SKELLAM, Mechanism.SECURE_CENTRAL) and secure is None:
         # In plain mode gateway and brokers read each update, and its compressed size depends on the data.
@@ -148,7 +148,7 @@ def check_privacy(plan: Plan) -> None:
         )
     if 0 < device_sigma(privacy)[1] < noise.LEAST_SIGMA:
         raise ValueError(f"flag_noise {privacy.flag_noise:g} is too small to split into {privacy.honest} shares")
-    check_promise(privacy, plan.dimension)
+    check_promise(privacy, plan.coordinates)
 
 
 def key_for(secret: bytes, *content: bytes | memoryview) -> bytes:

@@ -67,8 +67,6 @@ MAX_TENSORS: Final = 1024
 MAX_LISTED: Final = 4000
 """Devices that one gateway names to the tier above: their list fits one packet."""
 MAX_REVOKED: Final = 100_000
-MAX_ROWS: Final = 1024
-"""Rows of a basis that updates are projected on."""
 MAX_QUARANTINED: Final = 1000
 """Devices on a quarantine list."""
 

@@ -34,7 +34,6 @@ from fleetfed.shared.wire.fields import (
 )
 from fleetfed.shared.wire.masking import Bucket, NonceHash, SecureAggregation
 from fleetfed.shared.wire.privacy import Privacy
-from fleetfed.shared.wire.projection import Projection
 
 # --- Objects that are fetched by content -----------------------------------------------------------------------------
 
@@ -309,8 +308,8 @@ class Quorum:
         minimum: fewest contributors, fleet-wide, for the result to become a version.
         share: ``minimum`` as a fraction of the fleet's selected devices. A gateway sees its own site alone, so it waits
             for updates from this fraction of its devices.
-        cohort_cap: most contributors to one gateway's sum; the lanes are sized for it. A gateway with more devices
-            narrows the selection (`selection`).
+        cohort_cap: most contributors to one gateway's sum. A gateway with more devices narrows the selection
+            (`selection`).
     """
 
     fraction: Fraction = 1.0
@@ -340,7 +339,8 @@ class Plan:
         nonce: random; makes each round's selection its own.
         secure: how updates are masked; present in secure mode, and only there.
         privacy: the differential privacy that devices, gateways and coordinator uphold; None for none.
-        projection: how updates travel as a few numbers for each large tensor; None for every value.
+        sketch: the slots of each tensor's count sketch. If present, updates also have a checksum, and lanes may be too
+            narrow for ``cohort_cap`` updates. Empty sends every value.
         defense: how leaf gateways meet outliers, in plain mode; None for not at all.
         policy: version of the pinned policy that it was made under; 0 where the fleet has none.
         analytics: what else devices measure, to be summed with their updates; None for nothing.
@@ -367,11 +367,16 @@ class Plan:
     nonce: Bytes16
     secure: SecureAggregation | None = None
     privacy: Privacy | None = None
-    projection: Projection | None = None
+    sketch: Annotated[tuple[Positive, ...], Length(0, limits.MAX_TENSORS)] = ()
     defense: Defense | None = None
     policy: Count = 0
     analytics: AnalyticsQuery | None = None
     evaluation: bool = False
+
+    @property
+    def coordinates(self) -> int:
+        """The number of values in a training update: the slots of its sketch, or else the model's parameters."""
+        return sum(self.sketch) or self.dimension
 
     def weight_of(self, examples: int) -> int:
         """Return the weight of an update that was trained on this many distinct examples."""

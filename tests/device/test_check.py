@@ -39,7 +39,6 @@ def test_check_trains_one_step_and_says_what_it_would_send(directory: Path, caps
     assert "digits version 3" in said
     assert "1 step on 16 examples" in said
     assert "at 4 bits (24360 as float32), weight 36" in said
-    assert "masked     12" in said
     assert "privacy    no round with differential privacy yet" in said
     store = DeviceStore(directory / "state")
     assert store.durable_state().answer is None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ from fleetfed.shared.aggregate.accumulator import Accumulator, Ring, encode_word
 from fleetfed.shared.aggregate.body import encode_body
 from fleetfed.shared.aggregate.lanes import choose_lane_bits, levels
 from fleetfed.shared.aggregate.meta import Contribution
+from fleetfed.shared.aggregate.sketch import CountSketch
 from fleetfed.shared.model.file_patch import make_file_patch
 from fleetfed.shared.model.patch import make_patch
 from fleetfed.shared.model.table import TensorSlot, WeightTable, write_weights
@@ -69,15 +71,21 @@ def patches() -> list[dict[str, Any]]:
     base = bytearray(rng.integers(0, 256, 76, dtype=np.uint8).tobytes())
     write_weights(base, table, rng.standard_normal(10).astype(np.float32))
     step = np.append(rng.standard_normal(8) * 0.1, [0.0, 0.0])
+    seed = hashlib.sha256(base).digest()
+    sketches = [CountSketch(seed=seed, tensor=i, size=slot.size, slots=2) for i, slot in enumerate(slots)]
+    lifted = np.append(sketches[0].lift(step[:2]), step[5:])
+    cases = [(step, bits, clip) for bits, clip in ((2, 2.0), (4, 4.0), (4, 12.0), (8, 4.0), (16, 4.0))]
     return [
         {
             "bits": bits,
             "tensors": [[slot.offset, slot.size] for slot in slots],
             "base": bytes(base).hex(),
-            "patch": (made := make_patch(bytes(base), step, table, bits=bits, clip=clip)).patch.hex(),
+            "patch": (
+                made := make_patch(bytes(base), change, table, bits=bits, clip=clip, sketches=sketches)
+            ).patch.hex(),
             "target": made.file.hex(),
         }
-        for bits, clip in ((2, 2.0), (4, 4.0), (4, 12.0), (8, 4.0), (16, 4.0))
+        for change, bits, clip in (*cases, (lifted, 0, 14.0))
     ]
 
 

@@ -61,20 +61,43 @@ def _single(value: float) -> float:
     return struct.unpack("<f", struct.pack("<f", value))[0]
 
 
+def checksum(values: list[int]) -> int:
+    total = 0
+    for j, value in enumerate(values, start=1):
+        r = j * 0x9E3779B97F4A7C15 % 2**64
+        r = (r ^ r >> 30) * 0xBF58476D1CE4E5B9 % 2**64
+        r = (r ^ r >> 27) * 0x94D049BB133111EB % 2**64
+        total += (r ^ r >> 31) * value
+    return total % 2**64
+
+
+def lift(seed: bytes, tensor: int, size: int, slots: list[int]) -> list[int]:
+    k = len(slots)
+    if k == size:
+        return slots
+    rows = -(-size // k)
+    stream = hashlib.shake_128(b"ff-sketch" + seed + struct.pack("<I", tensor)).digest(4 * rows + (size + 7) // 8)
+    offsets, signs = struct.unpack_from(f"<{rows}I", stream), int.from_bytes(stream[4 * rows :], "little")
+    return [(-1 if signs >> i & 1 else 1) * slots[(i + offsets[i // k]) % k] for i in range(size)]
+
+
+def _packed_size(count: int, peak: int) -> int:
+    if peak == 0 or peak > 127:
+        return count * (((2 * peak).bit_length() + 7) // 8)
+    return -(-count // max(m for m in range(1, 9) if (2 * peak + 1) ** m <= 256))
+
+
 def patch(base: bytes, tensors: list[tuple[int, int]], data: bytes) -> bytes:
-    magic, bits, zero, count, dimension, size, start, target, peak = struct.unpack_from("<4sBBHIQ32s32sQ", data)
-    assert (magic, zero, count, size) == (b"FFP1", 0, len(tensors), len(base))
-    assert dimension == sum(size for _, size in tensors)
-    assert peak <= 2 ** (bits - 1) - 1
-    assert hashlib.sha256(base).digest() == start
-    content = zstandard.ZstdDecompressor().decompress(data[92:])
-    scales = struct.unpack_from(f"<{count}f", content)
-    values = symbols(content[4 * count :], peak, dimension)
+    magic, count, start, target = struct.unpack_from("<4sH32s32s", data)
+    assert (magic, count, start) == (b"FFP1", len(tensors), hashlib.sha256(base).digest())
+    content = zstandard.ZstdDecompressor().decompress(data[70 + 10 * count :])
     file = bytearray(base)
-    for (offset, size), scale in zip(tensors, scales, strict=True):
-        for at in range(offset, offset + 4 * size, 4):
-            (weight,) = struct.unpack_from("<f", file, at)
-            struct.pack_into("<f", file, at, _single(weight + _single(values.pop(0) * scale)))
+    for tensor, (offset, size) in enumerate(tensors):
+        scale, slots, peak = struct.unpack_from("<fIH", data, 70 + 10 * tensor)
+        packed, content = content[: _packed_size(slots, peak)], content[_packed_size(slots, peak) :]
+        for i, value in enumerate(lift(start, tensor, size, symbols(packed, peak, slots))):
+            (weight,) = struct.unpack_from("<f", file, offset + 4 * i)
+            struct.pack_into("<f", file, offset + 4 * i, _single(weight + _single(value * scale)))
     assert hashlib.sha256(file).digest() == target
     return bytes(file)
 

@@ -13,7 +13,7 @@ import pytest
 
 from fleetfed.shared.aggregate.accumulator import Ring, decode_words, encode_words
 from fleetfed.shared.aggregate.body import decode_body, encode_body
-from fleetfed.shared.aggregate.lanes import levels
+from fleetfed.shared.aggregate.lanes import LaneLayout, levels
 from fleetfed.shared.model.file_patch import apply_file_patch
 from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.model.table import TensorSlot, WeightTable
@@ -82,6 +82,12 @@ def test_patches(case: dict[str, Any]) -> None:
     assert second_numbers.patch(base, [(o, s) for o, s in case["tensors"]], patch) == target
 
 
+def test_the_checksum_of_a_sketched_update() -> None:
+    values = np.arange(-20_000, 20_000) % 255 - 127
+    words = LaneLayout(values.size, 8, checksum=True).pack(values, np.empty(0, dtype=np.uint64))
+    assert words[-1] == second_numbers.checksum(values.tolist())
+
+
 def test_file_patches() -> None:
     base, patch, target = (bytes.fromhex(VECTORS["file_patch"][name]) for name in ("base", "patch", "target"))
     assert apply_file_patch(base, patch) == target
@@ -95,7 +101,7 @@ def test_the_vectors_are_what_the_code_makes_today() -> None:
         assert (new["words"], new["sum"], new["lane_bits"]) == (old["words"], old["sum"], old["lane_bits"])
         assert [u["meta"] for u in new["updates"]] == [u["meta"] for u in old["updates"]]
     for new, old in zip(made["patches"], VECTORS["patches"], strict=True):
-        assert new["patch"][: 2 * 92] == old["patch"][: 2 * 92]
+        assert new["patch"][: 2 * 100] == old["patch"][: 2 * 100]
         assert new["target"] == old["target"]
     assert made["file_patch"]["patch"][: 2 * 68] == VECTORS["file_patch"]["patch"][: 2 * 68]
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from functools import lru_cache
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
@@ -19,9 +20,12 @@ from fleetfed.cloud_coordinator.coordinator.privacy.matrix import MatrixState
 from fleetfed.cloud_coordinator.coordinator.privacy.noising import Noise, PrivateSums
 from fleetfed.cloud_coordinator.coordinator.storage.store import NOISE, CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
+from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
+from fleetfed.shared.aggregate.meta import PRIVATE_WORDS
 from fleetfed.shared.aggregate.robust import Robust
 from fleetfed.shared.control.replies import PrivacyStatement
 from fleetfed.shared.errors import CorruptStateError, FleetFedError
+from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.privacy.mechanism import coordinator_sigma
 from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.secure.kdf import Label, derive
@@ -54,7 +58,8 @@ class PrivacyBudget:
         self._store = store
         self._blobs = blobs
         self._signer = signer
-        self._made: tuple[PrivacyConfig, int, Privacy] | None = None
+        # Calibrating the noise is slow, and a plan needs it for the model and for its sketch.
+        self._privacy_of = lru_cache(maxsize=2)(privacy_of)
         self._old: bytes | None = None
 
     @staticmethod
@@ -62,16 +67,6 @@ class PrivacyBudget:
         """Import the accounting library in a thread, if any of these settings needs it."""
         if any(each.privacy is not None for each in config):
             await asyncio.to_thread(accounting.load)
-
-    def privacy_of(self, config: PrivacyConfig, dimension: int) -> Privacy:
-        """Return the privacy part of a plan; computed once for the same settings.
-
-        Raises:
-            ConfigError: No noise multiplier meets the budget, or dp-accounting is not installed.
-        """
-        if self._made is None or self._made[:2] != (config, dimension):
-            self._made = (config, dimension, privacy_of(config, dimension))
-        return self._made[2]
 
     @staticmethod
     def limits(config: RoundConfig) -> dict[str, float]:
@@ -97,30 +92,41 @@ class PrivacyBudget:
     def _save(self, account: Account) -> None:
         self._store.put_document(ACCOUNT, add_checksum(codec.encode(account)))
 
-    def make_private(self, plan: Plan, config: PrivacyConfig, clips: ClipState) -> Plan:
-        """Add the noise and its grid to the plan of a DP round.
+    def make_private(self, plan: Plan, rounds: RoundConfig, clips: ClipState, card: ModelCard) -> Plan:
+        """Add the noise, its grid and the sketch to the plan of a DP round.
 
         Raises:
             ConfigError: No noise multiplier meets the budget, or dp-accounting is not installed.
             PrivacyBudgetError: One more round would exceed it.
         """
-        privacy = self.privacy_of(config, plan.dimension)
+        config = rounds.privacy
+        assert config is not None
+        # The noise would be larger than the statistics of layers, which would also use up the norm of a delta. The
+        # budget does not cover the answers to an analytics query either.
+        plan = replace(plan, training=replace(plan.training, live_statistics=False), analytics=None)
         # The clips are not used here: they depend on reports of the devices that the privacy budget does not cover.
-        adapted = clips.norm if config.quantile else 0.0
+        norm = (clips.norm if config.quantile else 0.0) or config.clip
+        plan = self._with_noise(plan, config, norm)
+        if budget := rounds.update_budget(card.parameters):
+            # The lanes still hold a full cohort, because an overflow would reveal a fact about the sum without noise.
+            lane_bits = plan.quantization.lane_bits
+            sketch = choose_slots(card, budget=budget, lane_bits=lane_bits, meta_words=PRIVATE_WORDS, live=False)
+            plan = self._with_noise(replace(plan, sketch=sketch), config, norm)
+        assert plan.privacy is not None
+        self._check(plan, plan.privacy, config.epsilon)
+        return plan
+
+    def _with_noise(self, plan: Plan, config: PrivacyConfig, norm: float) -> Plan:
+        privacy = self._privacy_of(config, plan.coordinates)
         quantization = quantization_of(
             config,
             privacy,
-            dimension=plan.dimension,
-            tensors=len(clips.clips),
+            dimension=plan.coordinates,
+            tensors=len(plan.quantization.clips),
             cohort_cap=plan.quorum.cohort_cap,
-            norm=adapted or config.clip,
+            norm=norm,
         )
-        # The noise would be larger than the statistics of layers, which would also use up the norm of a delta.
-        training = replace(plan.training, live_statistics=False)
-        # The budget does not cover the answers to an analytics query either.
-        plan = replace(plan, privacy=privacy, quantization=quantization, training=training, analytics=None)
-        self._check(plan, privacy, config.epsilon)
-        return plan
+        return replace(plan, privacy=privacy, quantization=quantization)
 
     def _check(self, plan: Plan, privacy: Privacy, limit: float) -> None:
         if privacy.mechanism is Mechanism.MATRIX and self._store.document(_NOISE_LOST):
@@ -156,9 +162,9 @@ class PrivacyBudget:
             dimension: The number of model parameters, or 0 if there is no model.
         """
         if plan is not None and plan.privacy is not None:
-            privacy, dimension = plan.privacy, plan.dimension
+            privacy, dimension = plan.privacy, plan.coordinates
         elif config is not None and dimension:
-            privacy = self.privacy_of(config, dimension)
+            privacy = self._privacy_of(config, dimension)
         else:
             return None
         account, segment = self.account(), Segment.of(privacy, dimension, signer=self._signer)
@@ -206,7 +212,7 @@ class PrivacyBudget:
         return PrivateSums(config.privacy, noise)
 
     def _segment(self, plan: Plan, privacy: Privacy) -> Segment:
-        return Segment.of(privacy, plan.dimension, signer=self._signer)
+        return Segment.of(privacy, plan.coordinates, signer=self._signer)
 
     def keep(self, state: bytes | None) -> None:
         """Store the name of the object with the next noise state, in the transaction that stores the version."""

@@ -168,7 +168,7 @@ def norm_of(plan: Plan) -> float:
     """Return the clip of a DP plan in units of the weights."""
     assert plan.privacy is not None
     limit = levels(plan.quantization.bits)
-    return plan.quantization.clips[0] / limit * unrounded_norm(plan.privacy.clip, plan.dimension)
+    return plan.quantization.clips[0] / limit * unrounded_norm(plan.privacy.clip, plan.coordinates)
 
 
 def next_norm(plan: Plan, meta: MetaSum, config: PrivacyConfig) -> float:

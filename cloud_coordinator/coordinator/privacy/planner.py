@@ -14,13 +14,14 @@ from fleetfed.cloud_coordinator.coordinator.privacy.config import (
     quantization_of,
 )
 from fleetfed.cloud_coordinator.coordinator.privacy.matrix import prefix_rmse
+from fleetfed.cloud_coordinator.coordinator.training.sketch import default_budget
 from fleetfed.shared.aggregate.lanes import LaneLayout
+from fleetfed.shared.aggregate.meta import PRIVATE_WORDS
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.privacy.mechanism import ring_noise
 from fleetfed.shared.secure.masking import body_size
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
-_META_WORDS: Final = 2
 _OWNERS: Final = 1.1
 """Delta should be at most the number of devices to the power of minus this."""
 
@@ -127,7 +128,8 @@ def plan(config: PrivacyConfig, fleet: PlannedFleet) -> Prediction:
         cohort_cap=fleet.cohort,
         norm=config.clip,
     )
-    layout = LaneLayout(fleet.parameters, quantization.lane_bits, _META_WORDS)
+    layout = LaneLayout(fleet.parameters, quantization.lane_bits, PRIVATE_WORDS)
+    whole, budget = config.mechanism is Mechanism.MATRIX, default_budget(fleet.parameters)
     noise = ring_noise(privacy)
     assert noise is not None
     total = total_noise(privacy, fleet)
@@ -150,7 +152,7 @@ def plan(config: PrivacyConfig, fleet: PlannedFleet) -> Prediction:
         "bits": quantization.bits,
         "lane_bits": quantization.lane_bits,
         "lanes_per_word": layout.lanes,
-        "bytes_per_update_masked": body_size(layout.n_words),
+        "bytes_per_update_masked": body_size(layout.n_words) if whole else min(body_size(layout.n_words), budget),
         "noise_to_signal_round": per_round,
         "noise_to_signal_run": per_round * run_factor(privacy, fleet.rounds),
         "honest": accounting.TRUSTED[privacy.mechanism],

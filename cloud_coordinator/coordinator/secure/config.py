@@ -29,8 +29,8 @@ def for_fleet(config: RoundConfig, *, devices: int, parameters: int) -> RoundCon
 def with_auto_buckets(config: RoundConfig) -> RoundConfig:
     """Return the settings with the default buckets and rule, unless another setting excludes them."""
     size = max(_BUCKET, config.minimum_cohort)
-    # With labels the number of devices is unknown, and update_bytes means slow links.
-    excluded = config.bucket or config.privacy or config.labels or config.update_bytes
+    # With labels the number of devices is unknown.
+    excluded = config.bucket or config.privacy or config.labels
     if config.mode is not Mode.SECURE or not config.auto_buckets or excluded or size > config.cohort_cap:
         return config
     return replace(config, bucket=size, robust=Robust.TRIMMED_MEAN)

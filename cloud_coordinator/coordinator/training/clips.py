@@ -19,6 +19,7 @@ from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import limits
 
 _Positive = Annotated[float, Range(sys.float_info.min, sys.float_info.max)]
+_SMALL_MODEL: Final = 1 << 16
 _FLOOR: Final = 2.0**-40
 _CEILING: Final = 2.0**20
 _MOST_PER_ROUND: Final = 8.0
@@ -55,6 +56,15 @@ class ClipState:
     multipliers: Annotated[tuple[_Positive, ...], Length(1, limits.MAX_TENSORS)]
     norm: Annotated[float, Range(0.0, sys.float_info.max)] = 0.0
     work: Annotated[float, Range(0.0, 1e30)] = 100.0
+
+
+def default_bits(parameters: int, *, sketched: bool) -> int:
+    """Return the default bit width of a model's updates.
+
+    On non-IID data the devices' deltas nearly cancel, so rounding noise can exceed their mean. Small models can afford
+    the bits that prevent this. A sketch multiplies the noise, so it gets one bit more than a whole update.
+    """
+    return 6 if parameters <= _SMALL_MODEL else 5 if sketched else 4
 
 
 def first_clips(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections.abc import Sequence
 from dataclasses import replace
@@ -12,8 +13,9 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     History,
 )
 from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
-from fleetfed.cloud_coordinator.coordinator.training.projection import choose_projection
+from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
+from fleetfed.shared.aggregate.meta import meta_words
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE, ModelCard
 from fleetfed.shared.model.metric import Metric
@@ -29,6 +31,8 @@ from fleetfed.shared.wire.messages import (
 
 _SHORTEST_TRAINING: Final = 10.0
 """Seconds that devices have for training at least: cutting work in shorter rounds would save little."""
+_NARROWEST_LANE: Final = 8
+"""Leaves a small fleet room for devices that connect after the round has opened."""
 _STATISTICS_BITS: Final = 12
 """Fewest bits of an update with moving statistics in it."""
 
@@ -65,6 +69,7 @@ def make_plan(
     now: int,
     nonce: bytes,
     devices: int = 0,
+    last_sum: int = 0,
     seconds: float = 0.0,
     policy: int = 0,
     quarantine: bytes = b"",
@@ -83,6 +88,7 @@ def make_plan(
         now: The current time, in unix milliseconds.
         nonce: 16 unpredictable bytes.
         devices: The number of devices that are ready or asleep, or 0 if unknown.
+        last_sum: The number of updates in the largest sum of the previous round.
         seconds: The devices' time budget for training, or 0 to use the configured one.
         policy: Version of the pinned active policy.
         quarantine: Digest of the quarantine list, or empty.
@@ -106,16 +112,16 @@ def make_plan(
         raise ConfigError(
             f"target = {config.target:g} is too high, because accuracy cannot exceed 1. Write 0.95 for 95 %."
         )
-    # Subspace training uses only gradients, and statistics have none.
-    learnable = not config.update_bytes and history.rounds < config.statistics_rounds
-    live = config.training.live_statistics and learnable
+    live = config.training.live_statistics and history.rounds < config.statistics_rounds
     quantization = _quantization(config, base, card, live=live)
     selected = config.fraction * devices
-    projection = None
-    if config.update_bytes:
-        projection = choose_projection(
-            card, budget=config.update_bytes, lane_bits=quantization.lane_bits, seed=nonce, analytics=analytics
-        )
+    sketch: tuple[int, ...] = ()
+    # A DP round gets its sketch together with its lanes, in `PrivacyBudget.make_private`.
+    if (budget := config.update_budget(card.parameters)) and not evaluation and config.privacy is None:
+        lane_bits = choose_lane_bits(quantization.bits, _largest_sum(config, devices, last_sum), guard_bits=0)
+        quantization = replace(quantization, lane_bits=max(lane_bits, _NARROWEST_LANE))
+        words = meta_words(len(card.tensors), analytics)
+        sketch = choose_slots(card, budget=budget, lane_bits=quantization.lane_bits, meta_words=words, live=live)
     return Plan(
         round=number,
         model_version=base.version,
@@ -146,7 +152,7 @@ def make_plan(
         expires=now + round(config.expires * 1000),
         nonce=nonce,
         policy=policy,
-        projection=projection,
+        sketch=sketch,
         defense=config.defense,
         analytics=analytics,
         evaluation=evaluation,
@@ -160,6 +166,18 @@ def default_training_time(config: RoundConfig, times: Sequence[int]) -> float:
     return min(wanted, config.deadline / TRAINING_MARGIN)
 
 
+def _largest_sum(config: RoundConfig, devices: int, last_sum: int) -> int:
+    """Return the most updates that one sum is likely to have; `make_plan` describes the arguments.
+
+    It ignores how the devices are divided into sites, so that the division does not change the model.
+    """
+    selected = config.fraction * devices
+    likely = math.ceil(selected + 3 * math.sqrt(selected * (1 - config.fraction)))
+    count = min(max(likely, last_sum, config.minimum_cohort), config.cohort_cap) if devices else config.cohort_cap
+    # A site's last few devices join its other buckets.
+    return min(count, 2 * config.bucket - 1) if config.bucket and config.minimum_owners == 1 else count
+
+
 def _quantization(config: RoundConfig, base: PlanBase, card: ModelCard, *, live: bool) -> Quantization:
     # Variances of one layer differ by a factor of a hundred, and the small ones matter as much as the large ones.
     bits = max(base.clips.bits, _STATISTICS_BITS) if live and card.statistics else base.clips.bits
@@ -170,6 +188,5 @@ def _quantization(config: RoundConfig, base: PlanBase, card: ModelCard, *, live:
         weight_cap=1 if config.weighting is Weighting.UNIFORM else config.weight_cap,
         error_feedback=config.error_feedback,
         statistics=card.statistics,
-        # The clips of a projected round are those of the subspace, in which devices do not measure their updates.
-        usual_work=0.0 if config.update_bytes else base.clips.work,
+        usual_work=base.clips.work,
     )

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Protocol
 
@@ -23,6 +23,7 @@ from fleetfed.cloud_coordinator.coordinator.config import ClipConfig, Coordinato
 from fleetfed.cloud_coordinator.coordinator.privacy.matrix import MatrixState
 from fleetfed.cloud_coordinator.coordinator.training.clips import (
     ClipState,
+    default_bits,
     next_clips,
 )
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import CustomOptimizer, StoredOptimizer, Strategy
@@ -36,6 +37,7 @@ from fleetfed.shared.errors import FleetFedError, StorageError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.patch import PatchResult, Weights, make_patch
 from fleetfed.shared.model.step import step_rms
+from fleetfed.shared.secure.masking import body_size
 from fleetfed.shared.wire.messages import Plan
 
 
@@ -125,6 +127,7 @@ class ExactSums:
             config: The configuration of the adaptive clips.
             card: The card of the model.
         """
+        config = replace(config, bits=config.bits or default_bits(plan.dimension, sketched=bool(plan.sketch)))
         return next_clips(
             clips, meta, config, card.statistics, frozen=not plan.training.live_statistics, votes=self._votes
         )
@@ -132,10 +135,6 @@ class ExactSums:
 
 _EXACT: Final = ExactSums()
 _MARGIN: Final = 0.95
-_TINY: Final = 1024
-_TINY_BITS: Final = 8
-"""Fewest bits in the patches of a model with up to `_TINY` weights. At 4 bits a single weight moves by twice its step
-or not at all, and with few weights that does not average out: a linear regression diverges."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -231,7 +230,9 @@ def take_step(
         moments = optimizer.state()
         patch = partial(
             make_patch,
-            bits=max(config.patch.bits, _TINY_BITS) if plan.dimension <= _TINY else config.patch.bits,
+            bits=config.patch.bits,
+            budget=body_size(scheme.ring.layout.n_words) if plan.coordinates < plan.dimension else 0,
+            sketches=scheme.sketches,
             clip=config.patch.clip,
             level=config.patch.level or None,
             kinds=card.kinds,

@@ -12,7 +12,7 @@ class RoundSum:
 
     Args:
         ring: The ring of the plan.
-        capacity: The plan's cohort limit. A total beyond it gets wider lanes.
+        capacity: The plan's cohort limit. A total that exceeds it, or that could overflow a lane, gets wider lanes.
     """
 
     def __init__(self, ring: Ring, *, capacity: int) -> None:
@@ -23,7 +23,7 @@ class RoundSum:
     def add(self, gateway: str, parts: tuple[PartialSum, ...], *, apart: bool = False) -> None:
         """Add a gateway's checked sums; also keep each of them ``apart``, which takes the memory of one vector."""
         for part in parts:
-            if self._total.count + part.count > self._total.capacity:
+            if self._total.count + part.count > min(self._total.capacity, self._total.ring.safe_count):
                 wide = part.ring.widened()
                 before = self._total.report().in_ring(wide)
                 self._total = Accumulator(wide, capacity=wide.capacity, words=before.words, count=before.count)

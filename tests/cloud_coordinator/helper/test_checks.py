@@ -28,7 +28,6 @@ from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.masking import MAX_NAMED, MaskRequest
 from fleetfed.shared.wire.messages import Commit, Eligibility, Mode, Proposal, Revocations
-from fleetfed.shared.wire.projection import Factor, Projection
 from fleetfed.shared.wire.quarantine import encode_quarantine, quarantine_digest
 from fleetfed.shared.wire.update import BOX_SIZE, UpdateExtension
 
@@ -566,11 +565,8 @@ def test_masks_are_given_exactly_where_every_site_keeps_every_rule(
 def test_masks_are_as_long_as_what_travels_and_never_longer_than_the_model(harness: HelperHarness) -> None:
     plan = harness.round("d-1").plan
     size = plan.dimension
-    factors = (Factor(tensor=0, rows=2, rank=1),)
-    small = Projection(seed=bytes(16), factors=factors, sizes=(size - 2,))
     assert layout_of(plan).dimension == size
-    assert layout_of(replace(plan, projection=small)).dimension == size - 2
-    large = replace(small, sizes=(size, 1))
+    assert layout_of(replace(plan, sketch=(size - 3, 1))).dimension == size - 2
     with pytest.raises(RemoteProtocolError) as caught:
-        layout_of(replace(plan, projection=large))
+        layout_of(replace(plan, sketch=(size, 1)))
     assert caught.value.reason is RejectReason.WRONG_SHAPE

@@ -80,3 +80,25 @@ def test_an_update_after_the_deadline_does_not_count() -> None:
 def test_a_pace_that_is_not_a_time_is_rejected(pace: float) -> None:
     with pytest.raises(ConfigError, match=f"`pace` returned {pace} for d-01"):
         run(1, pace=lambda *_: pace)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {"server": {"name": "momentum", "beta1": 0.5}},
+        {"minimum_cohort": 2, "bucket": 2, "robust": "trimmed_mean"},
+        {"weighting": "uniform", "privacy": {"epsilon": 1000, "noise_multiplier": 0.06, "participations": 4}},
+    ],
+    ids=["fedavg", "momentum", "buckets", "privacy"],
+)
+def test_sketched_rounds_learn_within_their_budget(settings: dict[str, Any]) -> None:
+    result = run(4, update_bytes=4000, optimizer="adam", learning_rate=0.01, epochs=3, validation=(X, Y), **settings)
+    assert max(row["bytes_up"] for row in result.history) <= 4000 * len(PARTS)
+    assert max(row["bytes_down"] for row in result.history) <= 4000 * len(PARTS)
+    assert result.history[-1]["accuracy"] > 0.6
+
+
+def test_a_custom_mean_gets_whole_updates() -> None:
+    with pytest.raises(ConfigError, match="`combine` receives whole updates"):
+        run(1, combine=lambda updates: 0, update_bytes=4000)

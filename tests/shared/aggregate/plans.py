@@ -1,20 +1,12 @@
-"""A small plan and a projection for it."""
+"""A small plan."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from fleetfed.shared.aggregate.projection import Subspace
 from fleetfed.shared.wire.messages import Plan, Quantization
-from fleetfed.shared.wire.projection import Factor, Projection
 
 SIZES = (12, 5, 40)
-"""A tensor that is taken as 4 x 3, one that travels whole, one as 8 x 5."""
-SEED = bytes(range(16))
-FIRST = Factor(tensor=0, rows=4, rank=2)
-LAST = Factor(tensor=2, rows=8, rank=3)
-PROJECTION = Projection(seed=SEED, factors=(FIRST, LAST), sizes=(6, 5, 15))
-SUBSPACE = Subspace(PROJECTION, SIZES)
 
 
 def plan(**changes: Any) -> Plan:

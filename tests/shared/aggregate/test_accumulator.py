@@ -335,3 +335,32 @@ def test_ring_parts_must_fit() -> None:
     ring = ring_for()
     with pytest.raises(ValueError, match="does not match"):
         Ring(ring.layout, ring_for((40, 3)).meta, 4)
+
+
+def narrow_sum(*rows: list[int]) -> PartialSum:
+    """Add masked-style words in 8-bit lanes with a checksum, which hold four updates of 6 bits."""
+    ring = Ring.of((len(rows[0]),), bits=6, lane_bits=8, weight_cap=1, checksum=True)
+    meta = ring.meta.encode(Contribution(weight=1, examples=1, training_loss=0.0, clipped=(0,), log2_rms=(0.0,)))
+    total = Accumulator(ring, capacity=1000)
+    for row in rows:
+        total.merge(PartialSum(ring, ring.layout.pack(np.array(row), meta), 1))
+    return total.report()
+
+
+def test_a_sum_of_more_updates_than_expected_counts_unless_it_wrapped() -> None:
+    fits = narrow_sum(*[[25, -25, 3]] * 5)
+    assert (check_partial(fits).count, fits.values().tolist()) == (5, [125, -125, 15])
+    for row in ([26, 0, 0], [0, 0, -26], [26, -26, 0]):
+        wrapped = narrow_sum(*[row] * 5)
+        for read in (check_partial, PartialSum.values):
+            with pytest.raises(RemoteProtocolError) as caught:
+                read(wrapped)
+            assert caught.value.reason is RejectReason.WRAPPED
+
+
+def test_the_checksum_tells_corruption_from_wrap_around() -> None:
+    partial = narrow_sum([1, 2, 3], [1, 2, 3])
+    partial.words[0] += np.uint64(1)
+    with pytest.raises(RemoteProtocolError) as caught:
+        check_partial(partial)
+    assert caught.value.reason is RejectReason.OUT_OF_RANGE

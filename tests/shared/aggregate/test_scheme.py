@@ -12,22 +12,31 @@ from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import Mode, Plan, Quorum
-from tests.shared.aggregate.plans import PROJECTION, SIZES, SUBSPACE, plan
+from tests.shared.aggregate.plans import SIZES, plan
+
+SKETCH = (3, 5, 10)
 
 
 def test_the_scheme_is_over_what_travels() -> None:
-    made = plan(projection=PROJECTION)
-    raw = codec.encode(made)
+    raw = codec.encode(plan(sketch=SKETCH))
     scheme = derive_scheme(codec.decode(Plan, raw, limit=len(raw)), SIZES)
-    assert scheme.ring.layout.dimension == scheme.grid.dimension == 26
+    assert scheme.ring.layout.dimension == scheme.grid.dimension == 18
     delta = np.arange(57.0)
-    assert np.array_equal(scheme.project(delta), SUBSPACE.project(delta))
-    assert np.array_equal(scheme.lift(np.arange(26.0)), SUBSPACE.lift(np.arange(26.0)))
-    assert derive_scheme(plan(), SIZES).project(delta) is delta
+    assert np.array_equal(scheme.lift(scheme.sketch(delta).astype(np.float64))[12:17], delta[12:17])
+    assert derive_scheme(plan(), SIZES).sketch(delta) is delta
+
+
+def test_a_sketch_keeps_each_tensors_rms_and_its_lift_is_unbiased() -> None:
+    delta = np.random.default_rng(1).normal(1, 1, 57)
+    schemes = [derive_scheme(plan(sketch=SKETCH, model_sha256=seed.to_bytes(32)), SIZES) for seed in range(1000)]
+    sent = np.array([scheme.sketch(delta) for scheme in schemes])
+    assert np.mean(sent[:, 8:] ** 2) == pytest.approx(np.mean(delta[17:] ** 2), rel=0.05)
+    lifted = [scheme.lift(values) for scheme, values in zip(schemes, sent, strict=True)]
+    assert np.mean(lifted, axis=0) == pytest.approx(delta, abs=0.3)
 
 
 def test_error_feedback_does_not_go_with_it() -> None:
-    made = plan(projection=PROJECTION)
+    made = plan(sketch=SKETCH)
     feedback = replace(made, quantization=replace(made.quantization, error_feedback=True))
     with pytest.raises(RemoteProtocolError, match="error feedback"):
         derive_scheme(feedback, SIZES)
@@ -44,7 +53,9 @@ QUANTIZATION = plan().quantization
         ({"quantization": replace(QUANTIZATION, statistics=(3,))}, "statistics"),
         ({"quantization": replace(QUANTIZATION, statistics=(0, 1, 2))}, "statistics"),
         ({"mode": Mode.SECURE}, "secure mode must use masking"),
-        ({"evaluation": True, "projection": PROJECTION}, "an evaluation cannot be combined"),
+        ({"evaluation": True, "sketch": SKETCH}, "an evaluation cannot be combined"),
+        ({"sketch": (3, 5)}, "sketches for 2 tensors"),
+        ({"sketch": (3, 6, 10)}, "between 1 and 5 slots"),
         ({"quorum": Quorum(cohort_cap=100_000)}, "exceeds the ring's capacity"),
     ],
 )

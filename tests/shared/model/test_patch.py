@@ -9,14 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fleetfed.shared.aggregate.sketch import CountSketch
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.card import TensorKind
-from fleetfed.shared.model.patch import (
-    PatchResult,
-    apply_patch,
-    make_patch,
-    read_info,
-)
+from fleetfed.shared.model.patch import PatchResult, apply_patch, make_patch
 from fleetfed.shared.model.table import TensorSlot, WeightTable, read_weights, write_weights
 
 
@@ -53,17 +49,13 @@ def patched(**settings: object) -> tuple[bytes, PatchResult]:
     return base, make_patch(base, step_of(1), TABLE, **settings)  # type: ignore[arg-type]
 
 
-@pytest.mark.parametrize("bits", [2, 3, 4, 5, 8, 16])
+@pytest.mark.parametrize("bits", [0, 2, 3, 4, 5, 8, 16])
 def test_a_device_gets_the_coordinators_exact_file(bits: int) -> None:
     base, made = patched(bits=bits)
     new = apply_patch(memoryview(base), TABLE, made.patch)
     assert bytes(new) == made.file
     assert hashlib.sha256(new).digest() == made.target_sha256
     assert base == file_of()
-    info = read_info(made.patch)
-    assert (info.bits, info.tensors, info.dimension, info.size) == (bits, 3, DIMENSION, SIZE)
-    assert info.base_sha256 == hashlib.sha256(base).digest()
-    assert info.target_sha256 == made.target_sha256
 
 
 def test_nothing_but_the_weights_changes() -> None:
@@ -91,7 +83,7 @@ def test_the_step_is_met_within_half_a_level_and_the_rest_is_carried(bits: int) 
         at += slot.size
 
 
-@pytest.mark.parametrize(("bits", "bound"), [(2, 0.09), (3, 0.03), (4, 0.015), (8, 0.001)])
+@pytest.mark.parametrize(("bits", "bound"), [(0, 0.015), (2, 0.09), (3, 0.03), (4, 0.015), (8, 0.001)])
 def test_error_feedback_keeps_a_long_run_on_course(bits: int, bound: float) -> None:
     """The error after thirty patches is about one level, not the sum of thirty, also where a level exceeds the step."""
     file, residual, wanted = file_of(), None, read_weights(file_of(), TABLE).astype(np.float64)
@@ -135,7 +127,7 @@ def test_a_model_that_does_not_move_at_all_has_a_tiny_patch() -> None:
     assert bytes(apply_patch(base, TABLE, made.patch)) == base
 
 
-@given(st.integers(0, 2**32), st.sampled_from([2, 4, 8, 16]), st.floats(1e-6, 1e3), st.floats(0.5, 20))
+@given(st.integers(0, 2**32), st.sampled_from([0, 2, 4, 8, 16]), st.floats(1e-6, 1e3), st.floats(0.5, 20))
 def test_any_step_patches_exactly(seed: int, bits: int, scale: float, clip: float) -> None:
     base = file_of()
     made = make_patch(base, step_of(seed, scale), TABLE, bits=bits, clip=clip)
@@ -159,9 +151,7 @@ def test_the_arithmetic_is_two_roundings_not_one() -> None:
 
 
 def scale_of(patch: bytes) -> np.float32:
-    import zstandard
-
-    return np.frombuffer(zstandard.decompress(patch[92:]), dtype="<f4", count=1)[0]
+    return np.frombuffer(patch, dtype="<f4", count=1, offset=70)[0]
 
 
 def rejected(call: Callable[[], object]) -> RejectReason:
@@ -188,41 +178,24 @@ def test_each_bad_patch_has_its_reason_and_gives_no_file() -> None:
     assert apply(patch, start=base[:-1]) is RejectReason.WRONG_MODEL
     assert apply(patch, start=made.file) is RejectReason.WRONG_MODEL
     assert apply(changed(patch, 0, b"FFP9")) is RejectReason.UNKNOWN_VERSION
-    assert apply(changed(patch, 4, b"\x01")) is RejectReason.MALFORMED
-    assert apply(changed(patch, 4, b"\x09")) is RejectReason.MALFORMED
-    assert apply(changed(patch, 5, b"\x01")) is RejectReason.MALFORMED
-    assert apply(changed(patch, 6, b"\0\0")) is RejectReason.TOO_LARGE
-    assert apply(changed(patch, 6, b"\xff\xff")) is RejectReason.TOO_LARGE
-    assert apply(changed(patch, 6, b"\x04\0")) is RejectReason.WRONG_SHAPE
-    assert apply(changed(patch, 8, b"\xff\xff\xff\xff")) is RejectReason.TOO_LARGE
-    assert apply(changed(patch, 8, (1000).to_bytes(4, "little"))) is RejectReason.WRONG_SHAPE
-    assert apply(changed(patch, 12, b"\xff" * 8)) is RejectReason.TOO_LARGE
-    assert apply(changed(patch, 52, bytes(32))) is RejectReason.BODY_MISMATCH
-    assert apply(changed(patch, 92, b"\xff")) is RejectReason.DECOMPRESSION
-    assert apply(patch, table=table_of(*PLACES[:2], (6024, 4))) is RejectReason.WRONG_SHAPE
+    assert apply(patch[:80]) is RejectReason.TRUNCATED
+    assert apply(changed(patch, 4, b"\x04\0")) is RejectReason.WRONG_SHAPE
+    assert apply(changed(patch, 38, bytes(32))) is RejectReason.BODY_MISMATCH
+    assert apply(changed(patch, 74, bytes(4))) is RejectReason.WRONG_SHAPE
+    assert apply(changed(patch, 74, (501).to_bytes(4, "little"))) is RejectReason.WRONG_SHAPE
+    assert apply(changed(patch, 78, b"\xff\xff")) is RejectReason.OUT_OF_RANGE
+    assert apply(changed(patch, 100, b"\xff")) is RejectReason.DECOMPRESSION
+    assert apply(patch, table=table_of(*PLACES[:2], (6024, 2))) is RejectReason.WRONG_SHAPE
     assert apply(patch, table=table_of(*PLACES[:2], (6092, 3))) is RejectReason.MALFORMED
     assert apply(patch, table=table_of(*PLACES[:2], (4000, 3))) is RejectReason.MALFORMED
     assert apply(patch, table=table_of(*PLACES[:2], (4016, 3))) is RejectReason.MALFORMED
     assert base == file_of()
 
 
-def test_a_peak_beyond_the_bits_is_out_of_range() -> None:
-    base, made = patched(clip=2.0)
-    at = 4 + 1 + 1 + 2 + 4 + 8 + 32 + 32
-    assert made.patch[at : at + 8] == (7).to_bytes(8, "little")
-    bad = changed(made.patch, at, (8).to_bytes(8, "little"))
-    assert rejected(lambda: apply_patch(base, TABLE, bad)) is RejectReason.OUT_OF_RANGE
-
-
 @pytest.mark.parametrize("scale", [float("nan"), float("inf"), -1.0])
 def test_a_scale_that_is_no_scale_is_rejected(scale: float) -> None:
-    import zstandard
-
     base, made = patched()
-    at = 92
-    content = bytearray(zstandard.decompress(made.patch[at:]))
-    content[:4] = np.array([scale], dtype="<f4").tobytes()
-    bad = made.patch[:at] + zstandard.compress(bytes(content))
+    bad = changed(made.patch, 70, np.array([scale], dtype="<f4").tobytes())
     assert rejected(lambda: apply_patch(base, TABLE, bad)) is RejectReason.OUT_OF_RANGE
 
 
@@ -245,6 +218,50 @@ def test_wrong_arguments_are_rejected() -> None:
         make_patch(base, np.zeros(DIMENSION), TABLE, bits=12)
     with pytest.raises(ValueError, match="clip"):
         make_patch(base, np.zeros(DIMENSION), TABLE, clip=0)
+
+
+LARGE = table_of((0, 60_000), (240_000, 500))
+ZEROS = bytes(4 * LARGE.parameters)
+
+
+def test_many_small_steps_in_one_direction_are_not_held_back() -> None:
+    """Rounding to the nearest level loses all of them, which shifts a layer's output."""
+    step = np.full(LARGE.parameters, 0.01)
+    step[:1000] = 1.0
+    moved = read_weights(make_patch(ZEROS, step, LARGE).file, LARGE)
+    assert moved[1000:60_000].mean() == pytest.approx(0.01, rel=0.1)
+
+
+@pytest.mark.parametrize("budget", [3_000, 5_000, 9_000])
+def test_a_patch_fills_its_budget_and_a_long_run_stays_on_course(budget: int) -> None:
+    file, residual, wanted, rng = ZEROS, None, np.zeros(LARGE.parameters), np.random.default_rng(1)
+    for _ in range(8):
+        step = rng.standard_normal(LARGE.parameters)
+        made = make_patch(file, step, LARGE, residual=residual, budget=budget)
+        assert 0.7 * budget < len(made.patch) <= budget
+        assert bytes(apply_patch(file, LARGE, made.patch)) == made.file
+        file, residual, wanted = made.file, made.residual, wanted + step
+    assert residual is not None
+    assert read_weights(file, LARGE) + residual == pytest.approx(wanted, abs=1e-4)
+    assert np.std(residual[60_000:]) < np.std(residual[:60_000]) / 10
+
+
+def test_a_lifted_sketch_is_sent_as_the_sketch_and_loses_almost_nothing() -> None:
+    seed, rng = hashlib.sha256(ZEROS).digest(), np.random.default_rng(1)
+    sketches = [
+        CountSketch(seed=seed, tensor=0, size=60_000, slots=4000),
+        CountSketch(seed=seed, tensor=1, size=500, slots=500),
+    ]
+    step = np.concatenate([each.lift(rng.standard_normal(each.slots)) for each in sketches])
+    made = make_patch(ZEROS, step, LARGE, sketches=sketches, budget=4500)
+    assert bytes(apply_patch(ZEROS, LARGE, made.patch)) == made.file
+    assert len(made.patch) < 2500
+    assert np.mean((read_weights(made.file, LARGE) - step) ** 2) < 0.05
+    assert not made.residual[:60_000].any()
+    # After momentum, for example, the step is not a lift.
+    step[0] += 1
+    other = make_patch(ZEROS, step, LARGE, sketches=sketches, budget=4500)
+    assert read_weights(other.file, LARGE) + other.residual == pytest.approx(step, abs=1e-4)
 
 
 KINDS = (TensorKind.TRAINED, TensorKind.MEAN, TensorKind.VARIANCE)

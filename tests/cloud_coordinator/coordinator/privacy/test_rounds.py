@@ -12,7 +12,7 @@ from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_models import small_model
 
-from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig, norm_of
+from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig, norm_of, privacy_of
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.messages import Command, Mode, Weighting
@@ -105,7 +105,7 @@ async def test_the_clip_adapts_to_the_noised_count(tmp_path: Path) -> None:
     # All deltas are five long: every device is beyond a clip of one.
     assert norms[0] == pytest.approx(1.0, rel=1e-6)
     assert norms[0] < norms[1] < norms[2] < np.exp(1.0) * 1.001
-    assert world.plan()[0].privacy == world.coordinator.privacy.privacy_of(privacy, small_model()[1].parameters)
+    assert world.plan()[0].privacy == privacy_of(privacy, small_model()[1].parameters)
     await world.close()
 
 

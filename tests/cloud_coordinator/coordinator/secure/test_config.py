@@ -54,7 +54,7 @@ async def test_a_fleet_of_50_gets_buckets_and_the_trimmed_mean_by_default(worlds
         (1000, 6090, {"minimum_cohort": 25}, 25),
         (100, 6090, {"mode": Mode.PLAIN}, 0),
         (100, 6090, {"labels": {"kind": "pump"}}, 0),
-        (100, 6090, {"update_bytes": 5000}, 0),
+        (100, 6090, {"update_bytes": 5000}, 5),
         (100, 6090, {"cohort_cap": 4}, 0),
         (100, 6090, {"bucket": 7}, 0),
         (100, 6090, {"weighting": Weighting.UNIFORM, "privacy": PrivacyConfig()}, 0),

@@ -11,6 +11,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.scripted_helper import ScriptedHelper
 
 from fleetfed.cloud_coordinator.coordinator.secure import updates as masked
+from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire.messages import Outcome
 from fleetfed.shared.wire.topics import Verb
@@ -107,3 +108,25 @@ async def test_threads_give_what_one_thread_gives(worlds: Any, monkeypatch: pyte
         found.append(world.store.latest_version())
     assert found[0].version == 2
     assert found[0].sha256 == found[1].sha256
+
+
+async def test_a_sum_that_wrapped_makes_no_version_and_the_next_plan_has_room_for_it(worlds: Any) -> None:
+    world = worlds(rounds=secure_settings(start_when=3))
+    await world.join(ScriptedGateway(world.fleet, "h", DEVICES[:3]))
+    # The other devices connect after the plan was made for three.
+    gateway = ScriptedGateway(world.fleet, "h", DEVICES)
+    plan, plan_hash, ring = world.plan()
+    assert ring.safe_count < len(gateway.devices)
+    said = Contribution(weight=1, examples=1, training_loss=1.0, clipped=(0, 0), log2_rms=(0.0, 0.0))
+    words = ring.layout.pack(np.full(ring.layout.dimension, ring.own_limit), ring.meta.encode(said))
+    updates = [gateway.update(device, plan, plan_hash, ring, words=words.copy()) for device in gateway.devices]
+    headers = [update.message.header.encode() for update in updates]
+    await world.deliver("h", Verb.PROPOSE, gateway.propose(plan, plan_hash, headers))
+    commit, commit_hash, _ = world.commits("h")[-1]
+    await world.deliver("h", Verb.REVEAL, gateway.reveal(plan, ring, commit, commit_hash))
+    assert world.receipts("h")[-1].reason is RejectReason.WRAPPED
+    assert last_round(world)["failed_reveals"] == {"wrapped": 1}
+    assert world.store.latest_version().version == 1
+    await world.pass_time(10_000)
+    assert world.plan()[0].round == plan.round + 1
+    assert world.plan()[2].safe_count >= len(gateway.devices)

@@ -16,7 +16,7 @@ from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import INFERENCE, SIGNATURES, TensorKind
 from fleetfed.shared.wire.blobs import make_publishable
-from fleetfed.shared.wire.messages import Optimizer, Plan, Training
+from fleetfed.shared.wire.messages import Mode, Plan, Training
 
 FILE, CARD = small_model()
 BASE = VersionRecord(
@@ -34,7 +34,7 @@ BASE = VersionRecord(
 )
 
 
-def plan_of(rounds: int = 0, *, card: Any = CARD, devices: int = 0, **settings: Any) -> Plan:
+def plan_of(rounds: int = 0, *, card: Any = CARD, devices: int = 0, last_sum: int = 0, **settings: Any) -> Plan:
     return make_plan(
         plain_rounds(**settings),
         number=1,
@@ -43,6 +43,7 @@ def plan_of(rounds: int = 0, *, card: Any = CARD, devices: int = 0, **settings: 
         history=History(since=5, rounds=rounds),
         tiers=1,
         devices=devices,
+        last_sum=last_sum,
         now=1,
         nonce=bytes(16),
     )
@@ -67,10 +68,32 @@ def test_clipping_is_rejected_where_the_models_file_cannot_clip() -> None:
     assert plan_of(card=replace(CARD, signatures=SIGNATURES, clips=True), training=clipping).training == clipping
 
 
-@pytest.mark.parametrize("training", [Training(keep_state=True), Training(optimizer=Optimizer.ADAMW)])
-def test_small_updates_go_with_no_state_and_no_decay(training: Training) -> None:
-    with pytest.raises(ConfigError, match="subspace changes in every round"):
-        plain_rounds(update_bytes=100_000, training=training)
+@pytest.mark.parametrize(
+    ("settings", "lane_bits"),
+    [
+        ({"devices": 3}, 8),
+        ({"devices": 18}, 8),
+        ({"devices": 19}, 9),
+        ({"devices": 3, "last_sum": 100}, 12),
+        ({"devices": 180, "fraction": 0.1}, 9),
+        ({"devices": 50_000}, 16),
+        ({"devices": 50_000, "bucket": 5}, 8),
+        ({"devices": 0}, 16),
+    ],
+)
+def test_the_lanes_of_a_sketch_hold_the_largest_likely_sum(settings: dict[str, Any], lane_bits: int) -> None:
+    plan = plan_of(mode=Mode.SECURE, **settings)
+    assert (plan.quantization.lane_bits, plan.coordinates) == (lane_bits, CARD.parameters)
+    assert plan.sketch
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [{"mode": Mode.PLAIN}, {"mode": Mode.SECURE, "update_bytes": 0}, {"mode": Mode.SECURE, "error_feedback": True}],
+)
+def test_without_a_sketch_the_lanes_hold_a_full_cohort(settings: dict[str, Any]) -> None:
+    plan = plan_of(devices=3, **settings)
+    assert (plan.sketch, plan.quantization.lane_bits) == ((), 16)
 
 
 @pytest.mark.parametrize("statistics", [(2,), (0, 1)])

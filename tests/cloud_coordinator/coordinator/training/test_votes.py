@@ -165,7 +165,7 @@ async def test_updates_keep_their_first_bits_while_two_sums_disagree(make: Make)
     await fleet.rounds(2, log2_rms=(8.0, 8.0))
     assert fleet.world.plan()[0].quantization.bits == 8
     await fleet.rounds(1)
-    assert fleet.world.plan()[0].quantization.bits == 4
+    assert fleet.world.plan()[0].quantization.bits == 6
 
 
 async def test_an_overdue_release_is_reported_and_a_held_out_score_expires(make: Make) -> None:
