@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor, ProcessPoolExecutor, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, Final, TypeVar
@@ -34,8 +34,8 @@ _WORTH_PROCESSES: Final = 1.0
 """Estimated seconds of work in a round from which processes pay for their start."""
 _MOST_PROCESSES: Final = 8
 """Upper limit of the default number of processes. A container may see many more cores than it can use."""
-_ON_CLUSTER: Final = 64
-"""Tasks that are submitted to a cluster at a time."""
+_ON_CLUSTER: Final = 32
+"""Tasks that are submitted to a cluster at a time. Each takes a thread, and a service may be limited to 64."""
 _ATTEMPTS: Final = 3
 """Executors that may fail in one round before the coordinator computes the rest of it alone."""
 _PATIENCE: Final = 30.0
@@ -188,7 +188,11 @@ def _processes(count: int) -> Iterator[Executor]:
 
 def _become_worker() -> None:
     """Leave the processor and Ctrl-C to the coordinator, and exit if it is killed."""
-    os.nice(10)
+    # Tasks use no linear algebra, and numpy would start a thread per core when they import it.
+    os.environ["OPENBLAS_NUM_THREADS"] = "1"
+    # A systemd sandbox may forbid this.
+    with suppress(PermissionError):
+        os.nice(10)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     parent = multiprocessing.parent_process()
     assert parent is not None

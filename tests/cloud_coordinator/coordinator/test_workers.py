@@ -131,18 +131,23 @@ async def test_processes_that_cannot_start_are_tried_three_times(
     large.close()
 
 
-def test_a_worker_is_light_and_does_not_outlive_a_killed_coordinator() -> None:
+def test_a_worker_is_light_runs_in_a_sandbox_and_does_not_outlive_a_killed_coordinator(tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import os\ndef nice(_): raise PermissionError\nos.nice = nice\n")
     program = f"""
 import asyncio, functools, os
 from {workers.__name__} import WorkerConfig, Workers
 task = "__import__('{workers.__package__}.secure.seeds') and 'sqlalchemy' in __import__('sys').modules"
 large = Workers(WorkerConfig())
-print(asyncio.run(large.run(functools.partial(eval, task), seconds={LARGE})), flush=True)
+print(asyncio.run(large.run(functools.partial(eval, task), seconds={LARGE})))
+print(asyncio.run(large.run(os.getppid, seconds=0)) == os.getpid(), flush=True)
 os.kill(os.getpid(), 9)
 """
     # This returns only when the worker has closed its copy of the pipe.
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=PATIENCE, check=False)
-    assert (done.returncode, done.stdout) == (-signal.SIGKILL, b"False\n")
+    sandbox = os.environ | {"PYTHONPATH": str(tmp_path)}
+    done = subprocess.run(
+        [sys.executable, "-c", program], env=sandbox, capture_output=True, timeout=PATIENCE, check=False
+    )
+    assert (done.returncode, done.stdout) == (-signal.SIGKILL, b"False\nTrue\n")
 
 
 @pytest.mark.parametrize("address", ["tcp://dask.example:8786", "dask.example:8786", "ws://10.0.0.1", "tls://["])
