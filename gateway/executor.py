@@ -208,7 +208,8 @@ class InstructionExecutor:
 
     def _publish_receipt(self, kind: MemberKind, member: str, receipt: bytes) -> None:
         # After a lost connection, the member sends its message again.
-        self._publish(self._below, self._site.down(kind, member, Verb.RECEIPT), [receipt])
+        # Not through `publish_frames`: its extra task would let the plan overtake a quarantine notice.
+        self._spawn(self._below.publish(self._site.down(kind, member, Verb.RECEIPT), receipt))
 
     def _publish_reply(self, kind: MemberKind, member: str, reply: bytes) -> None:
         """Publish a reply of a normal round, without this gateway's certificate if the member has it."""
@@ -222,10 +223,6 @@ class InstructionExecutor:
         # The message holds decoded values, which must not stay in memory while its receipt waits for the disk.
         kind, member = message.KIND, message.member
         self._writer.send(lambda: self._publish_reply(kind, member, receipt))
-
-    def _publish(self, side: Connection, topic: str, frames: list[bytes]) -> None:
-        """Publish the frames of one message in the background."""
-        self._spawn(publish_frames(side, topic, frames))
 
     def _spawn(self, publication: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(publication)
@@ -267,7 +264,7 @@ class InstructionExecutor:
             # The round may have ended in the meantime; its journal is then deleted.
             if raw is not None:
                 chunk = self._chunk_below if side is self._below else self._chunk_above
-                self._publish(side, topic, split(parse_header(raw).fields.message_id, raw, chunk=chunk))
+                self._spawn(publish_frames(side, topic, split(parse_header(raw).fields.message_id, raw, chunk=chunk)))
 
         self._writer.send(send)
 
