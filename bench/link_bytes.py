@@ -3,7 +3,7 @@
     python bench/link_bytes.py [options of `fleetfed demo`]
 
 The totals are the kernel's counts for device d-01, so they include MQTT and TLS, but not the TCP and IP headers. A
-round lasts from one plan to the next. Needs Linux.
+round lasts from one plan to the next. The limits for ``up`` and ``down`` apply to the default model. Needs Linux.
 """
 
 from __future__ import annotations
