@@ -26,6 +26,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import Connection
 from pathlib import Path
 from unittest import mock
@@ -168,6 +169,8 @@ def simulate(crew: Crew, port: int, pipe: Connection) -> None:
 
     async def run() -> None:
         counts = Counter[str]()
+        # A session diagnoses a failed attempt in a thread, for seconds. It must not wait for those of other devices.
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(len(crew.members)))
         asyncio.get_running_loop().add_reader(pipe, lambda: pipe.send(pipe.recv() or counts))
         async with asyncio.TaskGroup() as group:
             for number, simulated in enumerate(Workers(crew, pipe).devices):
