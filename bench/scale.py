@@ -10,7 +10,7 @@ functions. They share a few random deltas and one connection, so the broker's co
 
     python bench/scale.py --devices 1200 --sites 2 --mode plain --mode masked --mode private
     python bench/scale.py --devices 10000 --sites 5 --tiers 2
-    python bench/scale.py --devices 100 1000 5000 20000 50000 --mode masked --plot docs/images/scale.png
+    python bench/scale.py --devices 100 1000 5000 15000 50000 --mode masked --rounds 1 --plot docs/images/scale.png
 """
 
 from __future__ import annotations
