@@ -62,7 +62,7 @@ def lstm(path: Path, seed: int) -> Task:
 
 
 def regression(path: Path, seed: int) -> Task:
-    """A dense net with 90,947 parameters that forecasts a wrist's mean acceleration during the next second."""
+    """A dense net with 90,627 parameters that forecasts a wrist's mean acceleration during the next second."""
     layers = _keras(seed).layers
     hidden = [layers.Flatten(), layers.Dense(256, "relu"), layers.Dense(64, "relu")]
     model = _keras(seed).Sequential([layers.Input((96, 3)), *hidden, layers.Dense(3)])
