@@ -16,6 +16,7 @@ from fleetfed.cloud_coordinator.coordinator import runtime as coordinator_runtim
 from fleetfed.cloud_coordinator.coordinator.secure import updates
 from fleetfed.cloud_coordinator.coordinator.secure.unmask import subtract_masks
 from fleetfed.cloud_coordinator.coordinator.storage import store
+from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.cloud_coordinator.helper import runtime as helper_runtime
 from fleetfed.device import runtime as device_runtime
@@ -81,7 +82,8 @@ def watched(world: World) -> Iterator[Patch]:
         return instructions
 
     def note_sum(versions: Any, total: Any, *, plan: Any, **others: Any) -> Any:
-        world.sums[plan.round] = Sum.of(total)
+        # The coordinator adds buckets in wider lanes than those that the devices packed.
+        world.sums[plan.round] = Sum.of(total.in_ring(ring_of(plan, versions.card(versions.recent[0]))))
         return of_round(versions, total, plan=plan, **others)
 
     def note_contribution(order: SignUpdate, **named: Any) -> Any:
