@@ -73,7 +73,7 @@ class Reporter:
             self._send_telemetry(now)
             report_at = self._telemetry.next_deadline(now)
         pause = self._next_write - steady_ms()
-        if self._status.dirty and pause <= 0:
+        if self._status.urgent or (self._status.dirty and pause <= 0):
             self.write_status()
         status_at = now + pause if self._status.dirty else self._status.touch_if_due(now)
         return status_at if report_at is None else min(report_at, status_at)

@@ -60,6 +60,7 @@ class StatusFile:
         release: the version that applications on this device use.
         usage: what the device has used; the file keeps it over restarts.
         dirty: whether something changed since the file was written.
+        urgent: whether a round's outcome is among these changes. Readers attribute the traffic so far to that round.
     """
 
     def __init__(self, path: Path, *, device: str, software: str, answers: Iterable[Answer] = ()) -> None:
@@ -71,6 +72,7 @@ class StatusFile:
         self._before = ByteCount()
         self._touched_at = 0
         self.dirty = True
+        self.urgent = False
         self.release = ReleaseState()
         self.usage = UsageMeter()
         self._load()
@@ -112,6 +114,7 @@ class StatusFile:
         row["outcome"] = outcome
         if detail:
             row["detail"] = detail
+        self.urgent = True
 
     def record_answer(self, answer: Answer) -> None:
         """Record the outcome of an answer, as far as it is known."""
@@ -185,7 +188,7 @@ class StatusFile:
         temporary.write_text(json.dumps(status, separators=(",", ":")) + "\n")
         temporary.replace(self._path)
         self._touched_at = now
-        self.dirty = False
+        self.dirty = self.urgent = False
 
     def _row(self, round_: int) -> dict[str, Any]:
         self.dirty = True

@@ -9,6 +9,7 @@ from fleetfed_testing.device_driver import answer
 
 from fleetfed.device.status import TOUCH_INTERVAL, StatusFile
 from fleetfed.device.stored_records import AnswerKind, AnswerOutcome
+from fleetfed.shared.mqtt.meter import ByteCount
 
 NOW = 1_700_000_000_000
 
@@ -25,6 +26,16 @@ def test_the_status_is_touched_where_it_does_not_change(tmp_path: Path) -> None:
     assert path.stat().st_mtime == 0
     status.touch_if_due(NOW - 1000)
     assert path.stat().st_mtime > 0
+
+
+def test_an_outcome_is_urgent_until_it_is_written(tmp_path: Path) -> None:
+    status = StatusFile(tmp_path / "status.json", device="d-0", software="test")
+    status.on_training_started(1, NOW)
+    before = status.urgent
+    status.record_outcome(1, "accepted")
+    after = status.urgent
+    status.write(NOW, ByteCount(sent=0, received=0), {})
+    assert (before, after, status.urgent) == (False, True, False)
 
 
 def test_the_status_catches_up_with_what_a_crash_kept_from_it(tmp_path: Path) -> None:
