@@ -14,13 +14,13 @@ from fleetfed.cloud_coordinator.coordinator.events import RunRequest
 from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.retained import PLAN, RESULTS
 from fleetfed.cloud_coordinator.coordinator.round_report import result_of
-from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message, signer_of
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord, RoundRecord
 from fleetfed.shared.clock import ProcessorMeter
 from fleetfed.shared.control import aborts
 from fleetfed.shared.control.replies import PrivacyStatement
 from fleetfed.shared.trust.signer import Signer
-from fleetfed.shared.wire.envelope import KeyId, MessageKind, parse_header
+from fleetfed.shared.wire.envelope import KeyId, MessageKind
 from fleetfed.shared.wire.messages import Outcome, RoundEnd
 from fleetfed.shared.wire.results import Results, RoundResult, latest
 
@@ -103,7 +103,7 @@ class RoundArchive:
     def take_over_results(self, own: KeyId, now: int) -> None:
         """Re-sign the results of the last rounds unless the key ``own`` signed them."""
         stored = self.store.document(RESULTS)
-        if stored is not None and parse_header(stored).fields.sender != own:
+        if stored is not None and signer_of(stored) != own:
             self._store_results(own_message(stored, Results)[0], now)
 
     def promise(self) -> PrivacyStatement | None:

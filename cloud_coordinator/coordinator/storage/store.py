@@ -38,7 +38,7 @@ from fleetfed.shared.errors import ConfigError, CorruptStateError, RejectReason,
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.system.fatal import database_error
 from fleetfed.shared.wire import codec, limits
-from fleetfed.shared.wire.envelope import Digest, MessageId, SignedHeader, decode_message
+from fleetfed.shared.wire.envelope import Digest, KeyId, MessageId, SignedHeader, decode_message, parse_header
 from fleetfed.shared.wire.messages import BlobRef
 
 _log = logging.getLogger(__name__)
@@ -125,6 +125,18 @@ def own_message(message: bytes, cls: type[T]) -> tuple[T, SignedHeader]:
                 f"the database was written by a different FleetFed version: {error.detail}. See docs/how-to/upgrade.md"
             ) from error
         raise CorruptStateError(f"a stored {cls.__name__} is corrupt: {error}") from error
+
+
+def signer_of(message: bytes) -> KeyId:
+    """Return the key that signed a stored message.
+
+    Raises:
+        CorruptStateError: Its header is corrupt.
+    """
+    try:
+        return parse_header(message).fields.sender
+    except RemoteProtocolError as error:
+        raise CorruptStateError(f"a stored message is corrupt: {error}") from error
 
 
 def _values(table: sa.Table, record: object) -> dict[str, Any]:

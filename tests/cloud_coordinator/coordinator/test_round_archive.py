@@ -9,6 +9,8 @@ import pytest
 from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
+from fleetfed.cloud_coordinator.coordinator.retained import PLAN, RESULTS
+from fleetfed.shared.errors import CorruptStateError
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.results import Results, RoundResult, short_id
 from fleetfed.shared.wire.topics import Broadcast, Verb
@@ -55,3 +57,13 @@ async def test_a_gateway_that_did_not_reveal_in_time_is_left_out(world: World) -
     await world.pass_time(plan.expires - world.clock.now + 1_000)
     assert told(world)[0].version == 2
     assert told(world)[0].left_out == {"late": short_id(silent.id)}
+
+
+@pytest.mark.parametrize("name", [RESULTS, PLAN])
+async def test_a_stored_message_without_a_header_is_reported_as_corrupt_state(world: World, name: str) -> None:
+    north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
+    await world.join(north)
+    await world.run_round(north)
+    world.store.put_document(name, b"")
+    with pytest.raises(CorruptStateError, match="is corrupt"):
+        await world.restart()
