@@ -6,7 +6,7 @@ works on contiguous slices. After the ``n_w`` value words come the meta words, e
 
 Adding two packed vectors word by word modulo 2**64 adds every lane and every meta word, whether the words are plain or
 masked. Unpacking is exact if and only if every lane's sum lies in ``[-2**(k-1), 2**(k-1) - 1]``; a lane that overflows
-wraps modulo ``2**k`` and moves only the next lane, by one. `choose_lane_bits` rules that out from the plan alone::
+wraps modulo ``2**k`` and moves only the next lane, by one. `choose_lane_bits` rules that out for a given cohort::
 
     layout = LaneLayout(dimension=10, lane_bits=16, meta_words=1)
     total = layout.pack(first, meta_a) + layout.pack(second, meta_b)

@@ -1,9 +1,9 @@
 """Unmask the sums of a reveal: assign their members, subtract the masks and validate the results.
 
 A correctly masked sum decodes to a count word that equals its number of members, and to lanes within the range of that
-many contributions. A wrong one looks like noise: one bit of each lane is kept free, so garbage passes with a
-probability of one half per coordinate. It is impossible to tell which member, or whether the gateway, made a sum wrong,
-so a bad sum is dropped whole and never divided further.
+many contributions. A wrong one looks like noise. It fails the checksum of a sketch, or else the lanes' guard bits. It
+is impossible to tell which member, or whether the gateway, made a sum wrong, so a bad sum is dropped whole and never
+divided further.
 """
 
 from __future__ import annotations
