@@ -7,7 +7,7 @@ that restarts gets the same result.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
 import numpy as np
@@ -54,6 +54,9 @@ def outliers(matrix: Matrix, defense: Defense) -> tuple[Outlier, ...]:
     if count < defense.minimum or (not defense.outlier_score and defense.rule is not Rule.KRUM):
         return ()
     gram = _gram(matrix)
+    # The rows arrive in a random order, which must decide neither a tie nor the rounding of a sum.
+    order = np.lexsort((gram.sum(axis=1), -np.diag(gram)))
+    gram = gram[np.ix_(order, order)]
     found = _scored(gram, defense.outlier_score) if defense.outlier_score else {}
     if defense.rule is Rule.KRUM:
         left = [row for row in range(count) if row not in found]
@@ -61,7 +64,7 @@ def outliers(matrix: Matrix, defense: Defense) -> tuple[Outlier, ...]:
     # If half of the devices are outliers, either half may be honest, so only the farthest are left out.
     most = (count - 1) // 2
     oddest = sorted(found.values(), key=lambda each: (-each.score, each.row))[:most]
-    return tuple(sorted(oddest, key=lambda each: each.row))
+    return tuple(sorted((replace(each, row=int(order[each.row])) for each in oddest), key=lambda each: each.row))
 
 
 def _gram(matrix: Matrix) -> Floats:

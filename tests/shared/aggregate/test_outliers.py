@@ -82,3 +82,15 @@ def test_a_matrix_in_blocks_gives_the_same(monkeypatch: pytest.MonkeyPatch) -> N
 
 def test_a_norm_is_in_levels() -> None:
     assert norm(np.array([3, -4], dtype=np.int8)) == 5.0
+
+
+@pytest.mark.parametrize(
+    "defense", [Defense(outlier_score=0.1, minimum=3), Defense(rule=Rule.KRUM, byzantine_fraction=0.2, minimum=3)]
+)
+@pytest.mark.parametrize("count", [3, 5])
+def test_the_order_of_the_updates_does_not_decide_a_tie(defense: Defense, count: int) -> None:
+    # A gateway sorts updates by their random ids. Of three updates, two often have the same score.
+    for seed in range(20):
+        matrix = honest(count, seed)
+        found = {each.row for each in outliers(matrix, defense)}
+        assert {count - 1 - each.row for each in outliers(matrix[::-1], defense)} == found
