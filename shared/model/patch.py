@@ -8,13 +8,12 @@ Layout, all little-endian::
 
     4s   magic "FFP1"
     u16  tensors           T
-    32s  base              SHA-256 of the file to start from
+    4s   base              the first bytes of the SHA-256 of the file to start from
     32s  target            SHA-256 of the file that results
     T times
         f32  scale         0 for a tensor that did not move
-        u32  slots         the tensor's size, or fewer for a count sketch, whose seed is ``base``
-        u16  peak          largest magnitude among the tensor's q
-    zstd frame of each tensor's q, packed as in `aggregate.body`
+        u32  slots         the tensor's size, or fewer for a count sketch, whose seed is the base's SHA-256
+    zstd frame of the `rice` code of each tensor's q, unless its scale is 0
 
 The table (where the weights sit in the file) is not in the patch: it belongs to the architecture and is signed with the
 model's card. A patch cannot change anything else in the file.
@@ -36,14 +35,13 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.aggregate.body import pack_symbols, packed_size, unpack_symbols
-from fleetfed.shared.aggregate.lanes import MAX_BITS, Values, levels
+from fleetfed.shared.aggregate.lanes import MAX_BITS, levels
 from fleetfed.shared.aggregate.sketch import CountSketch
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.model import file_patch
+from fleetfed.shared.model import file_patch, rice
 from fleetfed.shared.model.card import TensorKind
 from fleetfed.shared.model.table import TensorSlot, WeightTable
-from fleetfed.shared.wire.compression import compress, decompress
+from fleetfed.shared.wire.compression import compress, decompress_within
 
 DEFAULT_CLIP: Final = 14.0
 """Largest expressible difference in units of the step's rms."""
@@ -59,15 +57,14 @@ _LARGE_LAYER: Final = 4096
 """A layer with fewer weights has finer levels even if it is the largest, because its errors do not average out."""
 _SKETCH_LEVEL: Final = 0.5
 """The finest level of a sketch, in units of its rms. Rounding then adds 4 % to the sketch's own noise."""
-_PACKED: Final = 7
-"""The largest peak at which a byte holds several values. Above it, clipping saves nothing up to a peak of 127."""
 
-_HEADER: Final = struct.Struct("<4sH32s32s")
-_TENSOR: Final = struct.Struct("<fIH")
+_HEADER: Final = struct.Struct("<4sH4s32s")
+_TENSOR: Final = struct.Struct("<fI")
 _MAGIC: Final = b"FFP1"
 
 Weights = NDArray[np.float32]
 Vector = NDArray[np.float64]
+Values = NDArray[np.int16]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)
@@ -115,12 +112,11 @@ class _Change:
             most = levels(bits)
             scale = np.float32(clip * self.rms / most)
         else:
-            most = math.ceil(clip / (coarseness * self.level))
-            most = most if most <= _PACKED else min(max(most, levels(8)), levels(MAX_BITS))
+            most = min(math.ceil(clip / (coarseness * self.level)), levels(MAX_BITS))
             scale, dither = np.float32(coarseness * self.level * self.rms), self.dither
         # A subnormal scale would lose its precision on processors that flush subnormals to zero.
         if not scale >= np.finfo(np.float32).tiny:
-            return np.float32(0), np.zeros(self.wanted.size, dtype=np.int8)
+            return np.float32(0), np.zeros(self.wanted.size, dtype=np.int16)
         rounded = np.ceil if self.kind is TensorKind.VARIANCE else np.rint
         return scale, np.clip(rounded(self.wanted / float(scale) + dither), -most, most).astype(np.int16)
 
@@ -242,10 +238,10 @@ def apply_patch(
         return file_patch.apply_file_patch(base, patch)
     if len(patch) < _HEADER.size:
         raise RemoteProtocolError(RejectReason.TRUNCATED, f"the patch is too short ({len(patch)} bytes)")
-    magic, tensors, base_sha256, target_sha256 = _HEADER.unpack_from(patch)
+    magic, tensors, prefix, target_sha256 = _HEADER.unpack_from(patch)
     if magic != _MAGIC:
         raise RemoteProtocolError(RejectReason.UNKNOWN_VERSION, f"the patch has an invalid magic number ({magic!r})")
-    if hashlib.sha256(base).digest() != base_sha256:
+    if not (base_sha256 := hashlib.sha256(base).digest()).startswith(prefix):
         raise RemoteProtocolError(RejectReason.WRONG_MODEL, "the patch was made for a different base file")
     table.validate(len(base))
     if tensors != len(table.tensors):
@@ -264,12 +260,8 @@ def _finest_level(layer: int, layers: Sequence[int]) -> float:
 
 def _encode(tensors: Sequence[tuple[np.float32, Values]], level: int | None) -> bytes:
     """Return what follows the header, from each tensor's scale and integers."""
-    entries, packed = [], []
-    for scale, values in tensors:
-        peak = max(-int(values.min()), int(values.max()))
-        entries.append(_TENSOR.pack(scale, values.size, peak))
-        packed.append(pack_symbols(values, peak).tobytes())
-    return b"".join(entries) + compress(b"".join(packed), level=level)
+    entries = b"".join(_TENSOR.pack(scale, values.size) for scale, values in tensors)
+    return entries + compress(b"".join(rice.encode(values) for scale, values in tensors if scale), level=level)
 
 
 def _patched(base: bytes | bytearray | memoryview, table: WeightTable, body: memoryview, seed: bytes) -> bytearray:
@@ -282,23 +274,27 @@ def _patched(base: bytes | bytearray | memoryview, table: WeightTable, body: mem
     if len(body) < frame:
         raise RemoteProtocolError(RejectReason.TRUNCATED, "the patch ends in its list of tensors")
     entries = list(_TENSOR.iter_unpack(body[:frame]))
-    for slot, (scale, slots, peak) in zip(table.tensors, entries, strict=True):
+    for slot, (scale, slots) in zip(table.tensors, entries, strict=True):
         if not 1 <= slots <= slot.size:
             detail = f"the patch has {slots} values for {slot.name}, which has {slot.size} weights"
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
-        if not 0 <= scale < math.inf or peak > levels(MAX_BITS):
-            detail = f"the patch's scale ({scale}) or maximum magnitude ({peak}) for {slot.name} is out of range"
+        if not 0 <= scale < math.inf:
+            detail = f"the patch's scale ({scale}) for {slot.name} is out of range"
             raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, detail)
-    sizes = [packed_size(slots, peak) for _, slots, peak in entries]
-    content = np.frombuffer(decompress(body[frame:], size=sum(sizes)), dtype=np.uint8)
-    new, parts = bytearray(base), np.split(content, np.cumsum(sizes)[:-1])
-    for i, (slot, (scale, slots, peak), packed) in enumerate(zip(table.tensors, entries, parts, strict=True)):
+    code = memoryview(decompress_within(body[frame:], limit=sum(rice.max_size(slots) for _, slots in entries)))
+    new = bytearray(base)
+    for i, (slot, (scale, slots)) in enumerate(zip(table.tensors, entries, strict=True)):
+        if not scale:
+            continue
+        values, code = rice.decode(code, slots)
         sketch = CountSketch(seed=seed, tensor=i, size=slot.size, slots=slots)
-        weights, change = _weights(new, slot), sketch.lift(unpack_symbols(packed, peak, slots)).astype("<f4")
+        weights, change = _weights(new, slot), sketch.lift(values).astype("<f4")
         # Two statements, two roundings: contracting them into a fused multiply-add would give other bytes.
         with np.errstate(over="ignore", invalid="ignore"):
             change *= np.float32(scale)
             weights += change
+    if code:
+        raise RemoteProtocolError(RejectReason.MALFORMED, f"the patch has {len(code)} bytes after its last tensor")
     return new
 
 

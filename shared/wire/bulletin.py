@@ -152,7 +152,8 @@ class MessageCache:
         previous, plan = self.messages.get(kind), self.messages.get(MessageKind.PLAN)
         context = b""
         if kind is MessageKind.MANIFEST:
-            context = digest(patch)
+            # A patch begins with the hash of its target.
+            context = patch[:64] + digest(patch)
         elif kind is MessageKind.PLAN:
             context = self.messages.get(MessageKind.MANIFEST, b"")[:1024]
         elif kind is not MessageKind.RESULTS and plan is not None:

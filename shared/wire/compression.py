@@ -111,6 +111,23 @@ def decompress(
     return content
 
 
+def decompress_within(
+    frame: bytes | memoryview, *, limit: int, dictionary: zstandard.ZstdCompressionDict | None = None
+) -> bytes:
+    """Return the content of a frame whose exact size is not known in advance, and is at most ``limit`` bytes.
+
+    Raises:
+        RemoteProtocolError: as `decompress`; TOO_LARGE if the frame declares more than ``limit`` bytes, or no size.
+    """
+    try:
+        size = zstandard.frame_content_size(frame)
+    except zstandard.ZstdError as error:
+        raise RemoteProtocolError(RejectReason.DECOMPRESSION, f"the frame header is invalid: {error}") from error
+    if not 0 <= size <= limit:
+        raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the frame declares {size} bytes, but the limit is {limit}")
+    return decompress(frame, size=size, dictionary=dictionary)
+
+
 def _check_blocks(raw: memoryview, at: int, checksum: bool, most: int) -> None:
     """Follow the block headers (RFC 8878, 3.1.1.2) to the frame's end and compare it with the end of the bytes."""
     for _ in range(most):

@@ -10,9 +10,8 @@ from typing import Final
 
 import zstandard
 
-from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire import codec, limits
-from fleetfed.shared.wire.compression import decompress
+from fleetfed.shared.wire.compression import decompress_within
 from fleetfed.shared.wire.envelope import FIELDS_SIZE, SignedHeader, digest, parse_header
 from fleetfed.shared.wire.messages import Receipt
 from fleetfed.shared.wire.results import Results, RoundResult
@@ -62,14 +61,7 @@ def decode_delta(delta: bytes, known: bytes) -> bytes:
         RemoteProtocolError: the delta is corrupt or too large, or needs other bytes than ``known``.
     """
     frame = zstandard.FRAME_HEADER + delta
-    try:
-        size = zstandard.frame_content_size(frame)
-    except zstandard.ZstdError as error:
-        raise RemoteProtocolError(RejectReason.DECOMPRESSION, f"the delta is invalid: {error}") from error
-    if not 0 <= size <= limits.MAX_PACKET:
-        detail = f"the delta declares {size} bytes, but the limit is {limits.MAX_PACKET}"
-        raise RemoteProtocolError(RejectReason.TOO_LARGE, detail)
-    return toggle_hash(decompress(frame, size=size, dictionary=_dictionary(known)))
+    return toggle_hash(decompress_within(frame, limit=limits.MAX_PACKET, dictionary=_dictionary(known)))
 
 
 def _dictionary(known: bytes) -> zstandard.ZstdCompressionDict:

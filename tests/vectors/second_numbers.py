@@ -81,21 +81,30 @@ def lift(seed: bytes, tensor: int, size: int, slots: list[int]) -> list[int]:
     return [(-1 if signs >> i & 1 else 1) * slots[(i + offsets[i // k]) % k] for i in range(size)]
 
 
-def _packed_size(count: int, peak: int) -> int:
-    if peak == 0 or peak > 127:
-        return count * (((2 * peak).bit_length() + 7) // 8)
-    return -(-count // max(m for m in range(1, 9) if (2 * peak + 1) ** m <= 256))
+def rice(code: bytes, count: int) -> tuple[list[int], bytes]:
+    values: list[int] = []
+    while size := min(count - len(values), 65_536):
+        shift, bits = code[0], "".join(f"{byte:08b}"[::-1] for byte in code[1:])
+        highs = bits[shift * size :].split("1")[:size]
+        for j, high in enumerate(highs):
+            zigzag = (len(high) << shift) + sum(int(bits[plane * size + j]) << plane for plane in range(shift))
+            values.append(zigzag // 2 if zigzag % 2 == 0 else -(zigzag + 1) // 2)
+        code = code[1 + ((shift + 1) * size + sum(map(len, highs)) + 7) // 8 :]
+    return values, code
 
 
 def patch(base: bytes, tensors: list[tuple[int, int]], data: bytes) -> bytes:
-    magic, count, start, target = struct.unpack_from("<4sH32s32s", data)
-    assert (magic, count, start) == (b"FFP1", len(tensors), hashlib.sha256(base).digest())
-    content = zstandard.ZstdDecompressor().decompress(data[70 + 10 * count :])
+    magic, count, prefix, target = struct.unpack_from("<4sH4s32s", data)
+    seed = hashlib.sha256(base).digest()
+    assert (magic, count, prefix) == (b"FFP1", len(tensors), seed[:4])
+    content = zstandard.ZstdDecompressor().decompress(data[42 + 8 * count :])
     file = bytearray(base)
     for tensor, (offset, size) in enumerate(tensors):
-        scale, slots, peak = struct.unpack_from("<fIH", data, 70 + 10 * tensor)
-        packed, content = content[: _packed_size(slots, peak)], content[_packed_size(slots, peak) :]
-        for i, value in enumerate(lift(start, tensor, size, symbols(packed, peak, slots))):
+        scale, slots = struct.unpack_from("<fI", data, 42 + 8 * tensor)
+        if not scale:
+            continue
+        values, content = rice(content, slots)
+        for i, value in enumerate(lift(seed, tensor, size, values)):
             (weight,) = struct.unpack_from("<f", file, offset + 4 * i)
             struct.pack_into("<f", file, offset + 4 * i, _single(weight + _single(value * scale)))
     assert hashlib.sha256(file).digest() == target

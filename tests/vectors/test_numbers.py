@@ -101,7 +101,7 @@ def test_the_vectors_are_what_the_code_makes_today() -> None:
         assert (new["words"], new["sum"], new["lane_bits"]) == (old["words"], old["sum"], old["lane_bits"])
         assert [u["meta"] for u in new["updates"]] == [u["meta"] for u in old["updates"]]
     for new, old in zip(made["patches"], VECTORS["patches"], strict=True):
-        assert new["patch"][: 2 * 100] == old["patch"][: 2 * 100]
+        assert new["patch"][: 2 * 66] == old["patch"][: 2 * 66]
         assert new["target"] == old["target"]
     assert made["file_patch"]["patch"][: 2 * 68] == VECTORS["file_patch"]["patch"][: 2 * 68]
 

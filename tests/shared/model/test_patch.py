@@ -14,6 +14,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.card import TensorKind
 from fleetfed.shared.model.patch import PatchResult, apply_patch, make_patch
 from fleetfed.shared.model.table import TensorSlot, WeightTable, read_weights, write_weights
+from fleetfed.shared.wire.compression import compress
 
 
 def table_of(*places: tuple[int, int]) -> WeightTable:
@@ -151,7 +152,7 @@ def test_the_arithmetic_is_two_roundings_not_one() -> None:
 
 
 def scale_of(patch: bytes) -> np.float32:
-    return np.frombuffer(patch, dtype="<f4", count=1, offset=70)[0]
+    return np.frombuffer(patch, dtype="<f4", count=1, offset=42)[0]
 
 
 def rejected(call: Callable[[], object]) -> RejectReason:
@@ -171,20 +172,21 @@ def test_each_bad_patch_has_its_reason_and_gives_no_file() -> None:
     def apply(data: bytes, table: WeightTable = TABLE, start: bytes = base) -> RejectReason:
         return rejected(lambda: apply_patch(start, table, data))
 
-    assert apply(patch[:50]) is RejectReason.TRUNCATED
+    assert apply(patch[:30]) is RejectReason.TRUNCATED
     assert apply(patch[:-1]) is RejectReason.TRUNCATED
     assert apply(patch + b"\0") is RejectReason.MALFORMED
     assert apply(patch, start=file_of(9)) is RejectReason.WRONG_MODEL
     assert apply(patch, start=base[:-1]) is RejectReason.WRONG_MODEL
     assert apply(patch, start=made.file) is RejectReason.WRONG_MODEL
     assert apply(changed(patch, 0, b"FFP9")) is RejectReason.UNKNOWN_VERSION
-    assert apply(patch[:80]) is RejectReason.TRUNCATED
+    assert apply(patch[:50]) is RejectReason.TRUNCATED
     assert apply(changed(patch, 4, b"\x04\0")) is RejectReason.WRONG_SHAPE
-    assert apply(changed(patch, 38, bytes(32))) is RejectReason.BODY_MISMATCH
-    assert apply(changed(patch, 74, bytes(4))) is RejectReason.WRONG_SHAPE
-    assert apply(changed(patch, 74, (501).to_bytes(4, "little"))) is RejectReason.WRONG_SHAPE
-    assert apply(changed(patch, 78, b"\xff\xff")) is RejectReason.OUT_OF_RANGE
-    assert apply(changed(patch, 100, b"\xff")) is RejectReason.DECOMPRESSION
+    assert apply(changed(patch, 10, bytes(32))) is RejectReason.BODY_MISMATCH
+    assert apply(changed(patch, 46, bytes(4))) is RejectReason.WRONG_SHAPE
+    assert apply(changed(patch, 46, (501).to_bytes(4, "little"))) is RejectReason.WRONG_SHAPE
+    assert apply(changed(patch, 58, bytes(4))) is RejectReason.MALFORMED
+    assert apply(patch[:66] + compress(bytes(1 << 20))) is RejectReason.TOO_LARGE
+    assert apply(changed(patch, 66, b"\xff")) is RejectReason.DECOMPRESSION
     assert apply(patch, table=table_of(*PLACES[:2], (6024, 2))) is RejectReason.WRONG_SHAPE
     assert apply(patch, table=table_of(*PLACES[:2], (6092, 3))) is RejectReason.MALFORMED
     assert apply(patch, table=table_of(*PLACES[:2], (4000, 3))) is RejectReason.MALFORMED
@@ -195,7 +197,7 @@ def test_each_bad_patch_has_its_reason_and_gives_no_file() -> None:
 @pytest.mark.parametrize("scale", [float("nan"), float("inf"), -1.0])
 def test_a_scale_that_is_no_scale_is_rejected(scale: float) -> None:
     base, made = patched()
-    bad = changed(made.patch, 70, np.array([scale], dtype="<f4").tobytes())
+    bad = changed(made.patch, 42, np.array([scale], dtype="<f4").tobytes())
     assert rejected(lambda: apply_patch(base, TABLE, bad)) is RejectReason.OUT_OF_RANGE
 
 
