@@ -420,8 +420,9 @@ class DeviceRuntime:
         self._presence.node_serial = self._receiver.node_serial
 
     def _on_message(self, topic: str, payload: bytes, *, retained: bool) -> None:
+        answers = self._executor.machine.answers
         try:
-            message = self._receiver.receive(topic, payload, self._clock(), retained=retained)
+            message = self._receiver.receive(topic, payload, self._clock(), retained=retained, answers=answers)
         except RemoteProtocolError as error:
             self._executor.count_rejection(error.reason, f"{topic}: {error.detail}")
             message = None

@@ -422,7 +422,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         answer = self.answer
         if answer is None or not self._online:
             return []
-        asked: list[Instruction] = [AskForReceipt(each) for each in self._answers if _lacks_receipt(each)]
+        asked: list[Instruction] = [AskForReceipt(each) for each in self.answers if _lacks_receipt(each)]
         # A decline needs no receipt: it is sent again only while its round may be open.
         if answer.outcome is not AnswerOutcome.PENDING or (
             self.state is not DeviceState.SENDING and now >= answer.expires
@@ -437,7 +437,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         self._resend_interval = min(2 * self._resend_interval, LONGEST_RESEND)
 
     def _on_receipt(self, receipt: Receipt, now: int) -> list[Instruction]:
-        waiting = (each for each in self._answers if each.outcome is AnswerOutcome.PENDING or _lacks_receipt(each))
+        waiting = (each for each in self.answers if each.outcome is AnswerOutcome.PENDING or _lacks_receipt(each))
         answer = next((each for each in waiting if each.message_id == receipt.message_id), None)
         if answer is None:
             return []
@@ -488,7 +488,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         return SettleAnswer(answer)
 
     @property
-    def _answers(self) -> tuple[Answer, ...]:
+    def answers(self) -> tuple[Answer, ...]:
         """The older updates whose result is not known yet, and the latest answer."""
         return (*self._older.values(), *(() if self.answer is None else (self.answer,)))
 
@@ -529,7 +529,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
 
     def _ask_for_results(self) -> list[Instruction]:
         """Ask about the accepted updates that are still undecided, although their rounds have results."""
-        undecided = (each for each in self._answers if each.outcome is AnswerOutcome.ACCEPTED and each.undecided)
+        undecided = (each for each in self.answers if each.outcome is AnswerOutcome.ACCEPTED and each.undecided)
         return [AskForResult(each) for each in undecided if self._results.of(each.plan)]
 
     def _record_results(self) -> list[Instruction]:
@@ -538,7 +538,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         The gateway publishes a round's results before the next plan, so they are nearly always known by then.
         """
         out: list[Instruction] = []
-        for answer in self._answers:
+        for answer in self.answers:
             decided = (
                 self._with_result(answer) if answer.outcome is AnswerOutcome.ACCEPTED and answer.undecided else None
             )

@@ -211,18 +211,18 @@ class InstructionExecutor:
         # Not through `publish_frames`: its extra task would let the plan overtake a quarantine notice.
         self._spawn(self._below.publish(self._site.down(kind, member, Verb.RECEIPT), receipt))
 
-    def _publish_reply(self, kind: MemberKind, member: str, reply: bytes) -> None:
+    def _publish_reply(self, kind: MemberKind, member: str, reply: bytes, accepted: Receipt | None = None) -> None:
         """Publish a reply of a normal round, without this gateway's certificate if the member has it."""
         known = self._machine.members.node_serial(kind, member) == self._signer.certificate.serial
-        self._publish_receipt(kind, member, encode_reply(reply) if known else reply)
+        self._publish_receipt(kind, member, encode_reply(reply, accepted) if known else reply)
 
     def _store_with_receipt(self, message: ev.MemberMessage, rows_of: Callable[[bytes], Rows]) -> None:
         """Store an accepted message with its receipt, and send the receipt once both are on disk."""
         receipt = self._receipt(message.message_id, message.header, None)
         self._writer.store(rows_of(receipt))
         # The message holds decoded values, which must not stay in memory while its receipt waits for the disk.
-        kind, member = message.KIND, message.member
-        self._writer.send(lambda: self._publish_reply(kind, member, receipt))
+        kind, member, body = message.KIND, message.member, Receipt(message_id=message.message_id, header=message.header)
+        self._writer.send(lambda: self._publish_reply(kind, member, receipt, body))
 
     def _spawn(self, publication: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         task = asyncio.get_running_loop().create_task(publication)

@@ -6,6 +6,7 @@ can therefore lose a message, but never change one.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Final
 
 import zstandard
@@ -20,9 +21,8 @@ from fleetfed.shared.wire.selection import split_fraction
 _LEVEL: Final = 13
 """The lowest level at which zstd uses matches of three bytes in small inputs."""
 _REPLY: Final = b"FFD1"
-_REPLY_BODIES: Final = codec.encode(Results(rounds=(RoundResult(round=1, plan=bytes(8)),))) + codec.encode(
-    Receipt(message_id=bytes(16), header=bytes(32))
-)
+_ACCEPTED: Final = b"FFD2"
+_RESULTS_BODY: Final = codec.encode(Results(rounds=(RoundResult(round=1, plan=bytes(8)),)))
 
 
 def header_of(message: bytes) -> SignedHeader:
@@ -68,25 +68,47 @@ def _dictionary(known: bytes) -> zstandard.ZstdCompressionDict:
     return zstandard.ZstdCompressionDict(known, dict_type=zstandard.DICT_TYPE_RAWCONTENT)
 
 
-def encode_reply(message: bytes) -> bytes:
-    """Encode a gateway's receipt or results for a device that has the gateway's certificate."""
-    return _REPLY + encode_delta(message, _reply_dictionary(parse_header(message)))
+def encode_reply(message: bytes, accepted: Receipt | None = None) -> bytes:
+    """Encode a gateway's receipt or results for a device that has the gateway's certificate.
+
+    Args:
+        message: the signed message.
+        accepted: the message's body, if it accepts an answer. The device can predict that body.
+    """
+    known = _reply_dictionary(parse_header(message))
+    if accepted is None:
+        return _REPLY + encode_delta(message, known)
+    return _acceptance(accepted) + encode_delta(message, known + codec.encode(accepted))
 
 
-def decode_reply(payload: bytes, earlier: SignedHeader | None) -> bytes:
+def decode_reply(payload: bytes, earlier: SignedHeader | None, awaited: Iterable[Receipt] = ()) -> bytes | None:
     """Restore a message from `encode_reply`. Any other payload is returned unchanged.
 
     Args:
         payload: the received bytes.
         earlier: the header of any message that the gateway signed with the same certificate; None if there is none.
+        awaited: the bodies of the receipts that would accept the device's answers.
+
+    Returns:
+        The signed message, or None if it accepts an answer that the device no longer has.
 
     Raises:
         RemoteProtocolError: as `decode_delta`.
     """
-    if not payload.startswith(_REPLY):
+    if not payload.startswith((_REPLY, _ACCEPTED)):
         return payload
-    return decode_delta(payload[len(_REPLY) :], b"" if earlier is None else _reply_dictionary(earlier))
+    known = b"" if earlier is None else _reply_dictionary(earlier)
+    if payload.startswith(_REPLY):
+        return decode_delta(payload.removeprefix(_REPLY), known)
+    for each in awaited:
+        if payload.startswith(prefix := _acceptance(each)):
+            return decode_delta(payload.removeprefix(prefix), known + codec.encode(each))
+    return None
+
+
+def _acceptance(receipt: Receipt) -> bytes:
+    return _ACCEPTED + receipt.message_id[:4]
 
 
 def _reply_dictionary(header: SignedHeader) -> bytes:
-    return header.fields.fleet + header.fields.sender + header.certificate + _REPLY_BODIES
+    return header.fields.fleet + header.fields.sender + header.certificate + _RESULTS_BODY

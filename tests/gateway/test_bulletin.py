@@ -39,6 +39,6 @@ async def test_only_the_first_receipt_omits_a_certificate_that_the_device_has(ga
         await gateway.quiet()
     short, repeated = gateway.below.on(gateway.site.down(MemberKind.DEVICE, "d-0", Verb.RECEIPT))
     assert len(short) < len(repeated) / 2
-    assert decode_reply(short, parse_header(repeated)) == repeated
+    assert decode_reply(short, parse_header(repeated), [opened(repeated, Receipt)]) == repeated
     assert opened(repeated, Receipt).message_id == update.id
     assert [each.reason for each in gateway.receipts("d-1")] == [None]

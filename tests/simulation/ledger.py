@@ -143,7 +143,11 @@ class Ledger:
             self._once(header.encode() + body, topic.verb, masks.gateway, header.fields.round)
 
     def _receipt(self, topic: MemberTopic, payload: bytes) -> None:
-        payload = decode_reply(payload, self._gateway_headers.get(topic.site))
+        named = (each for each in self.headers if each[:4] == payload[4:8])
+        awaited = (Receipt(message_id=each, header=bytes.fromhex(self.headers[each])) for each in named)
+        if (reply := decode_reply(payload, self._gateway_headers.get(topic.site), awaited)) is None:
+            return
+        payload = reply
         header = self._gateway_headers[topic.site] = parse_header(payload)
         receipt = codec.decode(Receipt, open_body(header.fields, payload[header.size :]), limit=_LIMIT)
         assert receipt.reason not in _NEVER, f"{topic.member} is told {receipt.reason}: {receipt.detail}"

@@ -11,6 +11,8 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.delta import decode_delta, decode_reply, encode_delta, encode_reply
+from fleetfed.shared.wire.envelope import decode_message
+from fleetfed.shared.wire.messages import Receipt
 from fleetfed.shared.wire.selection import with_fraction
 
 FLEET = SignedFleet()
@@ -47,3 +49,13 @@ def test_a_reply_needs_any_earlier_header_of_its_gateway() -> None:
     assert decode_reply(reply, earlier) == decode_reply(receipt, None) == receipt
     with pytest.raises(RemoteProtocolError):
         decode_reply(reply, None)
+
+
+def test_a_device_restores_the_receipt_of_any_answer_that_it_has() -> None:
+    signed = [FLEET.receipt(FLEET.update(d, PLAN, SIGNED.header.hash).header, signer=GATEWAY, round=1) for d in "ab"]
+    bodies = [decode_message(Receipt, each)[0] for each in signed]
+    earlier = FLEET.cosign(PLAN, SIGNED.header.hash, GATEWAY).header
+    reply = encode_reply(signed[1], bodies[1])
+    assert len(reply) < len(encode_reply(signed[1])) - 40
+    assert decode_reply(reply, earlier, bodies) == signed[1]
+    assert decode_reply(reply, earlier, bodies[:1]) is None
