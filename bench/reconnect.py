@@ -61,6 +61,8 @@ TOPICS = SiteTopics(FLEET, SITE)
 SIZES = (5481, 609)
 TRAINING = 10.0
 PROCESSES = 2
+PORT = 18883
+"""The broker's port. It is not an ephemeral one, which a device could get as its own while the broker is down."""
 
 
 class Device:
@@ -247,7 +249,9 @@ async def run(options: argparse.Namespace, root: Path) -> bool:
     rounds = {"rounds": 1, "training": {"seconds": 1.5 * TRAINING}}
     settings = layout.Settings(model=model, validation=None, data={}, rounds=rounds, tables={"autostart": False})
     async with stop_on_exit(fleet), contextlib.AsyncExitStack() as stack:
-        port, pipes = await fleet.start_broker(keyring), []
+        write_broker = functools.partial(layout.write_broker, port=PORT)
+        with mock.patch.multiple(layout, free_port=lambda: PORT, write_broker=write_broker):
+            port, pipes = await fleet.start_broker(keyring), []
         layout.write_roles(directory, tree, settings, port=port)
         for path in map(directory.config, (COORDINATOR, GATEWAY)):
             # Local fleets reconnect sooner than the default.

@@ -200,7 +200,7 @@ class OperatorSession:
             case _:
                 self._rejection = ""
         reason = self._rejection or str(error)
-        await in_daemon_thread(partial(self._trouble.failed, config, reason, answered=bool(self._rejection)))
+        await in_daemon_thread(partial(self._trouble.failed, config, reason, probe=not self._rejection))
         return self._addresses.failed()
 
     def _enqueue(self, message: aiomqtt.Message) -> None:

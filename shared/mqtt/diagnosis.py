@@ -127,18 +127,18 @@ class ConnectionTrouble:
         """Record that there is a connection."""
         self.cause = ""
 
-    def failed(self, connection: ConnectionConfig, reason: str, *, answered: bool) -> None:
+    def failed(self, connection: ConnectionConfig, reason: str, *, probe: bool) -> None:
         """Record a failed attempt. This reads files and may try to connect, so do not call it on an event loop.
 
         Args:
             connection: the broker's address and the client's identity.
             reason: the library's error message.
-            answered: whether the reason came from the broker, which makes another attempt unnecessary.
+            probe: whether to find the cause with another attempt, if the reason is new.
         """
         known = find_local_problem(connection, now=unix_ms())
         now = time.monotonic()
         due = reason != self._told or now - self._told_at >= _REPEAT
-        if not known and due and not answered and connection.tls is not None:
+        if not known and due and probe and connection.tls is not None:
             known = try_each_step(connection, timeout=3.0)
         self._blame(known or (self.cause if reason == self._told and self.cause else reason))
         level = logging.WARNING if due else logging.INFO

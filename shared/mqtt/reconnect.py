@@ -17,6 +17,8 @@ FIRST: Final = 0.2
 STABLE: Final = 10.0
 """Seconds that a connection must last before the next loss counts as a first one."""
 
+_DOUBLINGS: Final = 16
+"""Doublings that reach every cap. An exponent that kept growing would overflow after a month offline."""
 _YIELD: Final = 10.0
 _YIELD_MOST: Final = 900.0
 """Seconds to leave the connection to another program with the same identity: the first time, and at most."""
@@ -45,8 +47,7 @@ class Backoff:
     @property
     def bound(self) -> float:
         """The longest that the next delay can be, in seconds."""
-        # The exponent stops growing where every cap is reached, or it would overflow after a month offline.
-        wide = FIRST if self._attempt == 0 else float(2 ** min(self._attempt - 1, 16))
+        wide = FIRST if self._attempt == 0 else float(2 ** min(self._attempt - 1, _DOUBLINGS))
         return min(wide, self._cap)
 
     def delay(self, most: float = math.inf) -> float:
@@ -58,6 +59,10 @@ class Backoff:
         delay = self._rng.uniform(0.0, min(self.bound, most))
         self._attempt += 1
         return delay
+
+    def timed_out(self) -> None:
+        """Record an attempt that timed out. The broker may be overloaded, so the bound rises to the cap at once."""
+        self._attempt = _DOUBLINGS + 1
 
     def connected_for(self, seconds: float, *, taken_over: bool = False) -> None:
         """Record the end of a connection.

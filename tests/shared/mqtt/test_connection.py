@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from unittest import mock
 
 import pytest
 from fleetfed_testing.brokers import Mosquitto, RunningBroker
@@ -12,8 +13,12 @@ from fleetfed_testing.proxies import BreakingBroker, RawBroker, publish_packet
 from fleetfed_testing.waiting import eventually
 
 from fleetfed.shared.errors import LocalProtocolError
+from fleetfed.shared.mqtt import diagnosis
 from fleetfed.shared.mqtt.config import ConnectionConfig, Protocol
+from fleetfed.shared.mqtt.connection import BrokerConnection, ConnectError
 from fleetfed.shared.mqtt.errors import PublishRejectedError, SessionLostError
+from fleetfed.shared.mqtt.meter import ByteMeter
+from fleetfed.shared.mqtt.transport import Transport
 
 V311 = Protocol.V311
 
@@ -83,6 +88,42 @@ async def test_server_that_never_answers_is_given_up(peer: MakePeer) -> None:
         await eventually(lambda: broker.accepted >= 3)
         await one.stop()
         assert one.session.statistics().failed_connects >= 2
+
+
+async def test_a_broker_that_becomes_slow_gets_no_extra_connections(
+    any_broker: RunningBroker, peer: MakePeer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one = await peer(any_broker.config("d-1"))
+    versions, probes = [], []
+
+    async def time_out(transport: Transport) -> None:
+        versions.append(transport.client.protocol)
+        raise TimeoutError
+
+    monkeypatch.setattr(Transport, "open", time_out)
+    monkeypatch.setattr(diagnosis, "try_each_step", lambda *_, **__: probes.append(1))
+    one.session._backoff._cap = 1000.0
+    monkeypatch.setattr(one.session._backoff, "delay", lambda _: 0.0)
+    one.session._connection.abort("the broker restarted")
+    await eventually(lambda: len(versions) >= 2)
+    assert (set(versions), probes) == ({5}, [])
+    assert one.session._backoff.bound == 1000.0
+
+
+async def test_after_a_tls_handshake_the_broker_gets_longer_to_answer(
+    any_broker: RunningBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Transport, "open", mock.AsyncMock())
+    monkeypatch.setattr(asyncio, "wait", wait := mock.AsyncMock())
+    config, ignore = any_broker.config("d-1"), mock.Mock()
+    connection = BrokerConnection(
+        config, version5=True, will=None, meter=ByteMeter(), on_message=ignore, on_malformed=ignore
+    )
+    with pytest.raises(ConnectError) as caught:
+        await connection.open()
+    assert wait.call_args.kwargs["timeout"] == 6 * config.connect_timeout
+    # Only a broker that closes the connection may lack MQTT 5.
+    assert (caught.value.timed_out, caught.value.closed) == (True, False)
 
 
 @pytest.mark.mosquitto
