@@ -228,10 +228,10 @@ class MaskedUpdates(PlainUpdates):
         # A sum does not show who corrupted it: a device, the gateway or the helper.
         if result.failed:
             about = (number, gateway, result.failed)
-            _log.error("round %d: %s: ALARM: the sum is out of range, so its devices are excluded: %s", *about)
+            _log.error("round %d: %s: ALARM: the sum is invalid, so its devices are excluded: %s", *about)
         if result.buckets_lost:
             lost = (number, gateway, result.buckets_lost, result.buckets, len(result.lost))
-            _log.error("round %d: %s: ALARM: %d of %d buckets are out of range; %d devices are excluded", *lost)
+            _log.error("round %d: %s: ALARM: %d of %d buckets are invalid; %d devices are excluded", *lost)
         stored = b"" if result.failed else encode_parts(parts)
         return self._complete(replace(event, parts=parts, stored=stored, result=result))
 
