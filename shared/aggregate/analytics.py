@@ -34,7 +34,7 @@ _UNIT: Final = 1 << 20
 _BASE: Final = 1 << 46
 """One contribution's word is below this, like every meta word."""
 _ZERO: Final = _BASE // 2
-_COMPARISON: Final = 6
+COMPARISON_WORDS: Final = 6
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,7 +72,7 @@ class ProfileSum:
 
 def analytics_words(analytics: AnalyticsQuery) -> int:
     """Return the number of words that answer an analytics query."""
-    return _COMPARISON * bool(analytics.compare) + bool(analytics.features) + 3 * analytics.features
+    return COMPARISON_WORDS * bool(analytics.compare) + bool(analytics.features) + 3 * analytics.features
 
 
 def encode_analytics(analytics: AnalyticsQuery, comparison: Comparison | None, profile: Sequence[float]) -> list[int]:
@@ -83,7 +83,7 @@ def encode_analytics(analytics: AnalyticsQuery, comparison: Comparison | None, p
         comparison: the scores of its two versions, or None if the device made no comparison.
         profile: ``analytics.features`` finite numbers; empty if the device made none.
     """
-    words = [0] * _COMPARISON * bool(analytics.compare)
+    words = [0] * COMPARISON_WORDS * bool(analytics.compare)
     if words and comparison is not None:
         sums = (round(mean * comparison.examples * _UNIT) for mean in (comparison.newer, comparison.older))
         words = [1, comparison.examples, *(min(each, _BASE - 1) for each in sums), comparison.better, comparison.worse]
@@ -103,7 +103,7 @@ def decode_analytics(
     Raises:
         RemoteProtocolError: `OUT_OF_RANGE`: this many devices cannot have sent these words.
     """
-    start = _COMPARISON * bool(analytics.compare)
+    start = COMPARISON_WORDS * bool(analytics.compare)
     return (
         _decode_comparison(words[:start], count, metric) if analytics.compare else None,
         _decode_profile(words[start:], count, analytics.classes) if analytics.features else None,

@@ -9,11 +9,11 @@ from dataclasses import replace
 from typing import Final, Protocol
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
-from fleetfed.cloud_coordinator.coordinator.storage.tables import (
-    History,
-)
+from fleetfed.cloud_coordinator.coordinator.drift import profile_analytics
+from fleetfed.cloud_coordinator.coordinator.storage.tables import History
 from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
+from fleetfed.shared.aggregate.analytics import COMPARISON_WORDS
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.meta import meta_words
 from fleetfed.shared.errors import ConfigError
@@ -120,7 +120,8 @@ def make_plan(
     if (budget := config.update_budget(card.parameters)) and not evaluation and config.privacy is None:
         lane_bits = choose_lane_bits(quantization.bits, _largest_sum(config, devices, last_sum), guard_bits=0)
         quantization = replace(quantization, lane_bits=max(lane_bits, _NARROWEST_LANE))
-        words = meta_words(len(card.tensors), analytics)
+        # A round reserves the words of queries that it does not ask, so that a query never changes the model.
+        words = meta_words(len(card.tensors), profile_analytics(card) if config.drift else None) + COMPARISON_WORDS
         sketch = choose_slots(card, budget=budget, lane_bits=quantization.lane_bits, meta_words=words, live=live)
     return Plan(
         round=number,

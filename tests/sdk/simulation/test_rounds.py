@@ -102,3 +102,21 @@ def test_sketched_rounds_learn_within_their_budget(settings: dict[str, Any]) -> 
 def test_a_custom_mean_gets_whole_updates() -> None:
     with pytest.raises(ConfigError, match="`combine` receives whole updates"):
         run(1, combine=lambda updates: 0, update_bytes=4000)
+
+
+@pytest.mark.tensorflow
+@pytest.mark.filterwarnings("ignore")
+def test_a_sketch_leaves_frozen_layers_alone_and_learns_with_batch_normalization() -> None:
+    import keras
+
+    keras.utils.set_random_seed(1)
+    layers = keras.layers
+    frozen = [layers.Conv2D(16, 3, trainable=False), layers.Flatten()]
+    trained = [layers.Dense(128), layers.BatchNormalization(), layers.ReLU(), layers.Dense(10, "softmax")]
+    model = keras.Sequential([layers.Input((8, 8, 1)), *frozen, *trained])
+    before = model.get_weights()[0]
+    result = run(5, model, validation=(X, Y))
+    assert result.card.parameters > 70_000
+    assert max(row["bytes_up"] for row in result.history) <= 40_000 * len(PARTS)
+    assert result.history[-1]["accuracy"] > 0.8
+    assert np.array_equal(result.to_keras(model).get_weights()[0], before)
