@@ -25,12 +25,11 @@ from sqlalchemy.exc import ArgumentError, NoSuchModuleError, StatementError
 from sqlalchemy.pool import NullPool
 
 from fleetfed.cloud_coordinator.coordinator.gateway_messages import GOOD, RevealResult, UpdateHeader
-from fleetfed.cloud_coordinator.coordinator.storage import tables
+from fleetfed.cloud_coordinator.coordinator.storage import statements, tables
 from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     DeviceRecord,
     ExchangeRecord,
     History,
-    Origin,
     RoundRecord,
     VersionRecord,
 )
@@ -56,11 +55,6 @@ _COPIED: Final = 50
 """Rows that are copied at once; one can have megabytes."""
 _BATCH: Final = 500
 """Ids per query: PostgreSQL and SQLite both limit the parameters of a statement."""
-# A round uses these 15 times, and building a statement takes longer than running it.
-_GET_DOCUMENT: Final = sa.select(tables.documents.c.value).where(tables.documents.c.name == sa.bindparam("key"))
-_SET_DOCUMENT: Final = sa.update(tables.documents).where(tables.documents.c.name == sa.bindparam("key"))
-
-
 _CLAIM: Final = int.from_bytes(b"fleetfed", "big")
 """The advisory lock in PostgreSQL that the running coordinator holds."""
 _ALIVE: Final = (
@@ -321,7 +315,7 @@ class CoordinatorStore:
 
     def document(self, name: str) -> bytes | None:
         """Return the stored value of ``name``; None if there is none."""
-        rows = self._read(_GET_DOCUMENT, key=name)
+        rows = self._read(statements.DOCUMENT, key=name)
         return bytes(rows[0]["value"]) if rows else None
 
     def decoded_document(self, name: str, kind: type[T], *, what: str) -> T | None:
@@ -346,7 +340,7 @@ class CoordinatorStore:
     def put_document(self, name: str, value: bytes) -> None:
         """Store the value of ``name``."""
         with self.transaction():
-            if not self._write(_SET_DOCUMENT, [{"key": name, "value": value}]):
+            if not self._write(statements.UPDATE_DOCUMENT, [{"key": name, "value": value}]):
                 self._write(sa.insert(tables.documents).values(name=name, value=value))
 
     def delete_document(self, name: str) -> None:
@@ -357,12 +351,11 @@ class CoordinatorStore:
 
     def add_version(self, record: VersionRecord) -> None:
         """Store a new version."""
-        self._write(sa.insert(tables.versions), [_values(tables.versions, record)])
+        self._write(statements.ADD_VERSION, [_values(tables.versions, record)])
 
     def update_version(self, record: VersionRecord) -> None:
         """Store a changed version."""
-        t = tables.versions
-        self._write(sa.update(t).where(t.c.version == record.version), [_values(t, record)])
+        self._write(statements.UPDATE_VERSION, [{"key": record.version, **_values(tables.versions, record)}])
 
     def forget_objects(self, names: Sequence[bytes]) -> None:
         """Mark the files and states with these names as no longer kept."""
@@ -391,17 +384,14 @@ class CoordinatorStore:
 
     def history(self, version: int) -> History:
         """Return how many rounds a version has been trained in."""
-        t = tables.versions
-        others = sa.select(t).where(t.c.origin != Origin.ROUND.value).order_by(t.c.version.desc()).limit(1)
         since = rounds = 0
         while version:
-            rows = self._read(others.where(t.c.version <= version))
+            rows = self._read(statements.ORIGIN, key=version)
             if not rows:
                 break
-            begin = VersionRecord(**rows[0])
-            since = since or begin.version
-            rounds += version - begin.version
-            version = begin.source
+            since = since or rows[0]["version"]
+            rounds += version - rows[0]["version"]
+            version = rows[0]["source"]
         return History(since=since, rounds=rounds)
 
     def has_file(self, sha256: bytes) -> bool:
@@ -411,8 +401,7 @@ class CoordinatorStore:
 
     def set_metrics(self, version: int, metrics: dict[str, float]) -> None:
         """Replace the metrics of a version."""
-        t = tables.versions
-        self._write(sa.update(t).where(t.c.version == version).values(metrics=metrics))
+        self._write(statements.UPDATE_VERSION, [{"key": version, "metrics": metrics}])
 
     def forget_files(self, *, keep: int) -> None:
         """Mark the files and states of all but the latest ``keep`` versions as no longer kept."""
@@ -427,26 +416,21 @@ class CoordinatorStore:
 
     def open_round(self, record: RoundRecord) -> None:
         """Store a new round."""
-        self._write(sa.insert(tables.rounds), [_values(tables.rounds, record)])
+        self._write(statements.ADD_ROUND, [_values(tables.rounds, record)])
 
     def update_round(self, record: RoundRecord) -> None:
         """Store a changed round."""
-        t = tables.rounds
-        self._write(sa.update(t).where(t.c.number == record.number), [_values(t, record)])
+        self._write(statements.UPDATE_ROUND, [{"key": record.number, **_values(tables.rounds, record)}])
 
     def round(self, number: int) -> RoundRecord | None:
         """Return one round; None if it does not exist."""
-        t = tables.rounds
-        rows = self._read(sa.select(t).where(t.c.number == number))
+        rows = self._read(statements.ROUND, key=number)
         return RoundRecord(**rows[0]) if rows else None
 
     def rounds(self, *, limit: int, below: int | None = None) -> list[RoundRecord]:
         """Return the last rounds (below a number), latest first."""
-        t = tables.rounds
-        query = sa.select(t).order_by(t.c.number.desc()).limit(limit)
-        if below is not None:
-            query = query.where(t.c.number < below)
-        return [RoundRecord(**row) for row in self._read(query)]
+        query = statements.ROUNDS if below is None else statements.ROUNDS.where(tables.rounds.c.number < below)
+        return [RoundRecord(**row) for row in self._read(query, limit=limit)]
 
     def made_since(self, first_round: int) -> int:
         """Return how many rounds from this one on made a version."""
@@ -459,7 +443,7 @@ class CoordinatorStore:
     def add_exchange(self, record: ExchangeRecord) -> None:
         """Store a proposal with its commit."""
         counts = [record.declined, record.rejected, record.excluded, record.processor]
-        self._write(sa.insert(tables.exchanges).values(**_values(tables.exchanges, record), counts=counts))
+        self._write(statements.ADD_EXCHANGE, [{**_values(tables.exchanges, record), "counts": counts}])
 
     def add_reveal(
         self,
@@ -477,7 +461,7 @@ class CoordinatorStore:
         else:
             kept = {"reveal_blob": self._blobs.put(words)[0]}
         row = {"round": round, "gateway": gateway, "reveal_header": header, "receipt": receipt, "result": result}
-        self._write(sa.insert(tables.reveals).values(**row, **kept))
+        self._write(statements.ADD_REVEAL, [row | kept])
 
     def words(self, round: int, gateway: str) -> bytes:
         """Return the partial sum of a gateway in an open round, as bytes.
@@ -496,42 +480,34 @@ class CoordinatorStore:
 
     def forget_words(self, round: int) -> None:
         """Delete the partial sums of a closed round."""
-        t = tables.reveals
-        self._write(sa.update(t).where(t.c.round == round).values(reveal_words=None, reveal_blob=None))
+        self._write(statements.UPDATE_REVEALS, [{"key": round, "reveal_words": None, "reveal_blob": None}])
 
     def exchange(self, round: int, gateway: str) -> ExchangeRecord | None:
         """Return the messages between the coordinator and one gateway in a round; None if there are none."""
-        return next(iter(self._exchanges(round, tables.exchanges.c.gateway == gateway)), None)
+        return next(iter(self._exchanges(statements.REVEAL, round, gateway=gateway)), None)
 
     def exchanges(self, round: int) -> list[ExchangeRecord]:
         """Return all exchanges of a round, ordered by gateway."""
-        return self._exchanges(round)
+        return self._exchanges(statements.REVEALS, round)
 
-    def _exchanges(self, round: int, *conditions: Any) -> list[ExchangeRecord]:
-        e, r = tables.exchanges, tables.reveals
-        query = (
-            sa.select(e.c.gateway, r.c.reveal_header, r.c.receipt, r.c.result)
-            .outerjoin(r, sa.and_(r.c.round == e.c.round, r.c.gateway == e.c.gateway))
-            .where(e.c.round == round, *conditions)
-            .order_by(e.c.gateway)
-        )
-        return [replace(self._committed(round, row["gateway"]), **row) for row in self._read(query)]
+    def _exchanges(self, query: Any, round: int, **parameters: str) -> list[ExchangeRecord]:
+        rows = self._read(query, key=round, **parameters)
+        return [replace(self._committed(round, row["gateway"]), **row) for row in rows]
 
     def _committed(self, round: int, gateway: str) -> ExchangeRecord:
         """Return an existing exchange without its reveal. Those of the latest round are decoded only once."""
         if round > self._cached_round:
             self._cached_round, self._cached = round, {}
-        cached, t = self._cached if round == self._cached_round else {}, tables.exchanges
+        cached = self._cached if round == self._cached_round else {}
         if gateway not in cached:
-            cached[gateway] = _exchange(self._read(sa.select(t).where(t.c.round == round, t.c.gateway == gateway))[0])
+            cached[gateway] = _exchange(self._read(statements.EXCHANGE, key=round, gateway=gateway)[0])
         return cached[gateway]
 
     def forget_exchanges(self, *, below: int, gateway: str | None = None) -> None:
         """Delete the exchanges of rounds below this number, with one gateway or with all."""
         with self.transaction():
-            for t in (tables.exchanges, tables.reveals):
-                whose = sa.true() if gateway is None else t.c.gateway == gateway
-                self._write(sa.delete(t).where(t.c.round < below, whose))
+            for statement in statements.FORGET_EXCHANGES if gateway is None else statements.FORGET_EXCHANGES_WITH:
+                self._write(statement, [{"key": below, "gateway": gateway}])
 
     def forget_messages(self, *, below: int) -> None:
         """Delete the messages of rounds below this number; the rounds stay in the history."""
@@ -560,9 +536,8 @@ class CoordinatorStore:
 
     def drop_seals(self, *, but: int = 0) -> int:
         """Delete all seal secrets but that of one round, and every trace of them on the disk; return their number."""
-        t = tables.seals
         with self.transaction():
-            dropped = self._write(sa.delete(t).where(t.c.round != but))
+            dropped = self._write(statements.DROP_SEALS, [{"key": but}])
             self._wipe_due = self._wipe_due or dropped > 0
         return dropped
 
@@ -594,34 +569,31 @@ class CoordinatorStore:
             for start in range(0, len(members), _BATCH):
                 sites = {member.device: member.site for member in members[start : start + _BATCH]}
                 rows = {name: {"first_round": 0, "last_round": 0, "contributions": 0} for name in sites}
-                rows |= {each.id: _values(t, each) for each in self._devices(t.c.id.in_(sites))}
-                self._write(sa.delete(t).where(t.c.id.in_(sites)))
-                self._write(
-                    sa.insert(t), [rows[id_] | {"id": id_, "site": sites[id_], "pending": round} for id_ in sites]
-                )
+                rows |= {each.id: _values(t, each) for each in self._devices(statements.SOME_DEVICES, keys=[*sites])}
+                self._write(statements.DROP_DEVICES, [{"keys": [*sites]}])
+                pending = [rows[id_] | {"id": id_, "site": sites[id_], "pending": round} for id_ in sites]
+                self._write(statements.ADD_DEVICE, pending)
 
     def devices(self) -> list[DeviceRecord]:
         """Return all devices that ever contributed, ordered by id."""
-        return self._devices()
+        return self._devices(statements.DEVICES)
 
     def device(self, device: str) -> DeviceRecord | None:
         """Return one device; None if it never contributed."""
-        return next(iter(self._devices(tables.devices.c.id == device)), None)
+        return next(iter(self._devices(statements.SOME_DEVICES, keys=[device])), None)
 
-    def _devices(self, *conditions: Any) -> list[DeviceRecord]:
-        t, r = tables.devices, tables.rounds
-        query = sa.select(t, r.c.version).outerjoin(r, r.c.number == t.c.pending).where(*conditions).order_by(t.c.id)
-        return [each for each in map(_device, self._read(query)) if each.contributions]
+    def _devices(self, query: Any, **parameters: object) -> list[DeviceRecord]:
+        return [each for each in map(_device, self._read(query, **parameters)) if each.contributions]
 
     # --- Costs --------------------------------------------------------------------------------------------------------
 
     def add_costs(self, round: int, found: Mapping[tuple[str, str], Mapping[str, int]], *, keep: int) -> None:
         """Store the costs of a round by site and owner; delete all but those of the last ``keep`` rounds."""
-        t, zeros = tables.costs, dict.fromkeys(tables.COSTS, 0)
+        zeros = dict.fromkeys(tables.COSTS, 0)
         rows = [{"round": round, "site": site, "owner": owner, **zeros, **row} for (site, owner), row in found.items()]
         with self.transaction():
-            self._write(sa.insert(t), rows)
-            self._write(sa.delete(t).where(t.c.round <= round - keep))
+            self._write(statements.ADD_COSTS, rows)
+            self._write(statements.FORGET_COSTS, [{"key": round - keep}])
 
     def share_gain(self, round: int, per_update: float) -> None:
         """Store what each update of a round has gained, unless that is known: later scores may be of other data."""
@@ -674,16 +646,14 @@ class CoordinatorStore:
 
     def add_published(self, ref: BlobRef) -> None:
         """Record an object before its first chunk is sent."""
-        t = tables.published
         with self.transaction():
-            if not self._read(sa.select(t.c.digest).where(t.c.digest == ref.digest)):
-                self._write(sa.insert(t).values(digest=ref.digest, ref=ref))
+            if not self._read(statements.PUBLISHED, key=ref.digest):
+                self._write(statements.ADD_PUBLISHED, [{"digest": ref.digest, "ref": ref}])
 
     def drop_published(self, digests: Sequence[bytes]) -> None:
         """Delete the records of objects whose chunks were cleared."""
-        t = tables.published
         if digests:
-            self._write(sa.delete(t).where(t.c.digest.in_(list(digests))))
+            self._write(statements.DROP_PUBLISHED, [{"key": digest} for digest in digests])
 
     # --- References ---------------------------------------------------------------------------------------------------
 
