@@ -28,7 +28,7 @@ CREATE TABLE message (
 CREATE TABLE retained (
   topic TEXT PRIMARY KEY, payload BLOB NOT NULL, qos INTEGER NOT NULL, properties BLOB NOT NULL, expires_at REAL,
   checksum INTEGER NOT NULL
-) WITHOUT ROWID;
+);
 CREATE TABLE session (
   client_id TEXT PRIMARY KEY, username TEXT, expiry REAL NOT NULL, expires_at REAL NOT NULL
 ) WITHOUT ROWID;
@@ -70,9 +70,9 @@ class SqliteStore:
         """
         self._path = path
         self._failure: sqlite3.Error | None = None
-        self._db = open_database(
-            path, schema=_SCHEMA, version=_VERSION, pragmas=["synchronous = NORMAL"], prepare=self._prepare
-        )
+        # Some builds of SQLite overwrite deleted pages by default, which would write every payload twice.
+        pragmas = ["synchronous = NORMAL", "secure_delete = FAST"]
+        self._db = open_database(path, schema=_SCHEMA, version=_VERSION, pragmas=pragmas, prepare=self._prepare)
         self._open = False
 
     def _prepare(self, db: sqlite3.Connection) -> None:
