@@ -57,9 +57,11 @@ _COUNTED: Final = "counted:"
 Statement = tuple[str, tuple[object, ...]]
 Rows = list[Statement]
 
+# SQLite copies the pages of a statement that could fail halfway to a temporary file. OR ROLLBACK avoids that.
+# A DELETE without WHERE rewrites the pages of a table even if it is empty.
 _FACT: Final = "INSERT OR REPLACE INTO facts VALUES (?, ?)"
-_ERASE: Final = "DELETE FROM secrets"
-_UPDATE: Final = "INSERT INTO updates VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
+_ERASE: Final = "DELETE FROM secrets WHERE 1"
+_UPDATE: Final = "INSERT OR ROLLBACK INTO updates VALUES (?, ?, ?, ?, ?, ?, ?, ?)"
 _ANOTHER: Final = ", (?, ?, ?, ?, ?, ?, ?, ?)"
 _TOGETHER: Final = (32, 8, 2)
 """Numbers of updates that one statement stores; few, so that SQLite prepares each statement once."""
@@ -166,16 +168,19 @@ def _round_number(number: int) -> bytes:
 
 
 def _erase() -> Rows:
-    return [("UPDATE updates SET body = x''", ()), (_ERASE, ())]
+    return [("UPDATE OR ROLLBACK updates SET body = x''", ()), (_ERASE, ())]
 
 
 def _clear() -> Rows:
     return [
         (_ERASE, ()),
-        ("DELETE FROM updates", ()),
-        ("DELETE FROM declines", ()),
-        ("DELETE FROM children", ()),
-        ("DELETE FROM facts WHERE name NOT IN (?, ?, ?) AND name NOT LIKE ?", (*_LAST, f"{_COUNTED}%")),
+        ("DELETE FROM updates WHERE 1", ()),
+        ("DELETE FROM declines WHERE 1", ()),
+        ("DELETE FROM children WHERE 1", ()),
+        (
+            "DELETE FROM facts WHERE name NOT IN (?, ?, ?) AND name NOT BETWEEN ? AND ?",
+            (*_LAST, _COUNTED, f"{_COUNTED}g"),
+        ),
     ]
 
 
