@@ -29,6 +29,8 @@ _CONTROL_FRAMES: Final = (0x88, 0x8A)
 _MASKED: Final = 0x80
 
 _skip_properties: Final = contextvars.ContextVar("skip_properties", default=False)
+_init: Final[Callable[[Properties, int], None]] = Properties.__init__
+_TABLES: Final = vars(Properties(PacketTypes.PUBLISH))  # type: ignore[no-untyped-call]
 _unpack: Final[Callable[[Properties, bytes], tuple[Properties, int]]] = Properties.unpack
 
 
@@ -46,8 +48,16 @@ def read(client: Client) -> None:
         _skip_properties.reset(token)
 
 
+def _init_or_share(self: Properties, packetType: int) -> None:  # noqa: N803 - paho's name
+    # paho would build its constant tables of property names and types again for every packet.
+    if _skip_properties.get():
+        vars(self).update(_TABLES, packetType=packetType)
+    else:
+        _init(self, packetType)
+
+
 def _unpack_or_skip(self: Properties, buffer: bytes) -> tuple[Properties, int]:
-    if not _skip_properties.get() or self.packetType != PacketTypes.PUBLISH:
+    if not _skip_properties.get() or (self.packetType != PacketTypes.PUBLISH and buffer[:1] != b"\0"):
         return _unpack(self, buffer)
     size, prefix = VariableByteIntegers.decode(buffer[:4])  # type: ignore[no-untyped-call]
     return self, prefix + size
@@ -55,6 +65,7 @@ def _unpack_or_skip(self: Properties, buffer: bytes) -> tuple[Properties, int]:
 
 # paho has no hook between reading a packet and parsing its properties.
 Properties.unpack = _unpack_or_skip  # type: ignore[method-assign]
+Properties.__init__ = _init_or_share  # type: ignore[method-assign]
 
 # A quota's reason code must be readable in every answer.
 for _code in QUOTA_CODES:
