@@ -437,7 +437,7 @@ class DeviceRuntime:
             case ChunkArrived():
                 self._on_model(self._sync.on_chunk(message, self._clock()))
             # The plan is retained, so it arrives again together with the manifest.
-            case events.PlanArrived() if self._store.discard_corrupt_models():
+            case events.PlanArrived() if self._store.discard_corrupt_models(older=not self._sync.is_fetching):
                 self._restart_machine()
             case events.NodeReady(retained=False):
                 self._telemetry.report_at_once()

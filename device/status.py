@@ -19,6 +19,7 @@ from fleetfed.device.usage import UsageMeter
 from fleetfed.shared.errors import HeldBack
 from fleetfed.shared.monitoring.counters import Counters
 from fleetfed.shared.mqtt.meter import ByteCount
+from fleetfed.shared.system.files import write_unsynced
 
 TOUCH_INTERVAL: Final = 60.0
 """Seconds between two changes of the file's time at most; they show that the device runs."""
@@ -27,6 +28,7 @@ MAX_AGE: Final = 3 * TOUCH_INTERVAL
 _MOST_ROUNDS: Final = 50
 """Rounds in the file, 400 bytes each: every change rewrites the whole file, often to flash memory."""
 _MOST_BYTES: Final = 4 << 20
+_encode: Final = json.JSONEncoder(separators=(",", ":")).encode
 
 
 def privacy(spending: PrivacySpending) -> dict[str, int]:
@@ -68,6 +70,7 @@ class StatusFile:
         self._device = device
         self._software = software
         self._rounds: OrderedDict[int, dict[str, Any]] = OrderedDict()
+        self._encoded: dict[int, str] = {}
         self._rejected = Counters()
         self._before = ByteCount()
         self._touched_at = 0
@@ -182,16 +185,17 @@ class StatusFile:
             "wire": {"sent": total.sent, "received": total.received},
             "usage": self.usage.state(),
             "rejected": self._rejected.snapshot(),
-            "rounds": list(self._rounds.values()),
         }
-        temporary = self._path.with_name(".status.json")
-        temporary.write_text(json.dumps(status, separators=(",", ":")) + "\n")
-        temporary.replace(self._path)
+        # Most of the file is old rounds, which are encoded only once.
+        self._encoded = {key: self._encoded.get(key) or _encode(row) for key, row in self._rounds.items()}
+        text = f'{_encode(status)[:-1]},"rounds":[{",".join(self._encoded.values())}]}}\n'
+        write_unsynced(self._path, text.encode())
         self._touched_at = now
         self.dirty = self.urgent = False
 
     def _row(self, round_: int) -> dict[str, Any]:
         self.dirty = True
+        self._encoded.pop(round_, None)
         row = self._rounds.get(round_)
         if row is None:
             row = self._rounds[round_] = {

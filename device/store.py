@@ -5,7 +5,7 @@
     state/
       lock           held by the running process
       format         see `fleetfed.shared.system.state_directory`
-      record         floors, models, outcomes of the latest answers; replaced as a whole, with a digest
+      record         floors, models, outcomes of the latest answers; see `fleetfed.shared.system.mirrored_file`
       ledger         see `fleetfed.device.modes.ledger`; the record has its minimum of participations
       hedge          32 random bytes that go into every mask's seed; made once
       sequence       see `fleetfed.shared.trust.sequence`
@@ -16,7 +16,7 @@
       release/       for applications; see `fleetfed.device.serving.directory`
       status.json    for people and monitoring
 
-There are two kinds of commits: renaming the record makes a model current, and renaming an answer's file makes an
+There are two kinds of commits: writing the record makes a model current, and renaming an answer's file makes an
 answer. Files that neither refers to are left over from a crash, and the next start removes them. Partial downloads need
 no commit: their chunks are compared with the manifest's hashes each time that a download continues.
 """
@@ -29,6 +29,7 @@ import os
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
+from functools import lru_cache
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -36,7 +37,14 @@ from fleetfed.device.modes.base import Residual
 from fleetfed.device.modes.ledger import Ledger, PrivacySpending
 from fleetfed.device.outbox import RESTART_REMEDY, Outbox
 from fleetfed.device.stored_records import Answer, AnswerOutcome, DurableState, HeldModel
-from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError, StorageError
+from fleetfed.shared.errors import (
+    ConfigError,
+    CorruptStateError,
+    LocalProtocolError,
+    RejectReason,
+    RemoteProtocolError,
+    StorageError,
+)
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.model.step import VersionPath, step_bound
@@ -44,6 +52,7 @@ from fleetfed.shared.model.tensors import map_file
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.system.files import Disk, add_checksum, lock_directory, strip_checksum, write_atomic
+from fleetfed.shared.system.mirrored_file import MirroredFile
 from fleetfed.shared.system.state_directory import check_format
 from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
 from fleetfed.shared.wire import codec, limits
@@ -61,6 +70,7 @@ _MOST_FLOORS: Final = 16
 _FORMAT: Final = 1
 _REPLACEABLE: Final = (
     "record",
+    "record.copy",
     "models",
     "cards",
     "parts",
@@ -109,6 +119,11 @@ class DeviceStore:
         self._disk = disk or Disk()
         self._models, self._cards = directory / "models", directory / "cards"
         self._answers = directory / "answers"
+        self._record_file = MirroredFile(directory / "record", disk=self._disk)
+        # A round needs the same few paths and the same card many times, and building them is slow.
+        self._model_path = lru_cache(8)(lambda sha256: self._models / f"{sha256.hex()}.tflite")
+        self._card_path = lru_cache(8)(lambda card: self._cards / f"{card.hex()}.card")
+        self._card = lru_cache(2)(self._read_card)
         self._lock = ExitStack()
         self._lock.enter_context(lock_directory(directory))
         try:
@@ -201,14 +216,19 @@ class DeviceStore:
         self._replace(self._card_path(ref.digest), add_checksum(raw))
         return card
 
-    def discard_corrupt_models(self) -> bool:
-        """Drop cards and models whose files are corrupt; return whether a model was dropped. The floor stays."""
-        for path in self._cards.glob("*.card"):
-            if strip_checksum(path.read_bytes()) is None:
+    def discard_corrupt_models(self, *, older: bool = True) -> bool:
+        """Drop cards and models whose files are corrupt; return whether a model was dropped. The floor stays.
+
+        Args:
+            older: whether to read the model before the current one, too. The next installation deletes it.
+        """
+        for path in self._cards.iterdir():
+            if path.suffix == ".card" and strip_checksum(path.read_bytes()) is None:
                 _log.warning("%s is corrupt. It will be downloaded again", path)
                 self._disk.remove(path)
         held, release = self._record.models, self._record.release
-        intact = tuple(filter(self._is_intact, held))
+        unread = [] if older else [each for each in held[1:] if each != release]
+        intact = tuple(each for each in held if each in unread or self._is_intact(each))
         if release is not None and release not in intact and not self._is_intact(release):
             self._disk.remove(self.model_path(release))
             release = None
@@ -239,7 +259,7 @@ class DeviceStore:
         """
         return self._card(model.card)
 
-    def _card(self, card: bytes) -> ModelCard:
+    def _read_card(self, card: bytes) -> ModelCard:
         path = self._card_path(card)
         try:
             return ModelCard.decode(strip_checksum(path.read_bytes()) or b"")
@@ -248,7 +268,7 @@ class DeviceStore:
 
     def model_path(self, model: HeldModel) -> Path:
         """Return the file of a model on disk; it never changes."""
-        return self._models / f"{model.sha256.hex()}.tflite"
+        return self._model_path(model.sha256)
 
     def install(
         self,
@@ -470,9 +490,6 @@ class DeviceStore:
 
     # --- Files --------------------------------------------------------------------------------------------------------
 
-    def _card_path(self, card: bytes) -> Path:
-        return self._cards / f"{card.hex()}.card"
-
     def _all_answers(self) -> list[Answer]:
         outcomes = {a.plan: a for a in self._record.outcomes}
         return [*outcomes.values(), *(a for a in self._outbox.answers() if a.plan not in outcomes)]
@@ -481,20 +498,20 @@ class DeviceStore:
         """Return the record; None if it is corrupt."""
         path = self.directory / "record"
         try:
-            raw = strip_checksum(path.read_bytes())
-        except FileNotFoundError:
-            return _Record()
-        if raw is None:
+            raw = self._record_file.read()
+        except CorruptStateError:
             # The privacy ledger is a separate file, so nothing that was spent is forgotten.
             _log.warning("%s is corrupt. The device starts without it and downloads the model again", path)
             return None
+        if raw is None:
+            return _Record()
         try:
             return codec.decode(_Record, raw, limit=limits.MAX_SMALL_MESSAGE)
         except RemoteProtocolError as error:
             raise StorageError(f"cannot decode {path}: {error}. It may be from a newer FleetFed version") from error
 
     def _write_record(self, record: _Record) -> None:
-        self._replace(self.directory / "record", add_checksum(codec.encode(record)))
+        self._record_file.write(codec.encode(record))
         self._record = record
 
     def _replace(self, path: Path, data: bytes | bytearray) -> None:
@@ -509,15 +526,14 @@ class DeviceStore:
 
     def _remove_old_models(self) -> None:
         kept = [model for model in (*self._record.models, self._record.release) if model is not None]
-        files = {self.model_path(model) for model in kept}
-        for path in self._models.glob("*.tflite"):
-            if path not in files:
-                self._disk.remove(path)
+        self._remove_others(self._models, ".tflite", {model.sha256 for model in kept})
         if self._record.models:
-            cards = {self._card_path(model.card) for model in kept}
-            for path in self._cards.glob("*.card"):
-                if path not in cards:
-                    self._disk.remove(path)
+            self._remove_others(self._cards, ".card", {model.card for model in kept})
+
+    def _remove_others(self, directory: Path, suffix: str, kept: set[bytes]) -> None:
+        for name in set(os.listdir(directory)) - {each.hex() + suffix for each in kept}:
+            if name.endswith(suffix):
+                self._disk.remove(directory / name)
 
     def _compact_outbox(self) -> None:
         self._outbox.compact(self._all_answers())

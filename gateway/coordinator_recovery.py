@@ -13,6 +13,7 @@ from pathlib import Path
 
 from fleetfed.gateway.relay import Relay
 from fleetfed.shared.mqtt.errors import PublishRejectedError, SessionLostError
+from fleetfed.shared.system.files import overwrite
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import Held, Need
 from fleetfed.shared.wire.topics import CLOUD_SITE, Broadcast, SiteTopics
@@ -50,7 +51,7 @@ class HeldMessages:
     def keep_plan(self, message: bytes) -> None:
         """Keep the plan with the highest round, or its end. It needs no sync: the coordinator verifies it."""
         if self._upstream.site == CLOUD_SITE:
-            self._plan.write_bytes(message)
+            overwrite(self._plan, message)
 
     def offer(self) -> None:
         """Send the latest messages soon."""

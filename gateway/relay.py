@@ -29,6 +29,7 @@ from fleetfed.shared.mqtt.errors import BrokerRejectedError, SessionLostError
 from fleetfed.shared.mqtt.fetcher import Fetcher, Subscriber
 from fleetfed.shared.mqtt.retained import Payload
 from fleetfed.shared.system.blobstore import BlobStore
+from fleetfed.shared.system.files import overwrite
 from fleetfed.shared.wire.blobs import check_ref, part_count
 from fleetfed.shared.wire.bulletin import MAX_INLINE_PATCH
 from fleetfed.shared.wire.envelope import KeyId, decode_message, parse_header
@@ -243,7 +244,7 @@ class Relay:
             await self._fetch(ref)
         self._sizes = self._read_card(offer.manifest.card)
         if self._current is not offer:
-            self._replace_file("manifest.bin", offer.raw)
+            overwrite(self._directory / "manifest.bin", offer.raw)
             self._current = offer
         self._publish_offer(offer)
         if self._announced != offer.raw:
@@ -353,13 +354,7 @@ class Relay:
             return {}
 
     def _save_published(self) -> None:
-        self._replace_file("published.json", json.dumps(self._published).encode())
-
-    def _replace_file(self, name: str, data: bytes) -> None:
-        """Replace a file without fsync: after a power cut it may be old, new or unreadable."""
-        temporary = self._directory / f".{name}"
-        temporary.write_bytes(data)
-        temporary.replace(self._directory / name)
+        overwrite(self._directory / "published.json", json.dumps(self._published).encode())
 
     def _event(self, offer: _Offer) -> ModelServed:
         return ModelServed(version=offer.manifest.version, sha256=offer.manifest.sha256, sizes=self._sizes)

@@ -13,6 +13,7 @@ import re
 from pathlib import Path
 from typing import Final
 
+from fleetfed.shared.system.files import overwrite
 from fleetfed.shared.wire import limits
 
 _log = logging.getLogger(__name__)
@@ -35,7 +36,7 @@ def write(directory: Path | None, topics: set[str]) -> None:
         return
     try:
         if topics:
-            (directory / FILE).write_text("\n".join(topics))
+            overwrite(directory / FILE, "\n".join(topics).encode())
         else:
             (directory / FILE).unlink(missing_ok=True)
     except OSError as error:

@@ -13,7 +13,9 @@ from typing import Final
 
 from fleetfed.shared.errors import ConfigError, DirectoryInUseError
 
-_CHECKSUM: Final = 32
+CHECKSUM: Final = 32
+"""Bytes that `add_checksum` adds."""
+_sync_data: Final = getattr(os, "fdatasync", os.fsync)
 
 
 class Disk:
@@ -32,14 +34,16 @@ class Disk:
                     view = view[file.write(view) :]
             os.fsync(descriptor)
 
-    def write_at(self, path: Path, offset: int, data: bytes) -> None:
-        """Write ``data`` into a file, which is created if it is missing; not durable."""
+    def write_at(self, path: Path, offset: int, data: bytes, *, sync: bool = False) -> None:
+        """Write ``data`` into a file, which is created if it is missing; its content is durable only with ``sync``."""
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             view = memoryview(data)
             while view:
                 written = os.pwrite(descriptor, view, offset)
                 view, offset = view[written:], offset + written
+            if sync:
+                _sync_data(descriptor)
         finally:
             os.close(descriptor)
 
@@ -75,7 +79,9 @@ def write_atomic(path: Path, *parts: bytes | memoryview, mode: int = 0o644, disk
     Raises:
         OSError: with ``path`` as its file name.
     """
-    path.parent.mkdir(parents=True, exist_ok=True)
+    directory = path.parent
+    if not directory.is_dir():
+        directory.mkdir(parents=True, exist_ok=True)
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}.new")
     try:
         disk.write(temporary, *parts, mode=mode)
@@ -85,17 +91,36 @@ def write_atomic(path: Path, *parts: bytes | memoryview, mode: int = 0o644, disk
         if error.filename is None:
             error.filename = str(path)
         raise
-    disk.sync(path.parent)
+    disk.sync(directory)
+
+
+def write_unsynced(path: Path, data: bytes) -> None:
+    """Replace ``path`` atomically for its readers. After a power cut it may be old, new or unreadable."""
+    directory, name = os.path.split(path)
+    temporary = os.path.join(directory, f".{name}")
+    with open(temporary, "wb") as file:
+        file.write(data)
+    os.replace(temporary, path)
+
+
+def overwrite(path: Path, data: bytes) -> None:
+    """Write a small file in place, without a sync. A crash may leave it unreadable.
+
+    Emptying or replacing a file makes ext4 write it at once and free its old block, which can take milliseconds.
+    """
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT, 0o644), "wb") as file:
+        file.write(data)
+        file.truncate()
 
 
 def add_checksum(content: bytes) -> bytes:
     """Return ``content`` followed by its BLAKE2b-256, for `strip_checksum`."""
-    return content + hashlib.blake2b(content, digest_size=_CHECKSUM).digest()
+    return content + hashlib.blake2b(content, digest_size=CHECKSUM).digest()
 
 
 def strip_checksum(stored: bytes) -> bytes | None:
     """Return the content that `add_checksum` was given; None if any byte has changed."""
-    content = stored[:-_CHECKSUM]
+    content = stored[:-CHECKSUM]
     return content if add_checksum(content) == stored else None
 
 

@@ -32,7 +32,7 @@ def peak_mb() -> float:
 
     ``ru_maxrss`` is the fallback only: it begins with the size of the parent process.
     """
-    found = _status_bytes("VmHWM:")
+    found = _status_bytes(b"VmHWM:")
     if found is not None:
         return found / 1e6
     peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
@@ -41,14 +41,13 @@ def peak_mb() -> float:
 
 def resident_bytes() -> int:
     """Return the current resident memory of this process, or 0 if the kernel does not report it."""
-    return _status_bytes("VmRSS:") or 0
+    return _status_bytes(b"VmRSS:") or 0
 
 
-def _status_bytes(field: str) -> int | None:
-    with contextlib.suppress(OSError), Path("/proc/self/status").open() as status:
-        for line in status:
-            if line.startswith(field):
-                return int(line.split()[1]) * 1024
+def _status_bytes(field: bytes) -> int | None:
+    with contextlib.suppress(OSError), open("/proc/self/status", "rb", buffering=0) as status:
+        if rest := status.read().partition(b"\n" + field)[2]:
+            return int(rest.split(maxsplit=1)[0]) * 1024
     return None
 
 

@@ -25,7 +25,7 @@ from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.monitoring.server import MonitoringServer
 from fleetfed.shared.system import health
 from fleetfed.shared.system.fatal import single_error
-from fleetfed.shared.system.files import lock_directory, write_atomic
+from fleetfed.shared.system.files import lock_directory, write_unsynced
 from fleetfed.shared.system.logs import set_log_identity
 from fleetfed.shared.system.memory import peak_mb
 from fleetfed.shared.system.on_demand import POLL, IdleWatch, Workload
@@ -185,7 +185,7 @@ class Service(ABC):
             if monitoring is not None:
                 monitoring.close()
             await self.close()
-            write_atomic(self._state / STATUS_FILE, self._status())
+            write_unsynced(self._state / STATUS_FILE, self._status())
 
     def set_connected(self, connected: bool) -> None:
         """Record whether the service is connected, for systemd and the status."""
@@ -219,7 +219,7 @@ class Service(ABC):
         while True:
             self._status_due.clear()
             try:
-                await asyncio.to_thread(write_atomic, self._state / STATUS_FILE, self._status())
+                await asyncio.to_thread(write_unsynced, self._state / STATUS_FILE, self._status())
             except OSError as error:
                 # A full disk also stops the database, whose error ends the process. This file alone must not.
                 _log.warning("cannot write %s: %s", self._state / STATUS_FILE, error)

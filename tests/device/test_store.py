@@ -419,9 +419,10 @@ def test_a_corrupt_file_is_discarded_and_a_second_answer_is_not_free(
     put(store, 1)
     store.close()
     path = tmp_path / "record" if name == "record" else next((tmp_path / "answers").glob("*.bin"))
-    raw = bytearray(path.read_bytes())
-    raw[20] ^= 1
-    path.write_bytes(raw)
+    for copy in path.parent.glob(f"{path.name}*"):
+        raw = bytearray(copy.read_bytes())
+        raw[20] ^= 1
+        copy.write_bytes(raw)
     store = DeviceStore(tmp_path)
     store.close()
     assert f"{path} is corrupt" in caplog.text

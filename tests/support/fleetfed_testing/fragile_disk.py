@@ -47,9 +47,9 @@ class FragileDisk(Disk):
             self._undo.append((path.parent, lambda: path.unlink(missing_ok=True)))
         self._step()
 
-    def write_at(self, path: Path, offset: int, data: bytes) -> None:
+    def write_at(self, path: Path, offset: int, data: bytes, *, sync: bool = False) -> None:
         self._step(lambda: Disk.write_at(self, path, offset, data[: len(data) // 2]))
-        super().write_at(path, offset, data)
+        super().write_at(path, offset, data, sync=sync)
         self._step()
 
     def replace(self, source: Path, target: Path) -> None:

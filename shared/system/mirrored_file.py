@@ -1,0 +1,74 @@
+"""A small durable value that changes often, stored as two copies that are overwritten in place.
+
+Replacing a file takes two syncs, and allocates and frees an inode and a block. Here a write takes one sync of one
+block. Each write syncs one copy and then updates the other without a sync. The copies take turns, so a power cut always
+leaves an intact copy of the last completed write. Either copy also replaces the other if that becomes corrupt.
+
+::
+
+    copy = sequence u64 ‖ size u32 ‖ content ‖ BLAKE2b-256 of all that ‖ the rest of a longer, older copy
+"""
+
+from __future__ import annotations
+
+import logging
+import struct
+from pathlib import Path
+from typing import Final
+
+from fleetfed.shared.errors import CorruptStateError
+from fleetfed.shared.system.files import CHECKSUM, DISK, Disk, add_checksum, strip_checksum, write_atomic
+
+_log = logging.getLogger(__name__)
+
+_PREFIX: Final = struct.Struct("<QI")
+
+
+class MirroredFile:
+    """The files ``path`` and ``path.copy``, for one process at a time. Call `read` before `write`."""
+
+    def __init__(self, path: Path, *, disk: Disk = DISK) -> None:
+        self._paths = path, path.with_name(f"{path.name}.copy")
+        self._disk = disk
+        self._sequence = 0
+        self._in_place = False
+
+    def read(self) -> bytes | None:
+        """Return the latest content; None if nothing was written yet.
+
+        Raises:
+            CorruptStateError: no copy is intact.
+        """
+        found = {path: _parse(path.read_bytes()) for path in self._paths if path.exists()}
+        if not found:
+            return None
+        if not any(found.values()):
+            raise CorruptStateError("no copy is intact", self._paths[0])
+        self._sequence, content = max(filter(None, found.values()))
+        if corrupt := [path for path, copy in found.items() if copy is None]:
+            _log.warning("%s is corrupt, and is restored from its copy", corrupt[0])
+            self.write(content)
+        return content
+
+    def write(self, content: bytes) -> None:
+        """Make ``content`` durable. After a power cut, `read` returns it or the content before it."""
+        self._sequence += 1
+        data = add_checksum(_PREFIX.pack(self._sequence, len(content)) + content)
+        first, second = self._paths[self._sequence % 2], self._paths[1 - self._sequence % 2]
+        # After a start or an error, it is unknown which copy is durable. So neither may be torn.
+        in_place, self._in_place = self._in_place, False
+        if in_place:
+            self._disk.write_at(first, 0, data, sync=True)
+            self._disk.write_at(second, 0, data)
+        else:
+            for path in (first, second):
+                write_atomic(path, data, mode=0o600, disk=self._disk)
+        self._in_place = True
+
+
+def _parse(raw: bytes) -> tuple[int, bytes] | None:
+    if len(raw) < _PREFIX.size:
+        return None
+    sequence, size = _PREFIX.unpack_from(raw)
+    checked = strip_checksum(raw[: _PREFIX.size + size + CHECKSUM])
+    return None if checked is None else (sequence, checked[_PREFIX.size :])
