@@ -104,6 +104,12 @@ class Releases:
         self._on_state = on_state
         command = config.command
         self._command = ModelCommand(command, config.on_model_seconds) if command else None
+        self._settled = False
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the last call of `release` succeeded, and left nothing that a repetition would try again."""
+        return self._settled
 
     @property
     def is_running_command(self) -> bool:
@@ -128,6 +134,7 @@ class Releases:
             decided: when the fleet chose this version for applications; 0 for the latest version.
             canary: whether this is a canary release.
         """
+        self._settled = False
         before = self.directory.current()
         version = before.version if before else 0
         if before is None or (version, before.fleet_sha256) != (model.version, model.sha256.hex()):
@@ -160,6 +167,7 @@ class Releases:
             _log.warning("personal layers: %s", personal)
         self._on_state(ReleaseState(version, personal=personal))
         self._run_command(before)
+        self._settled = done and self._personal is None and not personal and self._command is None
         return done
 
     def _personalize(self, current: Released, card: ModelCard, interrupted: Callable[[], bool]) -> tuple[Released, str]:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from functools import partial
 
 from fleetfed.device.events import ModelInstalled
-from fleetfed.device.serving.applications import choose
+from fleetfed.device.serving.applications import Choice, choose
 from fleetfed.device.serving.release import Releases
 from fleetfed.device.store import DeviceStore
 from fleetfed.device.sync import ModelSync
@@ -40,6 +40,7 @@ class ApplicationUpdater:
         self._releases = releases
         self._worker = worker
         self._choose = partial(choose, device=device, site=site, labels=labels)
+        self._scheduled: Choice | None = None
 
     def update(self, now: int, *, reuse: bool) -> ModelInstalled | None:
         """Schedule the release of the right version, or fetch it first; return an event if that is done at once.
@@ -56,6 +57,9 @@ class ApplicationUpdater:
             return None if choice.release is None else self._sync.fetch_release(choice.release, now)
         if choice.release is not None and choice.path == self._store.model_path(choice.model):
             self._store.keep_release(choice.model)
+        if choice == self._scheduled and self._releases.is_settled:
+            return None
+        self._scheduled = choice
         decided = 0 if choice.release is None else choice.release.decided
         canary = choice.release is not None and choice.release.is_canary
         self._worker.when_idle(

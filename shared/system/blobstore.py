@@ -17,6 +17,7 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from fleetfed.shared.errors import StorageError
@@ -27,6 +28,7 @@ from fleetfed.shared.wire.messages import BlobRef
 
 _log = logging.getLogger(__name__)
 
+_PARALLEL = 4
 _RESTART = "restart the service, which will rebuild the file or report how to recover"
 
 
@@ -56,19 +58,15 @@ class BlobStore:
     def put(self, *objects: bytes | memoryview) -> list[Digest]:
         """Store objects durably; return their names, BLAKE2b-256 of the content, in order.
 
-        Several at once share the sync of the directory.
+        Several at once are hashed and written in parallel, and share the sync of the directory.
 
         Raises:
             StorageError: the disk is full, or cannot be written.
         """
-        names = [digest(each) for each in objects]
-        written = []
         try:
-            for data, name in zip(objects, names, strict=True):
-                if not self.has(name):
-                    temporary = self._root / f".new-{secrets.token_hex(8)}"
-                    self._disk.write(temporary, data)
-                    written.append((temporary, name))
+            with ThreadPoolExecutor(_PARALLEL, thread_name_prefix="blobs") as pool:
+                staged = list((pool.map if len(objects) > 1 else map)(self._stage, objects))
+            written = [(temporary, name) for temporary, name in staged if temporary is not None]
             for temporary, name in written:
                 self._disk.replace(temporary, self.path(name))
             if written:
@@ -77,7 +75,16 @@ class BlobStore:
             raise StorageError(
                 f"{self._root}: {error.strerror}; free some disk space and restart the service"
             ) from error
-        return names
+        return [name for _, name in staged]
+
+    def _stage(self, data: bytes | memoryview) -> tuple[Path | None, Digest]:
+        """Return the temporary file with an object, or None if the object exists, and its name."""
+        name = digest(data)
+        if self.has(name):
+            return None, name
+        temporary = self._root / f".new-{secrets.token_hex(8)}"
+        self._disk.write(temporary, data)
+        return temporary, name
 
     def has(self, name: bytes) -> bool:
         """Return whether an object exists that was put; that of a download may be incomplete."""

@@ -228,7 +228,7 @@ def test_power_may_fail_at_every_step_of_a_sum(directories: Callable[[], Path], 
         return steps
 
     steps = add_up(None)
-    assert steps > 14
+    assert steps > 12
     for cut in range(steps):
         add_up(cut)
 

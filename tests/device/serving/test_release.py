@@ -315,3 +315,13 @@ def test_an_older_version_is_compared_in_a_stage_and_not_in_a_rollback(tmp_path:
     harness.offer(7, with_weights(weights))
     assert harness.offer(1, DIGITS.data, canary=True).held_back == HeldBack.WORSE
     assert harness.offer(1, DIGITS.data) == ReleaseState(1)
+
+
+def test_only_a_release_that_succeeded_needs_no_repetition(tmp_path: Path, trained: Any) -> None:
+    weights, x, y = trained
+    np.savez(tmp_path / "data.npz", x=x, y=y)
+    harness = ReleaseHarness(tmp_path)
+    for version, values, settled in ((1, weights, True), (2, np.full_like(weights, np.nan), False)):
+        harness.offer(version, with_weights(values))
+        harness.worker.join(PATIENCE)
+        assert harness.releases.is_settled is settled

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.system.files import overwrite, write_atomic
 
 
 def test_a_file_is_replaced_whole_with_its_mode(tmp_path: Path) -> None:
@@ -33,3 +33,11 @@ def test_a_failure_in_between_leaves_the_old_file_and_nothing_else(
         write_atomic(path, b"new")
     assert path.read_bytes() == b"old"
     assert list(tmp_path.iterdir()) == [path]
+
+
+def test_overwriting_keeps_the_file_and_none_of_its_longer_content(tmp_path: Path) -> None:
+    path = tmp_path / "small"
+    overwrite(path, b"a long content")
+    inode = path.stat().st_ino
+    overwrite(path, b"short")
+    assert (path.read_bytes(), path.stat().st_ino) == (b"short", inode)
