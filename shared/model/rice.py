@@ -65,11 +65,14 @@ def decode(data: memoryview, count: int) -> tuple[NDArray[np.int16], memoryview]
         ends = np.flatnonzero(bits[shift * size :])[:size]
         if ends.size < size:
             raise RemoteProtocolError(RejectReason.TRUNCATED, f"the code has {ends.size} of {size} values")
-        zigzag = (np.diff(ends, prepend=-1) - 1).astype(np.int64) << shift
-        for plane in range(shift):
-            zigzag |= bits[plane * size :][:size].astype(np.int64) << plane
-        if shift == _WIDTH or zigzag.max() >> _WIDTH:
+        # Narrow types make this several times faster.
+        high = ends.astype(np.int32)
+        high[1:] -= high[:-1] + 1
+        if shift == _WIDTH or int(high.max()) << shift >> _WIDTH:
             raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, f"the code has a value of more than {_WIDTH} bits")
-        values[start : start + size] = (zigzag >> 1) ^ -(zigzag & 1)
+        zigzag = high.astype(np.uint16) << shift
+        for plane in range(shift):
+            zigzag |= bits[plane * size :][:size].astype(np.uint16) << plane
+        values[start : start + size] = ((zigzag >> 1) ^ -(zigzag & 1)).view(np.int16)
         data = data[2 + (shift * size + int(ends[-1])) // 8 :]
     return values, data
