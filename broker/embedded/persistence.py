@@ -40,7 +40,6 @@ CREATE TABLE delivery (
   row INTEGER PRIMARY KEY, client_id TEXT NOT NULL, message INTEGER NOT NULL, qos INTEGER NOT NULL,
   retain INTEGER NOT NULL
 );
-CREATE INDEX delivery_client ON delivery (client_id, row);
 """
 _INVALID: Final = (
     "SELECT row, retain FROM message WHERE checksum IS NOT crc(topic, payload, qos, properties) OR expires_at >= ''",
