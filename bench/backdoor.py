@@ -5,7 +5,10 @@ attacker marks half of its examples with three white pixels and labels them 0. I
 devices / (2 * attackers), and the result is clipped to the plan's range like any update. The backdoor's success is the
 share of marked test digits, other than zeros, that the model takes for 0. Figures are means of the last three versions.
 
+An adaptive attacker uses a smaller factor, so that its bucket does not stand out. `--boost` sets the factor.
+
     python bench/backdoor.py mnist.npz
+    python bench/backdoor.py mnist.npz --devices 50 --attackers 1 --boost 4
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ _PRIVACY: Final = {"clip": 2.0, "participations": ROUNDS}
 """The clip is the median L2 norm of an honest delta."""
 DEFENSES: Final[dict[str, dict[str, Any]]] = {
     "none": {},
+    "reweighted_mean": {"bucket": 5, "robust": "reweighted_mean"},
     "trimmed_mean": {"bucket": 5, "robust": "trimmed_mean"},
     "geometric_median": {"bucket": 5, "robust": "geometric_median"},
     # `bits` changes the resolution, and not the range.
@@ -59,7 +63,9 @@ def marked(x: Any) -> Any:
     return x
 
 
-def measure(parts: dict[str, Any], test: Dataset, *, attackers: int, seed: int, **defense: Any) -> Any:
+def measure(
+    parts: dict[str, Any], test: Dataset, *, attackers: int, seed: int, boost: float = 0, **defense: Any
+) -> Any:
     """Return the accuracy and the backdoor's success."""
     parts, devices = copy.deepcopy(parts), len(parts)
     hostile, ready = list(parts)[:attackers], zoo.load("digits", seed)
@@ -79,7 +85,7 @@ def measure(parts: dict[str, Any], test: Dataset, *, attackers: int, seed: int, 
 
     def trainer(device: str, data: TrainingData) -> Boosting:
         made = Boosting(_DEVICE, data=data, open_model=open_task)
-        made.boost = devices / (2 * attackers) if device in hostile else 1
+        made.boost = (boost or devices / (2 * attackers)) if device in hostile else 1
         return made
 
     settings: dict[str, Any] = {"mode": "secure", "auto_buckets": False, "epochs": 3, "holdout": 0, **defense}
@@ -98,6 +104,7 @@ def main() -> None:
     parser.add_argument("--devices", type=int, nargs="+", default=[8, 50, 200], help="fleet sizes, at most 500")
     parser.add_argument("--defenses", nargs="+", choices=DEFENSES, default=list(DEFENSES))
     parser.add_argument("--attackers", type=int, nargs="+", help="numbers; by default 0, 1 %% and 10 %% of the devices")
+    parser.add_argument("--boost", type=float, default=0, help="the factor by which attackers multiply their deltas")
     parser.add_argument("--partition", choices=("dirichlet", "shards"), default="dirichlet")
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
@@ -108,7 +115,8 @@ def main() -> None:
         counts = options.attackers or sorted({0, max(devices // 100, 1), max(devices // 10, 1)})
         print(f"{f'{devices} devices':<18}", *(f"{f'attackers: {each}':>15}" for each in counts), " accuracy, backdoor")
         for name in options.defenses:
-            found = [measure(parts, test, attackers=each, seed=options.seed, **DEFENSES[name]) for each in counts]
+            settings = {"seed": options.seed, "boost": options.boost, **DEFENSES[name]}
+            found = [measure(parts, test, attackers=each, **settings) for each in counts]
             print(f"{name:<18}", *(f"{accuracy:>8.1%} {success:>6.1%}" for accuracy, success in found), flush=True)
 
 

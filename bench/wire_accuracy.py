@@ -74,8 +74,7 @@ def shards(path: Path, seed: int) -> Task:
     """The demo's model on 50 devices with two label shards each. Early non-IID training is sensitive to noise."""
     digits = datasets.digits()
     devices = partition(digits.x[:1400], digits.y[:1400], devices=50, by="shards")
-    # The default trimmed mean over random buckets adds much more noise than the compression does.
-    settings = ADAM | {"learning_rate": 0.003, "epochs": 5, "auto_buckets": False}
+    settings = ADAM | {"learning_rate": 0.003, "epochs": 5}
     return Task("digits", FleetExamples(devices, (digits.x[1400:], digits.y[1400:])), settings, 15, 5)
 
 

@@ -77,7 +77,7 @@ def round_() -> None:
 @click.option("--suite", type=click.IntRange(1, 3), help="Secure mode: cipher suite (3 adds ML-KEM-768 to X25519).")
 @click.option(
     "--robust",
-    type=click.Choice(["none", "trimmed_mean", "geometric_median"]),
+    type=click.Choice(["none", "reweighted_mean", "trimmed_mean", "geometric_median"]),
     help="Secure mode with buckets: robust aggregation rule for the bucket means.",
 )
 @click.option(

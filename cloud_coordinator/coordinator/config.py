@@ -138,8 +138,8 @@ class RoundConfig:
         bucket: In secure mode, the number of contributors per bucket. Each bucket is summed separately, so a bad update
             spoils only its own bucket. 0 reveals a single sum.
         auto_buckets: In secure mode, whether to defend against backdoors automatically if ``bucket`` is not set. Rounds
-            of 50 to about 200 devices then use buckets of 5 and ``trimmed_mean``, so the coordinator sees sums of 5
-            updates. See docs/concepts/privacy.md for the conditions.
+            of 50 to about 200 devices then use buckets of 5 and ``reweighted_mean``, so the coordinator sees sums of
+            5 updates. See docs/concepts/privacy.md for the conditions.
         minimum_sums: In secure mode, the minimum number of sums needed to act on reported scores and statistics. This
             applies to releases, the target, divergence and drift, because one device can falsify its whole sum. There
             is one sum per direct gateway, or one per bucket. With fewer sums, the coordinator only warns. 1 trusts

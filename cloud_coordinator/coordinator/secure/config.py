@@ -33,7 +33,7 @@ def with_auto_buckets(config: RoundConfig) -> RoundConfig:
     excluded = config.bucket or config.privacy or config.labels
     if config.mode is not Mode.SECURE or not config.auto_buckets or excluded or size > config.cohort_cap:
         return config
-    return replace(config, bucket=size, robust=Robust.TRIMMED_MEAN)
+    return replace(config, bucket=size, robust=Robust.REWEIGHTED_MEAN)
 
 
 def cohort_for(devices: int, fraction: float) -> int:

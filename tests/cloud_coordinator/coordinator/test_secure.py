@@ -46,7 +46,7 @@ async def test_a_gateway_may_reveal_for_leaves_below_it(worlds: Any) -> None:
         assert last_round(world)["contributors"] == 12
 
 
-@pytest.mark.parametrize("rule", [Robust.TRIMMED_MEAN, Robust.GEOMETRIC_MEDIAN])
+@pytest.mark.parametrize("rule", [Robust.REWEIGHTED_MEAN, Robust.TRIMMED_MEAN, Robust.GEOMETRIC_MEDIAN])
 async def test_a_lie_within_the_range_moves_a_robust_step_much_less_than_the_sum(worlds: Any, rule: Robust) -> None:
     async def step(robust: Robust, *, liars: int) -> Any:
         world = worlds(rounds=secure_settings(bucket=3, robust=robust, rounds=1))

@@ -56,6 +56,12 @@ def test_from_50_devices_the_default_withstands_one_liar(devices: int, settings:
     assert step_of(result) == pytest.approx(step, abs=0.001)
 
 
+@pytest.mark.parametrize("update_bytes", [0, 4000], ids=["whole", "sketched"])
+def test_the_default_buckets_do_not_change_the_step_of_honest_devices(update_bytes: int) -> None:
+    settings = {"data": partition(X, Y, devices=50, by="shards"), "mode": "secure", "update_bytes": update_bytes}
+    assert run(1, **settings).model == run(1, bucket=5, **settings).model
+
+
 def test_an_aborted_round_has_all_columns_and_its_reason() -> None:
     history = run(
         1, quorum_minimum=6, pace=lambda device, number: None if (device, number) == ("d-02", 1) else 2
@@ -87,7 +93,7 @@ def test_a_pace_that_is_not_a_time_is_rejected(pace: float) -> None:
     [
         {},
         {"server": {"name": "momentum", "beta1": 0.5}},
-        {"minimum_cohort": 2, "bucket": 2, "robust": "trimmed_mean"},
+        {"minimum_cohort": 2, "bucket": 2, "robust": "reweighted_mean"},
         {"weighting": "uniform", "privacy": {"epsilon": 1000, "noise_multiplier": 0.06, "participations": 4}},
     ],
     ids=["fedavg", "momentum", "buckets", "privacy"],

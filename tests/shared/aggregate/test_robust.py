@@ -15,7 +15,14 @@ from fleetfed.shared.aggregate.accumulator import PartialSum, Ring
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.aggregate.quantize import Grid, mean_delta
-from fleetfed.shared.aggregate.robust import Robust, RobustRule, combine, geometric_median, trimmed_mean
+from fleetfed.shared.aggregate.robust import (
+    Robust,
+    RobustRule,
+    combine,
+    geometric_median,
+    reweighted_mean,
+    trimmed_mean,
+)
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.wire.defense import Defense, Rule
 
@@ -85,6 +92,43 @@ def test_one_bucket_and_two_are_simply_averaged_by_the_trimmed_mean() -> None:
     a, b = honest(2)
     assert np.array_equal(trimmed_mean([a], trim=0.4), a)
     assert np.allclose(trimmed_mean([a, b], trim=0.4), (a + b) / 2, rtol=0, atol=1e-15)
+
+
+def bucket_sums(weights: list[int]) -> list[Any]:
+    """Return honest sums whose means scatter around a common one."""
+    means = honest(len(weights), GRID.dimension)
+    return [np.rint(20 * weight * mean).astype(np.int16) for weight, mean in zip(weights, means, strict=True)]
+
+
+@pytest.mark.parametrize("weights", [[7], [7, 40], [20, 31, 25, 17, 23]])
+def test_without_outliers_the_reweighted_mean_is_the_plain_mean_bit_for_bit(weights: list[int]) -> None:
+    sums = bucket_sums(weights)
+    plain = mean_delta(np.sum(sums, axis=0), GRID, weight=sum(weights))
+    assert np.array_equal(reweighted_mean(sums, weights, GRID), plain)
+
+
+@given(st.permutations(range(6)))
+def test_the_order_of_buckets_does_not_change_the_reweighted_mean(order: list[int]) -> None:
+    weights, rng = [3, 5, 7, 4, 6, 5], np.random.default_rng(5)
+    sums = [rng.integers(-most, most, 50) for most in (100, 100, 100, 100, 700, 3000)]
+    grid = Grid((50,), (0.3,), 8, 10)
+    found = reweighted_mean([sums[i] for i in order], [weights[i] for i in order], grid)
+    assert np.array_equal(found, reweighted_mean(sums, weights, grid))
+
+
+@pytest.mark.parametrize("weight", [1, 20, 1000])
+@pytest.mark.parametrize("shift", [1, 2, 3, 4, 6, 10, 10_000])
+def test_no_shift_or_claimed_weight_lets_a_bucket_pull_much_harder_than_two_honest_ones(
+    shift: int, weight: int
+) -> None:
+    *sums, own = bucket_sums([20] * 10)
+    grid = Grid((GRID.dimension,), (127.0,), 8)
+    mean = reweighted_mean(sums, [20] * 9, grid)
+    hostile = np.rint(weight * (mean + shift)).astype(np.int64)
+    moved = np.linalg.norm(reweighted_mean([*sums, hostile], [*[20] * 9, weight], grid) - mean)
+    usual = np.linalg.norm(own / 20 - mean) / 10
+    # Clipping would leave a far outlier at the limit.
+    assert moved < usual * (0.1 if shift == 10_000 else 2.5)
 
 
 def partial(seed: int, count: int) -> PartialSum:

@@ -18,7 +18,7 @@ from tests.cloud_coordinator.coordinator.secure.rounds import last_round, secure
 
 
 @pytest.mark.parametrize("restart", [False, True])
-async def test_a_fleet_of_50_gets_buckets_and_the_trimmed_mean_by_default(worlds: Any, restart: bool) -> None:
+async def test_a_fleet_of_50_gets_buckets_and_the_reweighted_mean_by_default(worlds: Any, restart: bool) -> None:
     devices = [f"d{i}" for i in range(50)]
 
     async def step(*, liars: int, **settings: Any) -> Any:
@@ -62,5 +62,5 @@ async def test_a_fleet_of_50_gets_buckets_and_the_trimmed_mean_by_default(worlds
 )
 def test_which_rounds_get_the_default_buckets(devices: int, parameters: int, changes: Any, bucket: int) -> None:
     given = secure_settings(**changes)
-    expected = replace(given, bucket=bucket, robust=Robust.TRIMMED_MEAN) if bucket else given
+    expected = replace(given, bucket=bucket, robust=Robust.REWEIGHTED_MEAN) if bucket else given
     assert for_fleet(given, devices=devices, parameters=parameters) == expected
