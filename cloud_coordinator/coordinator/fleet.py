@@ -57,6 +57,8 @@ class KnownFleet:
         self.lists: dict[str, DeviceList] = {}
         self.progress = Progress()
         self.owners: dict[str, str] = {}
+        # Every status needs these counts, and must not cost a pass over all devices.
+        self._problems: dict[str, Counter[str]] = {}
         self._contests: dict[str, IdentityConflict] = {}
         self._serials: dict[str, int] = {}
         self._expelled: set[str] = set()
@@ -101,6 +103,7 @@ class KnownFleet:
             detail = f"the fleet would exceed {MAX_DEVICES} devices ({others} are already listed)"
             raise RemoteProtocolError(RejectReason.OVERLOADED, detail)
         self.lists[gateway] = devices
+        self._problems[gateway] = Counter(device.problem for device in devices.devices if device.problem)
 
     def revoke(self, serials: Container[int]) -> bool:
         """Remove the gateways whose certificates are revoked; return whether anything changed."""
@@ -115,6 +118,7 @@ class KnownFleet:
         """
         self._serials.pop(gateway, None)
         self.lists.pop(gateway, None)
+        self._problems.pop(gateway, None)
         known = self.device_counts.pop(gateway, None) is not None or gateway in self.presences
         if gateway in self._expelled:
             return False
@@ -241,7 +245,9 @@ class KnownFleet:
 
     def problems(self) -> dict[str, int]:
         """Return the most frequent reasons why connected devices are not ready, with their counts."""
-        found = Counter(device.problem for each in self.lists.values() for device in each.devices if device.problem)
+        found = Counter[str]()
+        for each in self._problems.values():
+            found.update(each)
         return dict(found.most_common(_PROBLEMS))
 
     def device(self, name: str) -> tuple[str, DeviceSummary] | None:

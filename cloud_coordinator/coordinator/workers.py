@@ -40,6 +40,8 @@ _ATTEMPTS: Final = 3
 """Executors that may fail in one round before the coordinator computes the rest of it alone."""
 _PATIENCE: Final = 30.0
 """Seconds that a task may take, in addition to ten times the round's estimated work, before it counts as lost."""
+_GAP: Final = 0.005
+"""Seconds between two results of workers, in which the event loop is free for commands."""
 _CONNECT: Final = 5.0
 """Seconds to wait for a Dask scheduler."""
 
@@ -82,7 +84,7 @@ class Workers:
         self._seconds = 0.0
         self._attempts = 0
         self._closed = False
-        self._one_thread = asyncio.Lock()
+        self._one_thread, self._one_result = asyncio.Lock(), asyncio.Lock()
         # Starting, using and stopping an executor all block, so each task has a thread that waits for it.
         self._waiters = ThreadPoolExecutor(self._size, thread_name_prefix="workers")
         self._lock = threading.Lock()
@@ -109,6 +111,10 @@ class Workers:
             async with self._one_thread:
                 self._check_open()
                 done = await asyncio.to_thread(task), 0.0
+        else:
+            # Storing a result blocks the event loop. A command takes several turns, and would wait for one in each.
+            async with self._one_result:
+                await asyncio.sleep(_GAP)
         result, used = done
         add_processor_time(used)
         self._check_open()

@@ -132,3 +132,12 @@ def test_two_gateways_that_take_turns_with_one_identity_are_noticed() -> None:
     assert not fleet.contested_at("g")
     fleet.update_presence("g", replace(READY, session=1), now=5)
     assert fleet.contested_at("g") == 5
+
+
+def test_problems_are_those_of_the_current_lists() -> None:
+    fleet = KnownFleet()
+    for gateway, problem in (("g-1", "old"), ("g-1", "hot"), ("g-2", "hot"), ("g-3", "revoked"), ("g-4", "")):
+        device = DeviceSummary(id="d-1", site="north", state=MemberState.NOT_READY, problem=problem)
+        fleet.update_devices(gateway, DeviceList(devices=(device,)))
+    fleet.expel("g-3")
+    assert fleet.problems() == {"hot": 2}

@@ -79,6 +79,24 @@ async def test_a_large_round_runs_in_processes_that_end_with_it() -> None:
         await large.run(os.getpid, seconds=0)
 
 
+async def test_other_work_runs_between_results_that_are_ready_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Workers, "_delegate", lambda _, task: (task(), 0.0))
+    large, order = Workers(WorkerConfig(processes=8)), list[str]()
+
+    async def command() -> None:
+        await asyncio.sleep(0)
+        order.append("command")
+
+    async def take_result() -> None:
+        await large.run(os.getpid, seconds=LARGE)
+        order.append("result")
+        await asyncio.create_task(command())
+
+    await asyncio.gather(*(take_result() for _ in range(8)))
+    large.close()
+    assert order == ["result", "command"] * 8
+
+
 @pytest.mark.parametrize("victim", [0, 2], ids=["verifying", "unmasking"])
 async def test_a_round_survives_a_killed_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, victim: int) -> None:
     expected = await masked_round(tmp_path / "thread", WorkerConfig())
