@@ -8,9 +8,12 @@ The model is FedKeeper's CNN. The devices are synthetic. Each has its own key, a
 functions. They share a few random deltas and one connection, so the broker's cost of sessions is not measured;
 `load.py` does that. Gateways run at the lowest priority, because real ones have their own machines.
 
+By default, one Mosquitto serves the whole fleet. It serves nobody while it saves its state, which includes each site's
+copy of the model. With `--site-brokers`, each site has its own Mosquitto, as a large fleet should.
+
     python bench/scale.py --devices 1200 --sites 2 --mode plain --mode masked --mode private
     python bench/scale.py --devices 10000 --sites 5 --tiers 2
-    python bench/scale.py --devices 100 1000 5000 15000 50000 --mode masked --rounds 1 --plot docs/images/scale.png
+    python bench/scale.py --devices 100 1000 5000 15000 50000 --mode masked --rounds 1 --site-brokers --plot FILE.png
 """
 
 from __future__ import annotations
@@ -24,9 +27,11 @@ import itertools
 import math
 import multiprocessing
 import os
+import re
 import sys
 import tempfile
 import time
+import tomllib
 from collections import Counter
 from collections.abc import Iterator
 from multiprocessing.connection import Connection
@@ -37,6 +42,7 @@ from unittest import mock
 import numpy as np
 from load_client import Line, children, cpu_seconds, peak_megabytes
 
+from fleetfed.broker.mosquitto import find_mosquitto
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.device import update
 from fleetfed.device.events import CosignArrived, PlanArrived, PreparedUpdate, SignUpdate
@@ -76,6 +82,7 @@ UNANSWERED = 40
 """Updates of one site without a receipt at a time."""
 DELTAS = 32
 """Different deltas per round. Quantizing one for each device would take most of the benchmark's time."""
+LOWEST_PRIORITY = ("nice", "-n", "19")
 LIMITS = {"milliseconds": 1.0, "megabytes": 500.0, "wait": 0.2}
 LARGE = 10_000
 """Participants from which the limit of processor time applies. Smaller rounds mostly pay for the model's step."""
@@ -144,7 +151,30 @@ def observe(config: OperatorConfig, coordinator: int, pipe: Connection) -> None:
 
 class Fleet(FleetProcesses):
     def command(self, name: str) -> tuple[str, ...]:
-        return (*(() if name == layout.COORDINATOR else ("nice", "-n", "19")), *super().command(name))
+        return (*(() if name == layout.COORDINATOR else LOWEST_PRIORITY), *super().command(name))
+
+    async def start_site_broker(self, gateway: str, upstream: int) -> int:
+        """Start a copy of the fleet's Mosquitto for a gateway's site, and move the site there. Return its port."""
+        port, place = layout.free_port(), self.directory.role(gateway) / "broker"
+        place.mkdir()
+        text = (self.directory.role(layout.BROKER) / "mosquitto.conf").read_text()
+        text = re.sub("(?m)^persistence_location .*", f"persistence_location {place}/", text)
+        (place / "mosquitto.conf").write_text(text.replace(f"listener {upstream} ", f"listener {port} "))
+        command = (*LOWEST_PRIORITY, str(find_mosquitto()), "-c", str(place / "mosquitto.conf"))
+        await self.supervisor.start(f"broker-{gateway}", command)
+        path = self.directory.config(gateway)
+        table = tomllib.loads(path.read_text())
+        table["upstream"]["broker"], table["broker"] = table["broker"], table["broker"] | {"port": port}
+        path.write_text(layout.toml(table))
+        while True:
+            with contextlib.suppress(ConnectionRefusedError):
+                (await asyncio.open_connection(layout.HOST, port))[1].close()
+                return port
+            await asyncio.sleep(0.02)
+
+    async def stop(self) -> None:
+        await super().stop()
+        await self.supervisor.stop()
 
 
 class Updates:
@@ -182,7 +212,7 @@ class Site:
         self.topics = SiteTopics(identity.certificate.fleet, name)
         self.signers = [self._signer(f"{name}-{number:05}", next(serials), keyring) for number in range(devices)]
         self.counts = Counter[str]()
-        self._receipts = 0
+        self._unanswered: set[bytes] = set()
         self._plan: SignedPlan | None = None
         self._helper_key = b""
         self._cosigns: dict[bytes, bytes] = {}
@@ -215,8 +245,10 @@ class Site:
         """Take a broadcast, or a receipt for any device."""
         what = topic.split("/")[4]
         if topic.endswith("/receipt"):
-            self._receipts += 1
-            self.counts[decode_message(Receipt, payload)[0].reason or "accepted"] += 1
+            # A receipt may arrive twice, or answer a presence.
+            if (receipt := decode_message(Receipt, payload)[0]).message_id in self._unanswered:
+                self._unanswered.remove(receipt.message_id)
+                self.counts[receipt.reason or "accepted"] += 1
         elif what in DEVICE_BROADCASTS:
             patch = Bulletin.decode(payload).patch if what == "bulletin" else b""
             self.counts["broadcasts"] += len(payload) - len(patch)
@@ -242,12 +274,12 @@ class Site:
             and (signed.plan.secure is None or signed.hash in self._cosigns)
         ):
             await asyncio.sleep(0.02)
-        self._receipts = 0
         for signer in self.signers:
             if not is_selected(signed.hash, signer.certificate.id, signed.plan.eligibility.fraction):
                 continue
             order = SignUpdate(signed, updates.draw(signed), self._cosigns.get(signed.hash, b""), self._helper_key)
             message = update.sign(order, signer=signer, now=unix_ms(), hedge=lambda: bytes(32))
+            self._unanswered.add(message.id)
             for frame in split(message.id, message.encode()):
                 line.publish(self._topic(signer, Verb.UPDATE), frame)
             self.counts.update(trained=1, updates=len(message.body))
@@ -256,20 +288,21 @@ class Site:
 
     async def _receipts_but(self, count: int) -> None:
         await asyncio.sleep(0)
-        while self.counts["trained"] - self._receipts > count:  # noqa: ASYNC110 - a protocol's callback counts them
+        while len(self._unanswered) > count:  # noqa: ASYNC110 - a protocol's callback counts them
             await asyncio.sleep(0.02)
 
     def _topic(self, signer: Signer, verb: Verb) -> str:
         return self.topics.up(MemberKind.DEVICE, signer.certificate.id, verb)
 
 
-async def keep_alive(line: Line) -> None:
+async def keep_alive(lines: list[Line]) -> None:
     while True:
         await asyncio.sleep(15)
-        line.ping()
+        for line in lines:
+            line.ping()
 
 
-async def run_rounds(fleet: FleetProcesses, port: int, sites: list[Site], line: Line, rounds: int) -> tuple[bool, Cost]:
+async def run_rounds(fleet: FleetProcesses, port: int, sites: dict[Site, Line], rounds: int) -> tuple[bool, Cost]:
     """Print each round. Return whether all kept their limits, and the cost of the last one."""
     updates, passed = Updates(zoo.load_card(MODEL)), True
     devices, spawn = sum(len(site.signers) for site in sites), multiprocessing.get_context("spawn")
@@ -283,7 +316,7 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: list[Site], line: 
         return await asyncio.to_thread(observer.recv)
 
     async with ControlClient(fleet.operator(layout.OPERATOR, port), timeout=600) as client:
-        for site in sites:
+        for site, line in sites.items():
             await site.join(line)
         while (await client.request(Command.FLEET_LIST, {"limit": 1}))["devices"] < devices:  # noqa: ASYNC110
             await asyncio.sleep(1)
@@ -293,7 +326,7 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: list[Site], line: 
             await tell_observer()
             began = time.monotonic()
             await client.request(Command.ROUND_START)
-            await asyncio.gather(*(site.answer(line, number, updates) for site in sites))
+            await asyncio.gather(*(site.answer(line, number, updates) for site, line in sites.items()))
             async for status in client.watch():
                 if status.history and status.history[-1]["round"] == number:
                     break
@@ -329,7 +362,7 @@ async def measure(options: argparse.Namespace, mode: str, devices: int, root: Pa
     directory.prepare()
     keyring = layout.make_keys(directory, tree, now=unix_ms(), policy=UNRESTRICTED, helper=helper)
     serials = itertools.count(10**6)
-    leaves = [gateway.site for gateway in tree.gateways if gateway.level == 0]
+    leaves = {gateway.site: gateway.id for gateway in tree.gateways if gateway.level == 0}
     sites = {name: Site(name, devices // len(leaves), keyring, directory, serials) for name in leaves}
 
     def hear(topic: str, payload: memoryview) -> None:
@@ -338,7 +371,7 @@ async def measure(options: argparse.Namespace, mode: str, devices: int, root: Pa
 
     fleet, render = Fleet(directory, tree, broker="mosquitto", helper=helper), vars(layout)["render_acl"]
     async with stop_on_exit(fleet):
-        # One connection speaks for all devices.
+        # One connection speaks for all devices of a broker.
         everything = f"\nuser {layout.WATCHER}\ntopic readwrite #\n"
         with mock.patch.object(layout, "render_acl", lambda inventory: render(inventory, exact=True) + everything):
             port = await fleet.start_broker(keyring)
@@ -349,15 +382,24 @@ async def measure(options: argparse.Namespace, mode: str, devices: int, root: Pa
         rounds, tables = {"rounds": 1, **MODES[mode]}, {"autostart": False}
         settings = layout.Settings(model=model, validation=None, data={}, rounds=rounds, tables=tables)
         layout.write_roles(directory, tree, settings, port=port, helper=helper)
+        ports = {
+            sites[name]: await fleet.start_site_broker(gateway, port) if options.site_brokers else port
+            for name, gateway in leaves.items()
+        }
         await fleet.start_roles()
-        line = Line(layout.WATCHER, ["ff1/+/+/b/#", "ff1/+/+/d/+/dn/#"], hear, receive_maximum=1000, window=16)
-        await line.connect(port, directory.keys / "identities" / layout.WATCHER)
-        pinging = asyncio.create_task(keep_alive(line))
+        filters = ["ff1/+/+/b/#", "ff1/+/+/d/+/dn/#"]
+        lines = {
+            each: Line(layout.WATCHER, filters, hear, receive_maximum=1000, window=16) for each in {*ports.values()}
+        }
+        for each, line in lines.items():
+            await line.connect(each, directory.keys / "identities" / layout.WATCHER)
+        pinging = asyncio.create_task(keep_alive([*lines.values()]))
         try:
-            return await run_rounds(fleet, port, list(sites.values()), line, options.rounds)
+            return await run_rounds(fleet, port, {site: lines[each] for site, each in ports.items()}, options.rounds)
         finally:
             pinging.cancel()
-            line.close()
+            for line in lines.values():
+                line.close()
             directory.release()
 
 
@@ -388,6 +430,7 @@ def main() -> int:
     for name, default in {"tiers": 1, "rounds": 2}.items():
         parser.add_argument(f"--{name}", type=int, default=default, help=f"default: {default}")
     parser.add_argument("--mode", choices=MODES, action="append", help="default: all")
+    parser.add_argument("--site-brokers", action="store_true", help="give each site its own Mosquitto")
     parser.add_argument("--dir", type=Path, help="keep the fleets and their logs here")
     parser.add_argument("--plot", type=Path, help="draw the costs into this PNG file")
     options = parser.parse_args()
