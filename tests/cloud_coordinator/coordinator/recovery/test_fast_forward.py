@@ -48,6 +48,8 @@ async def test_lost_rounds_are_charged_in_full(start: Start, knows_settings: boo
 @pytest.mark.parametrize("backup", [True, False])
 async def test_correlated_noise_does_not_continue_after_a_restore(start: Start, tmp_path: Path, backup: bool) -> None:
     fleet, restored = (start(name, rounds=private(Mechanism.MATRIX)) for name in ("fleet", "restored"))
+    # A predictable secret is mostly zeros, which a database page may contain by chance.
+    fleet.fleet.predictable = False
     await train(fleet, 2)
     if backup:
         secrets = fleet.store.seal(3), fleet.coordinator.blobs.get(fleet.store.document("noise") or b"")
