@@ -27,7 +27,7 @@ import bisect
 import hashlib
 import math
 import struct
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cache
 from typing import Any, Final
@@ -40,6 +40,7 @@ from fleetfed.shared.aggregate.sketch import CountSketch
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model import file_patch, rice
 from fleetfed.shared.model.card import TensorKind
+from fleetfed.shared.model.rounding import round_balanced
 from fleetfed.shared.model.table import TensorSlot, WeightTable
 from fleetfed.shared.wire.compression import compress, decompress_within
 
@@ -51,7 +52,7 @@ _LEAST_BUDGET: Final = 40_000
 _BITS_PER_WEIGHT: Final = 1.5
 _COARSENESS: Final = tuple(2 ** (step / 8) for step in range(33))
 """The factors by which all levels may grow to meet the budget."""
-_LEVEL: Final = 2.0
+_LEVEL: Final = 2.1
 """The finest level of the largest layer, in units of its step's rms."""
 _LARGE_LAYER: Final = 4096
 """A layer with fewer weights has finer levels even if it is the largest, because its errors do not average out."""
@@ -89,22 +90,20 @@ class _Change:
     """The wanted change of one tensor.
 
     Attributes:
-        wanted: the step with the residual, shape (size,); or the sketch whose lift is the step, shape (slots,).
+        wanted: the step with the residual, in the tensor's shape; or the sketch whose lift is the step, (slots,).
         rms: the size of the step, which sets the levels.
         level: the finest level, in units of ``rms``.
-        dither: offsets within ±0.5 that are added before rounding, in levels, of the same shape as ``wanted``.
         kind: how the tensor changes.
     """
 
     wanted: Vector
     rms: float
     level: float
-    dither: Weights
     kind: TensorKind
 
     def quantize(self, coarseness: float, *, bits: int, clip: float) -> tuple[np.float32, Values]:
         """Return the scale and the integers; `make_patch` describes ``bits`` and ``clip``."""
-        dither: Weights | float = 0.0
+        rounded: Callable[[Vector], Vector] = np.ceil if self.kind is TensorKind.VARIANCE else np.rint
         if self.kind is not TensorKind.TRAINED:
             most = levels(MAX_BITS)
             scale = np.float32(float(np.abs(self.wanted).max()) / most)
@@ -113,12 +112,11 @@ class _Change:
             scale = np.float32(clip * self.rms / most)
         else:
             most = min(math.ceil(clip / (coarseness * self.level)), levels(MAX_BITS))
-            scale, dither = np.float32(coarseness * self.level * self.rms), self.dither
+            scale, rounded = np.float32(coarseness * self.level * self.rms), round_balanced
         # A subnormal scale would lose its precision on processors that flush subnormals to zero.
         if not scale >= np.finfo(np.float32).tiny:
             return np.float32(0), np.zeros(self.wanted.size, dtype=np.int16)
-        rounded = np.ceil if self.kind is TensorKind.VARIANCE else np.rint
-        return scale, np.clip(rounded(self.wanted / float(scale) + dither), -most, most).astype(np.int16)
+        return scale, np.clip(rounded(self.wanted / float(scale)), -most, most).astype(np.int16).ravel()
 
 
 def make_patch(
@@ -142,8 +140,8 @@ def make_patch(
 
     - A tensor whose step is the lift of a sketch is sent as that sketch, so it is not compressed a second time.
     - Small layers get finer levels, because they cost few bytes and affect the output most.
-    - Each weight has a fixed dither. Without it, small steps in the same direction would all round to zero, and the
-      residual would later release them all at once.
+    - The errors of each unit cancel (`round_balanced`). Otherwise small steps in the same direction would all round to
+      zero, and the residual would later release them all at once.
 
     Moving statistics are few and soon frozen, so they get 16 bits, and the largest difference sets their scale. A
     variance keeps at least a thousandth of its value despite noise and rounding, so it never reaches zero.
@@ -180,10 +178,9 @@ def make_patch(
     wanted = step.astype(np.float64) + residual
     if not np.isfinite(wanted).all():
         raise ValueError("the step contains NaN or infinity")
-    dither = np.random.default_rng(0).random(dimension, dtype=np.float32) - np.float32(0.5)
     layers, changes = table.layer_sizes(), list[_Change]()
     for i, (slot, span) in enumerate(zip(table.tensors, table.splits(), strict=True)):
-        kind, part = kinds[i] if kinds else TensorKind.TRAINED, wanted[span]
+        kind, part = kinds[i] if kinds else TensorKind.TRAINED, wanted[span].reshape(slot.shape)
         # The rms of the step without what was carried: carried errors are as large as the scale makes them, and a
         # scale that follows them in full would grow without end once a level exceeds 3.5 rms.
         rms, finest = max(_rms(step[span]), _rms(residual[span]) / 4), _finest_level(layers[i], layers)
@@ -193,8 +190,8 @@ def make_patch(
         elif frozen:
             part[:] = 0
         elif kind is TensorKind.VARIANCE:
-            np.maximum(part, (_LEAST_VARIANCE - 1) * _weights(base, slot).astype(np.float64), out=part)
-        changes.append(_Change(wanted=part, rms=rms, level=finest, dither=dither[span][: part.size], kind=kind))
+            wanted[span] = np.maximum(wanted[span], (_LEAST_VARIANCE - 1) * _weights(base, slot).astype(np.float64))
+        changes.append(_Change(wanted=part, rms=rms, level=finest, kind=kind))
 
     @cache
     def encode(coarseness: float) -> bytes:

@@ -231,7 +231,7 @@ def test_many_small_steps_in_one_direction_are_not_held_back() -> None:
     step = np.full(LARGE.parameters, 0.01)
     step[:1000] = 1.0
     moved = read_weights(make_patch(ZEROS, step, LARGE).file, LARGE)
-    assert moved[1000:60_000].mean() == pytest.approx(0.01, rel=0.1)
+    assert moved[:60_000].sum() == pytest.approx(step[:60_000].sum(), rel=0.001)
 
 
 @pytest.mark.parametrize("budget", [3_000, 5_000, 9_000])
