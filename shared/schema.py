@@ -121,7 +121,7 @@ def _bounded(decode: Decoder, bound: Range | Length) -> Decoder:
     def ranged(value: Any) -> Any:
         built = decode(value)
         if not low <= built <= high:
-            raise SchemaError(f"{built} is not between {low:g} and {high:g}", out_of_range=True)
+            raise SchemaError(f"{built} is not between {low:.15g} and {high:.15g}", out_of_range=True)
         return built
 
     def sized(value: Any) -> Any:

@@ -65,6 +65,8 @@ class WorkerConfig:
             return
         try:
             address = urlsplit(self.dask)
+            if address.scheme not in ("tcp", "tls") or not address.hostname or address.port == 0:
+                raise ValueError(self.dask)
         except ValueError as error:
             raise ConfigError(f"`dask` must be an address such as tls://HOST:8786, not {self.dask!r}") from error
         if address.scheme != "tls" and address.hostname not in ("localhost", "127.0.0.1", "::1"):

@@ -168,7 +168,9 @@ os.kill(os.getpid(), 9)
     assert (done.returncode, done.stdout) == (-signal.SIGKILL, b"False\nTrue\n")
 
 
-@pytest.mark.parametrize("address", ["tcp://dask.example:8786", "dask.example:8786", "ws://10.0.0.1", "tls://["])
+@pytest.mark.parametrize(
+    "address", ["tcp://dask.example:8786", "dask.example:8786", "ws://10.0.0.1", "tls://[", "tls://", "tls://a:99999"]
+)
 def test_a_cluster_on_another_machine_needs_tls(address: str) -> None:
     with pytest.raises(ConfigError, match="tls://HOST"):
         WorkerConfig(dask=address)
