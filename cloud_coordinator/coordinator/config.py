@@ -150,10 +150,10 @@ class RoundConfig:
             protects recorded traffic against a quantum computer. With 3, every device needs `cryptography` (the
             ``hybrid`` extra).
         robust: The robust aggregation rule that combines the bucket means. ``none`` adds up all buckets.
-        update_bytes: In secure mode, the maximum size of an update's body and of a patch, in bytes. Devices send a
-            count sketch of an update that would be larger. Defaults to 40,000 bytes or half a bit per parameter,
-            whichever is more. 0 sends every value, which is also the default with ``error_feedback`` and with the
-            ``matrix`` mechanism.
+        update_bytes: In secure mode, the maximum size of an update's body and the target size of a patch, in bytes.
+            Devices send a count sketch of an update that would be larger. Defaults to 40,000 bytes or half a bit per
+            parameter, whichever is more. 0 sends every value, which is also the default with ``error_feedback`` and
+            with the ``matrix`` mechanism.
         privacy: The differential privacy settings (``[rounds.privacy]``). If omitted, no noise is added.
         defense: In plain mode, how gateways handle outliers (``[rounds.defense]``). Disabled if omitted.
         quarantine: When to quarantine a device that repeatedly sends outliers (``[rounds.quarantine]``).

@@ -17,7 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import History
 from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState, first_clips
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
 from fleetfed.cloud_coordinator.coordinator.training.plan import default_training_time, make_plan
-from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, MeanRule, Step, scaled_down, take_step
+from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, MeanRule, Step, take_step
 from fleetfed.device.modes.ledger import PrivacySpending
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.sdk.run import Run
@@ -146,9 +146,9 @@ class SimulatedServer:
             strategy=self._strategy,
             largest=self._policy.largest_step,
         )
-        if step.scale < 1 and not self._has_warned:
+        if step.warnings and not self._has_warned:
             self._has_warned = True
-            warnings.warn(f"round {signed.plan.round}: {scaled_down(step.scale)}", stacklevel=6)
+            warnings.warn(f"round {signed.plan.round}: {'. '.join(step.warnings)}", stacklevel=6)
         self._budget.keep(None if step.noise is None else self._blobs.put(step.noise.encode())[0])
         self._budget.forget()
         self._clips = step.clips

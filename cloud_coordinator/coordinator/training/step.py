@@ -148,6 +148,7 @@ class Step:
         meta: The devices' summed reports.
         moved: Root mean square of the change of the weights (`step_rms`).
         scale: Factor by which the step was scaled down to the policy's ``largest_step``; 1 if it was not.
+        warnings: What the operator should know about this step.
         noise: The noise state for the next round, or None unless its noise is correlated.
     """
 
@@ -157,6 +158,7 @@ class Step:
     meta: MetaSum
     moved: float
     scale: float
+    warnings: tuple[str, ...]
     noise: MatrixState | None = None
 
 
@@ -215,6 +217,7 @@ def take_step(
         StorageError: The stored state is corrupt.
     """
     scheme = scheme_for(plan, card)
+    budget = body_size(scheme.ring.layout.n_words) if plan.coordinates < plan.dimension else 0
     try:
         usable = sums.read(total, plan)
         meta = usable.meta
@@ -231,7 +234,7 @@ def take_step(
         patch = partial(
             make_patch,
             bits=config.patch.bits,
-            budget=body_size(scheme.ring.layout.n_words) if plan.coordinates < plan.dimension else 0,
+            budget=budget,
             sketches=scheme.sketches,
             clip=config.patch.clip,
             level=config.patch.level or None,
@@ -251,6 +254,7 @@ def take_step(
         raise
     except (ValueError, FleetFedError) as error:
         raise StepError(f"the round's sum cannot be applied: {error}") from error
+    too_large = not config.patch.bits and len(patched.patch) > budget > 0
     return Step(
         patched=patched,
         state=ServerState(name=name, optimizer=moments, residual=patched.residual),
@@ -258,7 +262,15 @@ def take_step(
         meta=meta,
         moved=moved,
         scale=scale,
+        warnings=(scaled_down(scale),) * (scale < 1) + (_too_large(len(patched.patch), budget),) * too_large,
         noise=usable.state,
+    )
+
+
+def _too_large(size: int, budget: int) -> str:
+    return (
+        f"the patch has {size} bytes even at the coarsest resolution, but the budget is {budget}. Raise update_bytes, "
+        "or use FedAvg as the server optimizer"
     )
 
 

@@ -16,7 +16,7 @@ from fleetfed.cloud_coordinator.coordinator.training.clips import first_clips
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import StoredOptimizer
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import AnyEvaluator
 from fleetfed.cloud_coordinator.coordinator.training.probe import check_runs
-from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, ServerState, scaled_down, take_step
+from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, ServerState, take_step
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.robust import RobustRule
@@ -350,7 +350,8 @@ class Versions:
         metrics["step"] = step.moved
         if step.scale < 1:
             metrics["step_scale"] = step.scale
-            _log.warning("version %d: %s", number, scaled_down(step.scale))
+        for warning in step.warnings:
+            _log.warning("version %d: %s", number, warning)
         if step.meta.training_loss is not None:
             metrics["training_loss"] = step.meta.training_loss
         patch = make_publishable(step.patched.patch, level=_PATCH_LEVEL, chunk=self._chunk)

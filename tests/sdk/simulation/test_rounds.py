@@ -105,6 +105,11 @@ def test_sketched_rounds_learn_within_their_budget(settings: dict[str, Any]) -> 
     assert result.history[-1]["accuracy"] > 0.6
 
 
+def test_a_patch_that_cannot_meet_its_budget_is_reported() -> None:
+    with pytest.warns(UserWarning, match=r"the patch has \d+ bytes even at the coarsest resolution"):
+        run(4, update_bytes=300, server={"name": "momentum"})
+
+
 def test_a_custom_mean_gets_whole_updates() -> None:
     with pytest.raises(ConfigError, match="`combine` receives whole updates"):
         run(1, combine=lambda updates: 0, update_bytes=4000)
