@@ -65,7 +65,7 @@ async def _choose_version(client: Client) -> None:
             return
     except ConnectError as error:
         # An old broker reports that it lacks MQTT 5, or closes the connection.
-        if not error.reached or error.code not in (None, ReasonCode.UNSUPPORTED_PROTOCOL_VERSION):
+        if not error.closed and error.code != ReasonCode.UNSUPPORTED_PROTOCOL_VERSION:
             raise
     client.version5 = False
     async with client.connected():
