@@ -86,7 +86,7 @@ def learn(
             prepared = update.make_update(trainer, job, lambda: False)
             assert isinstance(prepared.body, bytes)
             limit, words = ring.own_limit, prepared.meta_words
-            total.accumulate(*decode_body(prepared.body, dimension=card.parameters, limit=limit, meta_words=words))
+            total.accumulate(*decode_body(prepared.body, dimension=plan.coordinates, limit=limit, meta_words=words))
         versions.add(base)
         base = versions.of_round(total.report(), plan=plan).record
         found.append(judge(base, blobs, card, fleet))
