@@ -111,7 +111,9 @@ def check_the_books(fleet: ComposeFleet) -> None:
         owed = {member(name) for name in with_receipt if site(name) in awaited[number]}
         assert owed <= set(counted) <= set(map(member, with_receipt)), number
         assert len(set(counted)) == history[number], number
-    totals = "select (select sum(contributions) from devices), (select sum(participants) from rounds)"
+    # A device's last contribution is pending, and counts if its round made a version.
+    pending = "select count(*) from devices join rounds on number = pending where version > 0"
+    totals = f"select (select sum(contributions) from devices) + ({pending}), (select sum(participants) from rounds)"
     ((of_devices, of_rounds),) = fleet.query(totals)
     assert of_devices == of_rounds
     latest = fleet.latest()
