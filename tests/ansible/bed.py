@@ -6,6 +6,7 @@ As a program, to look around by hand: ``python tests/ansible/bed.py up DIR``, th
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import re
@@ -69,9 +70,13 @@ def why_not() -> str:
 def environment() -> Path:
     """A virtual environment with Ansible, made once; its ``bin``."""
     directory = Path(os.environ.get("FLEETFED_ANSIBLE_VENV", "/tmp/ansible-venv"))
-    if not (directory / "bin" / "ansible-lint").exists():
-        venv.create(directory, with_pip=True)
-        _run(directory / "bin" / "pip", "install", "--quiet", "-r", HERE / "requirements.txt")
+    directory.mkdir(parents=True, exist_ok=True)
+    # Tests in other processes must not use a half-installed environment.
+    with (directory / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (directory / "bin" / "ansible-lint").exists():
+            venv.create(directory, with_pip=True)
+            _run(directory / "bin" / "pip", "install", "--quiet", "-r", HERE / "requirements.txt")
     return directory / "bin"
 
 
