@@ -114,7 +114,7 @@ class Workers:
                 self._check_open()
                 done = await asyncio.to_thread(task), 0.0
         else:
-            # Storing a result blocks the event loop. A command takes several turns, and would wait for one in each.
+            # Storing a result blocks the event loop. The gap keeps a command from waiting behind many results.
             async with self._one_result:
                 await asyncio.sleep(_GAP)
         result, used = done

@@ -190,7 +190,8 @@ def make_patch(
         elif frozen:
             part[:] = 0
         elif kind is TensorKind.VARIANCE:
-            wanted[span] = np.maximum(wanted[span], (_LEAST_VARIANCE - 1) * _weights(base, slot).astype(np.float64))
+            lowest = (_LEAST_VARIANCE - 1) * _weights(base, slot).astype(np.float64)
+            np.maximum(part, lowest.reshape(slot.shape), out=part)
         changes.append(_Change(wanted=part, rms=rms, level=finest, kind=kind))
 
     @cache

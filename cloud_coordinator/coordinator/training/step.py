@@ -254,7 +254,9 @@ def take_step(
         raise
     except (ValueError, FleetFedError) as error:
         raise StepError(f"the round's sum cannot be applied: {error}") from error
-    too_large = not config.patch.bits and len(patched.patch) > budget > 0
+    warnings = [scaled_down(scale)] if scale < 1 else []
+    if not config.patch.bits and len(patched.patch) > budget > 0:
+        warnings.append(_too_large(len(patched.patch), budget))
     return Step(
         patched=patched,
         state=ServerState(name=name, optimizer=moments, residual=patched.residual),
@@ -262,7 +264,7 @@ def take_step(
         meta=meta,
         moved=moved,
         scale=scale,
-        warnings=(scaled_down(scale),) * (scale < 1) + (_too_large(len(patched.patch), budget),) * too_large,
+        warnings=tuple(warnings),
         noise=usable.state,
     )
 
