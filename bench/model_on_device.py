@@ -43,9 +43,9 @@ def random_examples(card: ModelCard, count: int, seed: int) -> tuple[Any, Any]:
         x = np.empty(count, [(each.name, each.dtype, each.shape) for each in card.inputs])
         for name, column in columns.items():
             x[name] = column
-    if card.target_shape is None:
+    if card.output.target_shape is None:
         return x, np.empty((count, 0), np.float32)
-    shape = (count, *card.target_shape)
+    shape = (count, *card.output.target_shape)
     match card.task:
         case Task.CLASSIFICATION:
             return x, rng.integers(0, card.classes, shape).astype(np.int32)

@@ -136,9 +136,9 @@ def tensorflow_step(model: Any, card: ModelCard, x: Any, y: Any) -> Callable[[],
     columns = [tf.constant(x[each.name]) for each in card.inputs] if x.dtype.names else [tf.constant(x)]
     if card.task is Task.RECONSTRUCTION:
         y = x
-    elif card.loss.startswith("categorical"):
+    elif card.output.loss.startswith("categorical"):
         y = np.eye(card.classes, dtype=np.float32)[y]
-    elif card.task is Task.CLASSIFICATION and card.output_shape[-1] == 1:
+    elif card.task is Task.CLASSIFICATION and card.output.shape[-1] == 1:
         y = y[..., None].astype(np.float32)
     target = tf.constant(y)
     variables = [variable.value for variable in model.trainable_weights]

@@ -32,7 +32,7 @@ from fleetfed.sdk.local.layout import FleetDirectory, Settings
 from fleetfed.sdk.local.report import RoundFacts, facts, overhead
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.replies import history_of
-from fleetfed.shared.model.card import Input, ModelCard, file_fields
+from fleetfed.shared.model.card import Input, ModelCard, Output, file_fields
 from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.model.table import FLOAT32, TensorSlot
 from fleetfed.shared.trust.policy import UNRESTRICTED
@@ -55,8 +55,7 @@ def write_model(path: Path, parameters: int, *, header: int = 4096) -> None:
         name="noise",
         builder="bench/overhead.py",
         inputs=(Input(shape=(1,)),),
-        output_shape=(2,),
-        classes=2,
+        outputs=(Output(shape=(2,), classes=2),),
         batch=1,
         signatures=(),
         **file_fields(data, slots),

@@ -67,7 +67,7 @@ def gain(before: Mapping[str, float], after: Mapping[str, float]) -> float | Non
     for metric in Metric:
         for name in (metric, metric.of_holdout):
             if name in before and name in after:
-                return before[name] - after[name] if metric is Metric.ERROR else after[name] - before[name]
+                return before[name] - after[name] if metric.lower_is_better else after[name] - before[name]
     return None
 
 

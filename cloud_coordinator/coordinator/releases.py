@@ -150,7 +150,7 @@ class ReleaseLog:
         ]
         if not known:
             return False
-        best = min(known) if score.metric is Metric.ERROR else max(known)
+        best = min(known) if score.metric.lower_is_better else max(known)
         return worse_by(best, score.value, score.metric) > tolerance
 
     def forget_scores(self, *, held_out_only: bool = False) -> ReleaseLog:

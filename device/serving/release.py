@@ -276,11 +276,8 @@ def _touch(mark: Path) -> None:
 
 
 def _comparable(one: ModelCard, other: ModelCard) -> bool:
-    """Return whether the scores of two models can be compared: same task, inputs and classes."""
-    return all(
-        getattr(one, name) == getattr(other, name)
-        for name in ("task", "inputs", "output_shape", "classes", "class_names")
-    )
+    """Return whether the scores of two models can be compared: they have the same inputs and outputs."""
+    return (one.inputs, one.outputs) == (other.inputs, other.outputs)
 
 
 def describe(model: HeldModel, card: ModelCard, scores: Scores) -> dict[str, Any]:
@@ -307,8 +304,8 @@ def describe(model: HeldModel, card: ModelCard, scores: Scores) -> dict[str, Any
             }
             for each in card.inputs
         ],
-        "output_shape": card.output_shape,
-        "probabilities": card.probabilities,
+        "output_shape": card.output.shape,
+        "probabilities": card.output.probabilities,
         "metric": metric,
         "sha256": model.sha256.hex(),
         "bytes": card.file_bytes,
@@ -356,7 +353,7 @@ def is_far_worse(before: Scores, after: Scores, metric: Metric, *, tolerance: fl
     """
     if worse_by(float(before.mean()), float(after.mean()), metric) <= tolerance:
         return False
-    difference = after - before if metric is Metric.ERROR else before - after
+    difference = after - before if metric.lower_is_better else before - after
     # Two examples are added, one for each version, with the largest difference that occurs. So a few examples, which
     # may all agree by chance, prove nothing: it takes about ten.
     largest = float(np.abs(difference).max())

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from fleetfed.models.builder import source as sources
 from fleetfed.models.builder.environment import quiet, require_tensorflow, uncollected
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.card import FileFields, ModelCard, Scaling, TensorKind, file_fields
+from fleetfed.shared.model.card import FileFields, ModelCard, Output, Scaling, TensorKind, file_fields
 from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.wire import limits
@@ -154,12 +154,16 @@ def _card(
         name=name,
         builder=builder,
         inputs=inputs,
-        task=objective.task,
-        loss=objective.loss,
-        output_shape=tuple(map(int, programs.infer.outputs[0].shape[1:])),
-        classes=objective.classes,
-        class_names=tuple(class_names),
-        probabilities=objective.probabilities,
+        outputs=(
+            Output(
+                shape=tuple(map(int, programs.infer.outputs[0].shape[1:])),
+                task=objective.task,
+                loss=objective.loss,
+                classes=objective.classes,
+                class_names=tuple(class_names),
+                probabilities=objective.probabilities,
+            ),
+        ),
         batch=programs.batch,
         clips=clip,
         kinds=kinds if set(kinds) != {TensorKind.TRAINED} else (),

@@ -11,7 +11,7 @@ from typing import Any, Final
 import numpy as np
 
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
-from fleetfed.shared.model.card import ModelCard, Task, TensorKind, file_fields
+from fleetfed.shared.model.card import ModelCard, Output, Task, TensorKind, file_fields
 from fleetfed.shared.model.table import FLOAT32, TensorSlot, WeightTable
 from fleetfed.shared.system import extras
 from fleetfed.shared.wire import limits
@@ -64,11 +64,15 @@ def build_from_tensors(
             name=name,
             builder="named tensors",
             inputs=(),
-            task=Task.CLASSIFICATION if classes else Task.REGRESSION,
-            loss="",
-            output_shape=(classes,) if classes else (),
-            classes=classes,
-            class_names=tuple(class_names),
+            outputs=(
+                Output(
+                    shape=(classes,) if classes else (),
+                    task=Task.CLASSIFICATION if classes else Task.REGRESSION,
+                    loss="",
+                    classes=classes,
+                    class_names=tuple(class_names),
+                ),
+            ),
             batch=1,
             kinds=tuple(_kind(slot.name) for slot in slots),
             signatures=(),

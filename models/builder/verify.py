@@ -250,8 +250,8 @@ class _Verification:
             shape = (batch, *each.shape)
             drawn = rng.integers(0, most, shape) if whole else rng.normal(size=shape)
             feeds.append(drawn.astype(each.dtype))
-        if card.target_shape is not None:
-            shape = (batch, *card.target_shape)
+        if card.output.target_shape is not None:
+            shape = (batch, *card.output.target_shape)
             match card.task:
                 case Task.CLASSIFICATION:
                     feeds.append(rng.integers(0, card.classes, shape).astype(np.int32))
@@ -264,7 +264,7 @@ class _Verification:
 
     def _stack(self, feeds: Sequence[Array]) -> tuple[Array, Array]:
         """Examples and targets as `Model` takes them."""
-        y = np.empty((len(feeds[0]), 0), np.float32) if self._card.target_shape is None else feeds[-1]
+        y = np.empty((len(feeds[0]), 0), np.float32) if self._card.output.target_shape is None else feeds[-1]
         return as_examples(self._card, feeds), y
 
     def _worst(self, found: Floats, expected: Floats) -> tuple[str, float]:

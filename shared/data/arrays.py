@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 import numpy as np
@@ -24,6 +24,20 @@ def blocks(values: Array) -> Iterator[Array]:
     for start in range(0, len(values), step):
         progress.advance()
         yield values[start : start + step]
+
+
+def join(parts: Mapping[str, Array]) -> Array:
+    """Return one structured array with a field for each part, shape (n,)."""
+    first = next(iter(parts.values()))
+    whole = np.empty(len(first), dtype=[(name, part.dtype, part.shape[1:]) for name, part in parts.items()])
+    for name, part in parts.items():
+        whole[name] = part
+    return whole
+
+
+def part_of(values: Array, name: str) -> Array:
+    """Return one field of a structured array. A plain array has only one part, and is returned as it is."""
+    return values[name] if values.dtype.names else values
 
 
 def passes(values: Array, test: Callable[[Array], Array]) -> NDArray[np.bool_]:

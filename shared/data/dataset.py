@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from fleetfed.shared.data import files, fingerprints, functions, inputs
-from fleetfed.shared.data.arrays import Array, blocks
+from fleetfed.shared.data.arrays import Array, blocks, join
 from fleetfed.shared.data.columns import with_columns
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import MIB, size_error
@@ -114,19 +114,10 @@ class Dataset:
     def _inputs(self, rows: Indices | slice, convert: Callable[[Array, float], Array]) -> Array:
         inputs = zip(self.all_inputs.items(), self.scales, strict=True)
         parts = {name: convert(part[rows], scale) for (name, part), scale in inputs}
-        return join_inputs(parts) if len(parts) > 1 else next(iter(parts.values()))
+        return join(parts) if len(parts) > 1 else next(iter(parts.values()))
 
     def _targets(self, rows: Indices | slice) -> Array:
         return self.all_targets[rows].astype(self._target_dtype, copy=False)
-
-
-def join_inputs(parts: dict[str, Array]) -> Array:
-    """Return one structured array with a field for each input, shape (n,)."""
-    first = next(iter(parts.values()))
-    whole = np.empty(len(first), dtype=[(name, part.dtype, part.shape[1:]) for name, part in parts.items()])
-    for name, part in parts.items():
-        whole[name] = part
-    return whole
 
 
 def _unscaled(x: Array, scale: float) -> Array:

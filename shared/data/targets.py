@@ -104,7 +104,7 @@ class Targets:
             DataError: the labels do not fit the model's task.
         """
         if y is None or (self.card is not None and not self.needed):
-            if y is not None and self.card is not None and y.shape[1:] == self.card.output_shape:
+            if y is not None and self.card is not None and y.shape[1:] == self.card.output.shape:
                 message = (
                     f"{where}: the data has targets with the shape of the model's output, but the model is an "
                     "autoencoder"
@@ -124,7 +124,7 @@ class Targets:
 
     def _as_classes(self, y: Array, where: str) -> Array:
         """Convert numbers, class names or one-hot columns to class indices."""
-        shape = (self.card.target_shape if self.card else None) or ()
+        shape = (self.card.output.target_shape if self.card else None) or ()
         if y.ndim == len(shape) + 2 and y.shape[-1] == 1:
             y = y[..., 0]
         elif y.ndim == len(shape) + 2 and y.dtype.kind in "biuf" and _one_of_each(y):
@@ -153,7 +153,7 @@ class Targets:
     def _as_numbers(self, y: Array, where: str) -> Array:
         """Return as many numbers for each example as the model's output has."""
         assert self.card is not None
-        shape, several = self.card.output_shape, self.card.task is Task.MULTI_LABEL
+        shape, several = self.card.output.shape, self.card.task is Task.MULTI_LABEL
         found = reshape_examples(check_finite(y, f"{where}: y"), shape)
         if found is None:
             wanted = "0 or 1 for each class" if several else "one number per model output"

@@ -8,8 +8,9 @@ rest of the file, which is a program that every device runs.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from functools import lru_cache
 from typing import Annotated, TypedDict
@@ -38,6 +39,7 @@ INFERENCE = ("infer",)
 _MOST_COLUMNS = 4096
 _Text = Annotated[str, Length(0, 100)]
 _Size = Annotated[int, Range(1, 1 << 24)]
+_Shape = Annotated[tuple[_Size, ...], Length(0, 5)]
 
 
 class Task(StrEnum):
@@ -51,6 +53,10 @@ class Task(StrEnum):
     """Numbers; a target has the shape of the output."""
     RECONSTRUCTION = "reconstruction"
     """The input itself, as of an autoencoder: examples need no target."""
+    CUSTOM = "custom"
+    """Whatever a custom loss makes of it; a target holds numbers in any shape."""
+    NONE = "none"
+    """Nothing: the output has no loss, and examples need no target for it."""
 
 
 class TensorKind(StrEnum):
@@ -104,6 +110,124 @@ class Input:
         return fits and len(names) == len(distinct) == math.prod(self.shape)
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Padding:
+    """The Keras mask of an output: a step is padding if all its values in one input are equal to a constant.
+
+    Attributes:
+        input: index of that input.
+        value: the constant.
+        axes: how many axes of an example index the steps.
+    """
+
+    input: Annotated[int, Range(0, 15)] = 0
+    value: float = 0.0
+    axes: Annotated[int, Range(1, 5)] = 1
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Output:
+    """One output of a model, and its targets.
+
+    Attributes:
+        name: the model's own name for it, or ``y`` for the only one; data with several targets name them so.
+        shape: of one example, without the batch.
+        task: what the output learns.
+        loss: Keras's name of the loss that training lowers, for people.
+        custom_loss: whether the loss is the user's own code.
+        classes: number of classes; 0 if the task has none.
+        class_names: one per class, or none at all.
+        probabilities: whether it holds probabilities (else logits); False where there are no classes.
+        ignore_class: a label that counts neither in the loss nor in a metric, or None.
+        padding: the steps that count neither in the loss nor in a metric, or None.
+        autoencodes: whether the input is the target if the data has none.
+        custom_target: shape of one example's target if the task is `Task.CUSTOM`.
+        steps: shape of one example's losses, such as one for each word or pixel. Each may have its own weight.
+    """
+
+    name: Annotated[str, Length(1, 100)] = field(default="y", metadata=codec.SPARSE)
+    shape: _Shape
+    task: Task = Task.CLASSIFICATION
+    loss: _Text = "sparse_categorical_crossentropy"
+    custom_loss: bool = field(default=False, metadata=codec.SPARSE)
+    classes: Annotated[int, Range(0, 65_536)] = 0
+    class_names: Annotated[tuple[_Text, ...], Length(0, 65_536)] = field(default=(), metadata=codec.SPARSE)
+    probabilities: bool = False
+    ignore_class: Annotated[int, Range(-(2**31), 2**31 - 1)] | None = field(default=None, metadata=codec.SPARSE)
+    padding: Padding | None = field(default=None, metadata=codec.SPARSE)
+    autoencodes: bool = field(default=False, metadata=codec.SPARSE)
+    custom_target: _Shape = field(default=(), metadata=codec.SPARSE)
+    steps: _Shape = field(default=(), metadata=codec.SPARSE)
+
+    @property
+    def target_shape(self) -> tuple[int, ...] | None:
+        """Shape of one example's target; None if it takes none."""
+        match self.task:
+            case Task.RECONSTRUCTION | Task.NONE:
+                return None
+            case Task.CLASSIFICATION:
+                # A score per class, or the one of a sigmoid, becomes the number of a class.
+                return self.shape[:-1]
+            case Task.MULTI_LABEL | Task.REGRESSION:
+                return self.shape
+            case Task.CUSTOM:
+                return self.custom_target
+
+    @property
+    def target_dtype(self) -> str:
+        """The dtype in which the model takes targets."""
+        return INT32 if self.task is Task.CLASSIFICATION else FLOAT32
+
+    def validate(self, inputs: Sequence[Input]) -> None:
+        """Check that the fields agree with each other and with the model's inputs.
+
+        Raises:
+            RemoteProtocolError: `MALFORMED`.
+        """
+        scores = self.shape[-1] if self.shape else 0
+        match self.task:
+            case Task.CLASSIFICATION:
+                fits = self.classes >= 2 and scores == (1 if self.classes == 2 and scores == 1 else self.classes)
+            case Task.MULTI_LABEL:
+                fits = scores == self.classes >= 1
+            case _:
+                fits = not self.classes
+        if not fits:
+            raise _malformed(
+                f"`classes` = {self.classes} is invalid for a {self.task} model with output shape {self.shape}"
+            )
+        if self.class_names and len(self.class_names) != self.classes:
+            raise _malformed(f"expected one name per class ({self.classes} in total), found {len(self.class_names)}")
+        if not re.fullmatch(r"\w+", self.name, re.ASCII):
+            raise _malformed(f"the output name {self.name!r} is invalid")
+        if self.autoencodes and [each.shape for each in inputs] != [self.target_shape]:
+            raise _malformed(f"the target of output {self.name!r} does not have the shape of the only input")
+        if (padding := self.padding) and not (
+            padding.input < len(inputs)
+            and padding.axes <= len(self.shape)
+            and inputs[padding.input].shape[: padding.axes] == self.shape[: padding.axes]
+        ):
+            raise _malformed(f"the padding of output {self.name!r} matches no input")
+
+
+def metric_of(outputs: Sequence[Output]) -> Metric:
+    """Return the metric that judges a model: its loss if that is custom, or is the sum of several."""
+    learning = [each for each in outputs if each.task is not Task.NONE]
+    if len(learning) != 1 or learning[0].custom_loss or learning[0].task is Task.CUSTOM:
+        return Metric.LOSS
+    return Metric.for_classes(learning[0].classes)
+
+
+def target_feeds(outputs: Sequence[Output]) -> dict[str, Output]:
+    """Return the outputs that take a target, by the name under which the signatures take it."""
+    return {f"y_{each.name}" if len(outputs) > 1 else "y": each for each in outputs if each.target_shape is not None}
+
+
+def weight_feeds(outputs: Sequence[Output]) -> dict[str, Output]:
+    """Return the outputs that take weights in addition to those of the examples, by the signatures' name for them."""
+    return {f"w_{each.name}": each for each in target_feeds(outputs).values() if each.steps or len(outputs) > 1}
+
+
 class FileFields(TypedDict):
     """The fields of a `ModelCard` that follow from its file."""
 
@@ -131,13 +255,9 @@ class ModelCard:
         builder: what built the file, for people.
         file_bytes: length of the file.
         inputs: at least one where there are signatures.
-        task: what the model learns.
-        loss: Keras's name of the loss that training lowers, for people.
-        output_shape: of one example's output, without the batch.
-        classes: number of classes; 0 if the task has none.
-        class_names: one per class, or none at all.
-        probabilities: whether ``infer`` returns probabilities (else logits); False where there are no classes.
+        outputs: what the model returns and learns.
         batch: number of examples in one training step, fixed in the file.
+        batchwise: whether the loss has a term of the batch as a whole, so that ``evaluate`` cannot skip padding.
         tensors: the weight table.
         kinds: how each tensor changes; empty where all are trained.
         clips: whether its training signatures can clip gradients (`optimizers`).
@@ -152,13 +272,9 @@ class ModelCard:
     builder: _Text
     file_bytes: Annotated[int, Range(1, limits.MAX_BLOB)]
     inputs: Annotated[tuple[Input, ...], Length(0, 16)]
-    task: Task = Task.CLASSIFICATION
-    loss: _Text = "sparse_categorical_crossentropy"
-    output_shape: Annotated[tuple[_Size, ...], Length(0, 5)]
-    classes: Annotated[int, Range(0, 65_536)] = 0
-    class_names: Annotated[tuple[_Text, ...], Length(0, 65_536)] = ()
-    probabilities: bool = False
+    outputs: Annotated[tuple[Output, ...], Length(1, 16)]
     batch: Annotated[int, Range(1, 65_536)]
+    batchwise: bool = field(default=False, metadata=codec.SPARSE)
     tensors: Annotated[tuple[TensorSlot, ...], Length(1, limits.MAX_TENSORS)]
     kinds: Annotated[tuple[TensorKind, ...], Length(0, limits.MAX_TENSORS)] = ()
     clips: bool = False
@@ -173,20 +289,33 @@ class ModelCard:
 
     @property
     def metric(self) -> Metric:
-        """The metric that is measured in addition to the loss."""
-        return Metric.for_classes(self.classes)
+        """The metric that judges the model; see `metric_of`."""
+        return metric_of(self.outputs)
 
     @property
-    def target_shape(self) -> tuple[int, ...] | None:
-        """Shape of one example's target; None where the target is the input."""
-        match self.task:
-            case Task.RECONSTRUCTION:
-                return None
-            case Task.CLASSIFICATION:
-                # A score per class, or the one of a sigmoid, becomes the number of a class.
-                return self.output_shape[:-1]
-            case Task.MULTI_LABEL | Task.REGRESSION:
-                return self.output_shape
+    def output(self) -> Output:
+        """The main output: the first that has classes, else the first that learns. Most models have no other."""
+        return min(self.outputs, key=lambda each: (not each.classes, each.task is Task.NONE))
+
+    @property
+    def task(self) -> Task:
+        """The task of the main output."""
+        return self.output.task
+
+    @property
+    def classes(self) -> int:
+        """The number of classes of the main output."""
+        return self.output.classes
+
+    @property
+    def class_names(self) -> tuple[str, ...]:
+        """The class names of the main output."""
+        return self.output.class_names
+
+    @property
+    def autoencoder(self) -> bool:
+        """Whether the main output learns the input from data without targets."""
+        return self.output.autoencodes or self.task is Task.RECONSTRUCTION
 
     @property
     def table(self) -> WeightTable:
@@ -240,7 +369,10 @@ class ModelCard:
                 )
             if each.range and not each.range[0] < each.range[-1]:
                 raise _malformed(f"input {each.name!r} has an invalid range {each.range}")
-        self._validate_classes()
+        if len({each.name for each in self.outputs}) != len(self.outputs):
+            raise _malformed("two outputs have the same name")
+        for output in self.outputs:
+            output.validate(self.inputs)
         if self.kinds and len(self.kinds) != len(self.tensors):
             raise _malformed(f"`kinds` has length {len(self.kinds)}, expected {len(self.tensors)} (one per tensor)")
         known = self.signatures == INFERENCE or set(SIGNATURES) <= set(self.signatures)
@@ -249,22 +381,6 @@ class ModelCard:
         self.table.validate(self.file_bytes)
         if self.layout != self.table.layout_hash():
             raise _malformed("the layout hash does not match the tensors")
-
-    def _validate_classes(self) -> None:
-        scores = self.output_shape[-1] if self.output_shape else 0
-        match self.task:
-            case Task.CLASSIFICATION:
-                fits = self.classes >= 2 and scores == (1 if self.classes == 2 and scores == 1 else self.classes)
-            case Task.MULTI_LABEL:
-                fits = scores == self.classes >= 1
-            case Task.REGRESSION | Task.RECONSTRUCTION:
-                fits = not self.classes
-        if not fits:
-            raise _malformed(
-                f"`classes` = {self.classes} is invalid for a {self.task} model with output shape {self.output_shape}"
-            )
-        if self.class_names and len(self.class_names) != self.classes:
-            raise _malformed(f"expected one name per class ({self.classes} in total), found {len(self.class_names)}")
 
     def check_file(self, data: bytes | bytearray | memoryview) -> None:
         """Reject a model file that differs from this card's in more than its weights.

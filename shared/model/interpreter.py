@@ -153,7 +153,7 @@ class Model:
             ConfigError: the shape or dtype does not fit the card.
         """
         self._check_examples(x)
-        scores = np.empty((len(x), *self.card.output_shape), dtype=np.float32)
+        scores = np.empty((len(x), *self.card.output.shape), dtype=np.float32)
         size = chunk or self.card.batch
         for start in range(0, len(x), size):
             scores[start : start + size] = self._run("infer", **self._inputs(x[start : start + size]))["scores"]
@@ -325,7 +325,7 @@ class Model:
     def _check(self, x: Array, y: Array) -> Array:
         """Check examples and targets; return the targets in the type that the file takes."""
         self._check_examples(x)
-        shape = self.card.target_shape
+        shape = self.card.output.target_shape
         if shape is None:
             return y
         if self.card.task is not Task.CLASSIFICATION:
@@ -345,7 +345,7 @@ class Model:
         return {each.name: np.ascontiguousarray(x[each.name]) for each in self.card.inputs}
 
     def _targets(self, y: Array) -> dict[str, Array]:
-        return {} if self.card.target_shape is None else {"y": np.ascontiguousarray(y)}
+        return {} if self.card.output.target_shape is None else {"y": np.ascontiguousarray(y)}
 
     def _batches(self, x: Array, y: Array, order: NDArray[np.integer[Any]], size: int) -> Iterator[_Batch]:
         for start in range(0, len(order), size):
@@ -355,7 +355,7 @@ class Model:
                 chosen = np.concatenate([chosen, np.repeat(chosen[:1], size - count)])
             weights = np.zeros(size, dtype=np.float32)
             weights[:count] = 1.0
-            targets = {} if self.card.target_shape is None else self._targets(y[chosen])
+            targets = {} if self.card.output.target_shape is None else self._targets(y[chosen])
             yield _Batch(self._inputs(x[chosen]) | targets | {"w": weights}, count)
 
 

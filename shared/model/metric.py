@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
@@ -19,11 +20,18 @@ class Metric(StrEnum):
     """Part of the classes that are right, 0 to 1; higher is better."""
     ERROR = "error"
     """Mean absolute difference between output and target, in the target's unit; lower is better."""
+    LOSS = "loss"
+    """The loss that training lowers. It judges a model that has a custom loss or several outputs."""
 
     @classmethod
     def for_classes(cls, classes: int) -> Metric:
         """Return the metric of a model with this many classes, or with 0 classes for regression."""
         return cls.ACCURACY if classes else cls.ERROR
+
+    @property
+    def lower_is_better(self) -> bool:
+        """Whether a better model has a lower value."""
+        return self is not Metric.ACCURACY
 
     @property
     def of_holdout(self) -> str:
@@ -49,9 +57,12 @@ class Score:
 
     @classmethod
     def of(cls, metrics: Mapping[str, object]) -> Self | None:
-        """Find the score among named numbers; the validation set's comes first, and there may be none."""
-        for held_out in (False, True):
-            for metric in Metric:
+        """Find the score among named numbers; the validation set's comes first, and there may be none.
+
+        Every model reports a loss, so that is the score only if there is no other.
+        """
+        for kinds in ((Metric.ACCURACY, Metric.ERROR), (Metric.LOSS,)):
+            for held_out, metric in itertools.product((False, True), kinds):
                 value = metrics.get(metric.of_holdout if held_out else metric)
                 if isinstance(value, float | int):
                     return cls(metric, float(value), held_out, not (held_out and metrics.get(UNCONFIRMED)))
@@ -72,14 +83,14 @@ class Score:
         """Return whether it is confirmed and at least as good as a target; a target of 0 is none."""
         if not target or not self.confirmed:
             return False
-        return self.value <= target if self.metric is Metric.ERROR else self.value >= target
+        return self.value <= target if self.metric.lower_is_better else self.value >= target
 
     def __str__(self) -> str:
         return f"{self.value:.4f}" if self.metric is Metric.ACCURACY else f"{self.value:.4g}"
 
 
 def worse_by(before: float, after: float, metric: Metric) -> float:
-    """Return how much worse a mean became: in points of accuracy, or relative to the error before."""
-    if metric is Metric.ERROR:
-        return (after - before) / max(before, 1e-9)
+    """Return how much worse a mean became: in points of accuracy, or relative to the error or loss before."""
+    if metric.lower_is_better:
+        return (after - before) / max(abs(before), 1e-9)
     return before - after

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.data.dataset import join_inputs
+from fleetfed.shared.data.arrays import join
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE, ModelCard
 from fleetfed.shared.model.interpreter import Model
@@ -26,7 +26,7 @@ def probe(file: Path, card: ModelCard) -> None:
     Raises:
         ConfigError: the runtime reports an error, or the file does not match the card.
     """
-    x, y = random_examples(card, card.batch), np.zeros((card.batch, *(card.target_shape or ())), dtype=np.int32)
+    x, y = random_examples(card, card.batch), np.zeros((card.batch, *(card.output.target_shape or ())), dtype=np.int32)
     order = np.arange(card.batch)
     calls = {
         "infer": lambda model: model.infer(x),
@@ -54,7 +54,7 @@ def random_examples(card: ModelCard, count: int) -> NDArray[Any]:
     for each in card.inputs:
         low, high = each.range or (0.0, 1.0)
         parts[each.name] = rng.uniform(low, high, (count, *each.shape)).astype(each.dtype)
-    return join_inputs(parts) if len(parts) > 1 else next(iter(parts.values()))
+    return join(parts) if len(parts) > 1 else next(iter(parts.values()))
 
 
 if __name__ == "__main__":

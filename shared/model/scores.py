@@ -1,37 +1,92 @@
-"""Compute the metric from the outputs of an inference-only model; trainable models have an ``evaluate`` signature."""
+"""Compare a model's outputs with their targets, outside the model file."""
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Iterator
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.data.arrays import Array
-from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.data.arrays import Array, part_of
+from fleetfed.shared.model.card import ModelCard, Output, Task
 
 
-def score_examples(card: ModelCard, outputs: NDArray[np.float32], x: Array, y: Array) -> NDArray[np.float64]:
-    """Return each example's metric, shape (n,): the correct fraction, or the absolute error.
+class Compared(NamedTuple):
+    """What one output returned for n examples, and what it should have returned.
+
+    Attributes:
+        output: the output.
+        predicted: float32, shape (n, *output.shape).
+        target: shape (n, *output.target_shape); the input for an autoencoder.
+        counted: see `counted`.
+    """
+
+    output: Output
+    predicted: Array
+    target: Array
+    counted: NDArray[np.bool_]
+
+
+def compared(card: ModelCard, outputs: Array, x: Array, y: Array) -> Iterator[Compared]:
+    """Yield each output that has a target.
 
     Args:
         card: the model's card.
-        outputs: the model's outputs, shape (n, ...).
+        outputs: what `Model.infer` returns.
         x, y: examples and targets, as `Dataset.batch` gives them.
     """
+    for output in card.outputs:
+        if output.task is not Task.NONE:
+            target = target_of(output, x, y)
+            yield Compared(output, part_of(outputs, output.name), target, counted(card, output, x, target))
+
+
+def target_of(output: Output, x: Array, y: Array) -> Array:
+    """Return the targets of one output, from examples and targets as `Dataset.batch` gives them."""
+    if output.task is Task.RECONSTRUCTION or (output.autoencodes and not part_of(y, output.name).size):
+        return x
+    return part_of(y, output.name)
+
+
+def counted(card: ModelCard, output: Output, x: Array, target: Array) -> NDArray[np.bool_]:
+    """Return False for each padded step and each ignored label, and True for the rest.
+
+    The shape is that of ``target`` for class indices. Otherwise it lacks the output's last axis.
+    """
+    steps = output.shape[:-1]
+    counts = np.ones((len(x), *steps), dtype=np.bool_)
+    if padding := output.padding:
+        values = part_of(x, card.inputs[padding.input].name)
+        shape = values.shape[: 1 + padding.axes]
+        real = (values != padding.value).reshape(*shape, -1).any(axis=-1)
+        counts &= real.reshape(shape + (1,) * (counts.ndim - len(shape)))
+    if output.ignore_class is not None:
+        counts &= target != output.ignore_class
+    return counts
+
+
+def score_examples(card: ModelCard, outputs: Array, x: Array, y: Array) -> NDArray[np.float64]:
+    """Return each example's correct fraction or absolute error in the main output, shape (n,).
+
+    This is for inference-only files. Trainable ones have an ``evaluate`` signature. The arguments are those of
+    `compared`. The main output must not have the task `Task.CUSTOM` or `Task.NONE`.
+    """
+    output, predicted, target, counts = next(
+        each for each in compared(card, outputs, x, y) if each.output is card.output
+    )
     # The output at the decision boundary.
-    even = 0.5 if card.probabilities else 0.0
-    each: NDArray[Any]
-    match card.task:
-        case Task.CLASSIFICATION if card.output_shape[-1] == 1:
-            each = (outputs[..., 0] > even) == y
+    even = 0.5 if output.probabilities else 0.0
+    match output.task:
+        case Task.CLASSIFICATION if output.shape[-1] == 1:
+            each = (predicted[..., 0] > even) == target
         case Task.CLASSIFICATION:
-            each = outputs.argmax(axis=-1) == y
+            each = predicted.argmax(axis=-1) == target
         case Task.MULTI_LABEL:
-            each = (outputs > even) == (y > 0.5)
-        case Task.REGRESSION:
-            each = np.abs(outputs - y)
-        case Task.RECONSTRUCTION:
-            each = np.abs(outputs - x)
-    means: NDArray[np.float64] = each.reshape(len(outputs), -1).mean(axis=1, dtype=np.float64)
+            each = (predicted > even) == (target > 0.5)
+        case _:
+            each = np.abs(predicted - target)
+    counts = counts.reshape(len(x), -1)
+    steps = each.reshape(*counts.shape, -1).mean(axis=2, dtype=np.float64)
+    means: NDArray[np.float64] = (steps * counts).sum(axis=1) / np.maximum(counts.sum(axis=1), 1)
     return means

@@ -11,7 +11,7 @@ from __future__ import annotations
 import dataclasses
 from enum import Enum
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgpack
 
@@ -22,6 +22,8 @@ from fleetfed.shared.version import FIRST_FORMAT, other_format
 from fleetfed.shared.wire import limits
 
 T = TypeVar("T")
+SPARSE: Final = {"sparse": True}
+"""The metadata of a dataclass field that is not encoded while it has its default."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -45,6 +47,11 @@ def _field_names(cls: type) -> tuple[str, ...] | None:
     return tuple(field.name for field in dataclasses.fields(cls)) if dataclasses.is_dataclass(cls) else None
 
 
+@cache
+def _sparse_defaults(cls: type) -> dict[str, Any]:
+    return {field.name: field.default for field in dataclasses.fields(cls) if field.metadata == SPARSE}
+
+
 def _plain(value: Any) -> Any:
     kind: Any = type(value)
     # Most values are atoms, and a call for each would take half of the time.
@@ -54,6 +61,8 @@ def _plain(value: Any) -> Any:
         return {key: item if type(item := value[key]) in _ATOMS else _plain(item) for key in sorted(value)}
     names = _field_names(kind)
     if names is not None:
+        if sparse := _sparse_defaults(kind):
+            names = tuple(name for name in names if name not in sparse or getattr(value, name) != sparse[name])
         return {name: item if type(item := getattr(value, name)) in _ATOMS else _plain(item) for name in names}
     if isinstance(value, Enum):
         return value.value

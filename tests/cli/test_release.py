@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from fleetfed_testing.command_line import Shell
-from fleetfed_testing.small_models import small_model, write_model
+from fleetfed_testing.small_models import small_model, with_output, write_model
 
 from fleetfed.cli.app import run
 
@@ -48,6 +47,6 @@ async def test_publishing_warns_if_applications_lose_the_class_names(
 ) -> None:
     for seed, (names, warned) in enumerate([("abcde", False), ("abcde", False), ("", True), ("", False)], start=2):
         file = write_model(tmp_path / "next", seed)
-        file.with_suffix(".card").write_bytes(replace(small_model(seed)[1], class_names=tuple(names)).encode())
+        file.with_suffix(".card").write_bytes(with_output(small_model(seed)[1], class_names=tuple(names)).encode())
         assert await asyncio.to_thread(run, ["model", "publish", str(file)]) == 0
         assert ("repeat --class-name on `fleetfed model build`" in capsys.readouterr().err) is warned

@@ -296,8 +296,8 @@ class DivergenceGuard:
 
 
 def _guessing(card: ModelCard) -> float:
-    """Return the loss of a model that gives every class the same probability; 0 for a regression."""
-    if not card.classes:
+    """Return the loss of a model that gives every class the same probability; 0 if that is not known."""
+    if card.metric is not Metric.ACCURACY:
         return 0.0
     return math.log(card.classes if card.task is Task.CLASSIFICATION else 2)
 

@@ -7,14 +7,14 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing.small_models import small_model
+from fleetfed_testing.small_models import small_model, with_output
 
 from fleetfed.cloud_coordinator.coordinator.config import DriftConfig
 from fleetfed.cloud_coordinator.coordinator.drift import DataProfile, DriftLog, measure_drift
 from fleetfed.shared.aggregate.analytics import ProfileSum
 from fleetfed.shared.model.card import Input, Task
 
-CARD = replace(small_model(width=1)[1], classes=2, class_names=("walk", "fall"))
+CARD = with_output(small_model(width=1)[1], classes=2, class_names=("walk", "fall"))
 LIMITS = DriftConfig()
 USUAL = [[0.9, 0.1, 1000.0, 2.0]] * 10
 FALLS = [[0.6, 0.4, 1000.0, 2.0]] * 10
@@ -47,7 +47,7 @@ def test_a_difference_counts_only_if_the_choice_of_devices_does_not_explain_it()
 
 
 def test_models_without_classes_or_without_float_inputs_have_the_other_distance() -> None:
-    numbers = replace(CARD, task=Task.REGRESSION, classes=0)
+    numbers = with_output(CARD, task=Task.REGRESSION, classes=0)
     assert measure_drift(profile([[0, 1]]), profile([[0, 4]]), numbers, LIMITS).inputs == 0.75
     words = replace(CARD, inputs=(Input(shape=(9,), dtype="int32"),))
     assert measure_drift(profile([[0, 1]]), profile([[1, 0]]), words, LIMITS).labels == 1

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import pytest
 from fleetfed_testing.device_site import MODEL, Site, next_version
+from fleetfed_testing.small_models import with_output
 from fleetfed_testing.waiting import PATIENCE, wait_until
 
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint, ReleaseConfig
@@ -192,7 +193,7 @@ def test_another_kind_of_model_is_not_compared(tmp_path: Path) -> None:
     harness = ReleaseHarness(tmp_path, trainer=Own())
     harness.offer(1, DIGITS.data)
     names = tuple("abcdefghij")
-    other = dataclasses.replace(CARD, class_names=names)
+    other = with_output(CARD, class_names=names)
     assert harness.offer(2, with_weights(np.zeros(CARD.parameters)), other) == ReleaseState(2)
 
 

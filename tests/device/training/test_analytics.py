@@ -8,11 +8,13 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing.small_models import with_output
 from fleetfed_testing.training_jobs import CARD, Fixed, job, trained
 
 from fleetfed.device.training.analytics import profile_data
 from fleetfed.device.update import make_update
-from fleetfed.shared.data.dataset import Dataset, join_inputs
+from fleetfed.shared.data.arrays import join
+from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.model.card import Input, Task
 from fleetfed.shared.wire.analytics import AnalyticsQuery, VersionRef
 
@@ -41,10 +43,10 @@ def test_the_profile_is_of_the_latest_examples_as_the_model_gets_them() -> None:
 
 
 def test_tokens_have_no_statistics_and_each_of_several_labels_counts() -> None:
-    x = join_inputs({"words": np.full((2, 4), 7, dtype=np.int32), "age": np.array([[1], [3]], dtype=np.float32)})
+    x = join({"words": np.full((2, 4), 7, dtype=np.int32), "age": np.array([[1], [3]], dtype=np.float32)})
     inputs = (Input(name="words", shape=(4,), dtype="int32"), Input(name="age", shape=(1,)))
     data = Dataset(x, np.array([[1, 1, 0], [0, 1, 1]], dtype=np.float32), scales=(0, 1))
-    card = replace(CARD, inputs=inputs, task=Task.MULTI_LABEL)
+    card = with_output(replace(CARD, inputs=inputs), task=Task.MULTI_LABEL)
     assert profile_data(Measuring(data), card, AnalyticsQuery(classes=3, channels=1)) == (0.25, 0.5, 0.25, 2, 1)
 
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from fleetfed_testing.small_models import with_output
 
 from fleetfed.device.training.data import TrainingData
 from fleetfed.models import zoo
@@ -80,7 +81,7 @@ def test_names_of_classes_are_shown_without_a_model_too(tmp_path: Path) -> None:
 
 def test_numbers_to_learn_and_several_inputs_are_described_too(tmp_path: Path) -> None:
     inputs = (Input(name="image", shape=(2, 2)), Input(name="place", shape=(1,), dtype="int32", range=(0, 9)))
-    card = replace(CARD, task=Task.REGRESSION, classes=0, output_shape=(1,), inputs=inputs)
+    card = with_output(replace(CARD, inputs=inputs), task=Task.REGRESSION, classes=0, shape=(1,))
     np.savez(tmp_path / "d.npz", image=np.ones((3, 2, 2)), place=np.full(3, 2), y=np.array([1.5, -2, 7]))
     assert TrainingData(DataConfig(path=tmp_path / "d.npz")).describe(card).splitlines() == [
         "2 training and 1 holdout examples of 2 x 2 values (image, float64) and 1 values (place, int64)",

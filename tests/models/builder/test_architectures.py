@@ -79,7 +79,9 @@ def test_a_built_model_learns(make: Any, monkeypatch: pytest.MonkeyPatch) -> Non
         )
     if len(built.card.inputs) == 1:
         x = x[built.card.inputs[0].name]
-    y = rng.integers(0, 2, (8, *(built.card.target_shape or ()))).astype(np.int32 if built.card.classes else np.float32)
+    y = rng.integers(0, 2, (8, *(built.card.output.target_shape or ()))).astype(
+        np.int32 if built.card.classes else np.float32
+    )
     with Model(built.data, built.card) as model:
         losses = [model.train_epoch(x, y, optimizer=Adam(lr=0.01), order=np.arange(8)) for _ in range(20)]
     assert np.mean(losses[-5:]) < 0.9 * np.mean(losses[:5])

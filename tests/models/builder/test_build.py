@@ -29,7 +29,7 @@ def test_a_model_is_built_with_its_own_weights_from_a_file_and_from_a_function(t
     flat = np.concatenate([value.reshape(-1) for value in model.get_weights()])
     assert read_weights(built.data, built.card.table).tobytes() == flat.tobytes()
     assert built.card.class_names == ("a", "b", "c")
-    assert (built.card.name, built.card.batch, built.card.probabilities) == ("small", 3, True)
+    assert (built.card.name, built.card.batch, built.card.output.probabilities) == ("small", 3, True)
     x = np.random.default_rng(0).normal(size=(7, 5)).astype(np.float32)
     assert np.abs(Model(built.data, built.card).infer(x) - model(x).numpy()).max() < 1e-5
 

@@ -189,7 +189,7 @@ def batches(card: Any, count: int) -> list[tuple[Any, Any]]:
             x = np.empty(BATCH, dtype=[(each.name, each.dtype, each.shape) for each in card.inputs])
             for name, value in feeds.items():
                 x[name] = value
-        shape = (BATCH, *(card.target_shape if card.target_shape is not None else (0,)))
+        shape = (BATCH, *(card.output.target_shape if card.output.target_shape is not None else (0,)))
         if card.task == "classification":
             y = rng.integers(0, card.classes, shape).astype(np.int32)
         else:
@@ -207,7 +207,7 @@ def expectation(programs: Any, card: Any) -> dict[str, Any]:
 
     def gradients(x: Any, y: Any, w: Any, step: int) -> tuple[float, list[Any]]:
         feeds = [x] if x.dtype.names is None else [x[each.name] for each in card.inputs]
-        feeds += [] if card.target_shape is None else [y]
+        feeds += [] if card.output.target_shape is None else [y]
         return reference.gradients(programs.interface, programs.objective, feeds, w, step=step)
 
     def flat(values: Any) -> Any:

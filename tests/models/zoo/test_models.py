@@ -15,6 +15,6 @@ def test_shapes_and_weight_names_match_the_card(name):
 
     model, card = getattr(models, name)(), zoo.load_card(name)
     assert (model.name, model.count_params()) == (card.name, card.parameters)
-    assert (model.input_shape[1:], model.output_shape[1:]) == (card.input_shape, card.output_shape)
+    assert (model.input_shape[1:], model.output_shape[1:]) == (card.input_shape, card.output.shape)
     unsplit = dict.fromkeys(slot.name.partition("[")[0] for slot in card.tensors)
     assert [weight.path for weight in model.weights] == [f"{name}/{each}" for each in unsplit]

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 from fleetfed_testing.real_datasets import real_dataset
+from fleetfed_testing.small_models import with_output
 
 from fleetfed.models import zoo
 from fleetfed.sdk.simulation import datasets
@@ -65,8 +66,8 @@ def test_an_archive_like_mnist(tmp_path: Path) -> None:
 def test_a_file_of_ones_own_is_dealt_out_whatever_is_learned_of_it(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     numbers = zoo.load_card("digits")
-    numbers = replace(numbers, task=Task.REGRESSION, classes=0, output_shape=(1,), inputs=(Input(shape=(3,)),))
-    coder = replace(numbers, task=Task.RECONSTRUCTION, output_shape=(3,))
+    numbers = with_output(replace(numbers, inputs=(Input(shape=(3,)),)), task=Task.REGRESSION, classes=0, shape=(1,))
+    coder = with_output(numbers, task=Task.RECONSTRUCTION, shape=(3,))
     x = rng.normal(size=(200, 3)).astype(np.float32)
     np.savez(tmp_path / "numbers.npz", x=x, y=x.sum(axis=1))
     np.savez(tmp_path / "bare.npz", x=x)

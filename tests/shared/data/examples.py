@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+from fleetfed_testing.small_models import with_output
 
 from fleetfed.models import zoo
 from fleetfed.shared.model.card import Input, ModelCard
@@ -24,8 +25,8 @@ Y = np.array([0, 1, 2, 0, 1, 2])
 def card(*, classes: int = 3, class_names: tuple[str, ...] = (), **changes: Any) -> ModelCard:
     """Of a model for examples of two by two values; nothing else in it matters here."""
     taken = Input(**changes) if "shape" in changes else Input(shape=(2, 2, 1), **changes)
-    return replace(
-        zoo.load_card("digits"), inputs=(taken,), output_shape=(classes,), classes=classes, class_names=class_names
+    return with_output(
+        replace(zoo.load_card("digits"), inputs=(taken,)), shape=(classes,), classes=classes, class_names=class_names
     )
 
 

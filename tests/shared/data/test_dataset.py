@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 from fleetfed_testing.real_datasets import real_dataset
+from fleetfed_testing.small_models import with_output
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -69,7 +70,7 @@ def test_a_file_that_was_written_again_has_another_stamp(tmp_path: Path) -> None
 # --- Models with several inputs, with words, and without labels ---
 
 
-AUTOENCODER = replace(card(), task=Task.RECONSTRUCTION, classes=0, output_shape=(2, 2, 1))
+AUTOENCODER = with_output(card(), task=Task.RECONSTRUCTION, classes=0, shape=(2, 2, 1))
 
 
 def test_a_model_that_learns_its_own_input_needs_no_labels(tmp_path: Path) -> None:
@@ -156,7 +157,7 @@ def test_data_are_in_memory_once(tmp_path: Path, kind: str, monkeypatch: pytest.
             arrays["x"], model = x.astype(np.int16), card(shape=(256,), dtype="int32")
         case "masks":
             arrays = {"x": x.astype(np.uint8) * 99, "y": x.astype(np.uint8).reshape(-1, 16, 16)}
-            model = replace(model, output_shape=(16, 16, 3))
+            model = with_output(model, shape=(16, 16, 3))
         case "function":
             source = DataConfig(function="sensor_of_this_test:large_batches")
         case "idx":
@@ -167,7 +168,7 @@ def test_data_are_in_memory_once(tmp_path: Path, kind: str, monkeypatch: pytest.
             # Parsing is slow while it is traced, so this table is small, and so are the blocks.
             monkeypatch.setattr("fleetfed.shared.data.arrays.BLOCK_VALUES", 1000)
             monkeypatch.setattr("fleetfed.shared.data.inputs._SAMPLED", 1000)
-            source, model = DataConfig(path=tmp_path / "d.csv"), replace(model, task=Task.REGRESSION, output_shape=(1,))
+            source, model = DataConfig(path=tmp_path / "d.csv"), with_output(model, task=Task.REGRESSION, shape=(1,))
             header = ",".join(f"p{n}" for n in range(256))
             (tmp_path / "d.csv").write_text(f"label,{header}\n" + (",".join("1" * 257) + "\n") * 800)
             arrays = {"x": x[:800]}

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing.small_models import with_output
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -23,8 +24,8 @@ from fleetfed.shared.errors import DataError
 from fleetfed.shared.model.card import Input
 
 DIGITS = zoo.load_card("digits")
-CARD = dataclasses.replace(DIGITS, inputs=(Input(shape=(2,)),), output_shape=(3,), classes=3)
-NAMED = dataclasses.replace(CARD, class_names=("rest", "walk", "Größe"))
+CARD = with_output(dataclasses.replace(DIGITS, inputs=(Input(shape=(2,)),)), shape=(3,), classes=3)
+NAMED = with_output(CARD, class_names=("rest", "walk", "Größe"))
 
 ROWS = [[0.5, 1.0], [1.5, 0.0], [2.5, 1.0]]
 LABELS = [0, 1, 2]

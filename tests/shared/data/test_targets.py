@@ -7,6 +7,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from fleetfed_testing.small_models import with_output
 
 from fleetfed.models import zoo
 from fleetfed.shared.data.config import DataConfig
@@ -19,7 +20,7 @@ from fleetfed.shared.model.card import Input, ModelCard, Task
 def card(task: Task, output: tuple[int, ...], classes: int = 0, names: tuple[str, ...] = ()) -> ModelCard:
     known = zoo.load_card("digits")
     taken = (Input(shape=(2,)),)
-    return replace(known, inputs=taken, task=task, output_shape=output, classes=classes, class_names=names)
+    return with_output(replace(known, inputs=taken), task=task, shape=output, classes=classes, class_names=names)
 
 
 NUMBER = card(Task.REGRESSION, (1,))
@@ -46,7 +47,7 @@ PETS = card(Task.MULTI_LABEL, (3,), 3, ("cat", "dog", "fish"))
 def test_targets_have_the_shape_that_the_task_asks_for(model: ModelCard, y: np.ndarray, read: list[object]) -> None:
     found = Targets(model).fit(y, len(y), "data")
     assert found.tolist() == read
-    assert found.shape[1:] == model.target_shape
+    assert found.shape[1:] == model.output.target_shape
     assert Targets(model).dtype_of(found) == (np.int32 if model.task is Task.CLASSIFICATION else np.float32)
 
 

@@ -10,6 +10,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from fleetfed_testing.small_models import with_output
 
 from fleetfed.models import zoo
 from fleetfed.shared.data.config import DataConfig
@@ -18,7 +19,7 @@ from fleetfed.shared.errors import DataError, DataProblem
 from fleetfed.shared.model.card import Input
 
 DIGITS = zoo.load_card("digits")
-CARD = dataclasses.replace(DIGITS, inputs=(Input(shape=(2,)),), output_shape=(3,), classes=3)
+CARD = with_output(dataclasses.replace(DIGITS, inputs=(Input(shape=(2,)),)), shape=(3,), classes=3)
 
 
 @pytest.mark.parametrize(

@@ -3,17 +3,19 @@ import dataclasses
 
 import msgpack
 import pytest
+from fleetfed_testing.small_models import with_output
 from hypothesis import given
 from hypothesis import strategies as st
 
 from fleetfed.models import zoo
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
-from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.card import ModelCard, Output, Task
 from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.wire import limits
 
 CARD = zoo.load_card("digits")
 RAW = CARD.encode()
+OUTPUT = {"shape": [10], "classes": 10}
 
 
 def with_fields(**changes: object) -> bytes:
@@ -37,18 +39,29 @@ def test_unknown_fields_of_a_newer_builder_are_ignored():
         ({"name": "Digits"}, RejectReason.MALFORMED),
         ({"name": "../etc"}, RejectReason.MALFORMED),
         ({"name": ""}, RejectReason.OUT_OF_RANGE),
-        ({"classes": 1}, RejectReason.MALFORMED),
-        ({"classes": 9}, RejectReason.MALFORMED),
-        ({"task": "regression"}, RejectReason.MALFORMED),
-        ({"task": "guessing"}, RejectReason.MALFORMED),
-        ({"classes": True}, RejectReason.MALFORMED),
+        ({"outputs": []}, RejectReason.OUT_OF_RANGE),
+        ({"outputs": [OUTPUT, OUTPUT]}, RejectReason.MALFORMED),
+        *(
+            ({"outputs": [OUTPUT | wrong]}, RejectReason.MALFORMED)
+            for wrong in (
+                {"classes": 1},
+                {"classes": 9},
+                {"classes": True},
+                {"task": "regression"},
+                {"task": "guessing"},
+                {"class_names": ["zero"]},
+                {"name": "a b"},
+                {"autoencodes": True},
+                {"padding": {"input": 1}},
+                {"padding": {"input": 0}},
+            )
+        ),
         ({"inputs": []}, RejectReason.MALFORMED),
         ({"inputs": [{"shape": [8], "dtype": "uint8"}]}, RejectReason.MALFORMED),
         ({"inputs": [{"shape": []}]}, RejectReason.OUT_OF_RANGE),
         ({"inputs": [{"shape": [8, 0, 1]}]}, RejectReason.OUT_OF_RANGE),
         ({"inputs": [{"shape": [8], "range": [1.0, 1.0]}]}, RejectReason.MALFORMED),
         ({"inputs": [{"shape": [8]}, {"shape": [8]}]}, RejectReason.MALFORMED),
-        ({"class_names": ["zero"]}, RejectReason.MALFORMED),
         ({"kinds": ["trained"]}, RejectReason.MALFORMED),
         ({"signatures": ["infer", "train_sgd"]}, RejectReason.MALFORMED),
         ({"layout": bytes(32)}, RejectReason.MALFORMED),
@@ -73,13 +86,30 @@ def test_a_card_that_contradicts_itself_is_rejected(changes, reason):
         (Task.MULTI_LABEL, 4, (4,), (4,), Metric.ACCURACY),
         (Task.REGRESSION, 0, (1,), (1,), Metric.ERROR),
         (Task.RECONSTRUCTION, 0, (640,), None, Metric.ERROR),
+        (Task.CUSTOM, 0, (4, 4, 8), (), Metric.LOSS),
+        (Task.NONE, 0, (3,), None, Metric.LOSS),
     ],
 )
 def test_the_task_decides_what_targets_and_the_metric_are(task, classes, output, target, metric):
-    card = dataclasses.replace(CARD, task=task, classes=classes, output_shape=output)
+    card = with_output(CARD, task=task, classes=classes, shape=output)
     card.validate()
-    assert card.target_shape == target
+    assert card.output.target_shape == target
     assert card.metric is metric
+
+
+def test_a_custom_loss_or_a_sum_of_losses_is_its_own_metric():
+    assert with_output(CARD, custom_loss=True).metric is Metric.LOSS
+    label = dataclasses.replace(CARD.output, name="label")
+    box, code = Output(name="box", shape=(4,), task=Task.REGRESSION), Output(name="code", shape=(2,), task=Task.NONE)
+    detector = ModelCard.decode(dataclasses.replace(CARD, outputs=(box, label)).encode())
+    assert (detector.metric, detector.output, detector.classes) == (Metric.LOSS, label, 10)
+    coder = dataclasses.replace(CARD, outputs=(code, box))
+    assert (coder.metric, coder.output) == (Metric.ERROR, box)
+
+
+def test_what_a_model_does_not_use_costs_no_bytes():
+    assert b"ignore_class" not in RAW
+    assert ModelCard.decode(with_output(CARD, ignore_class=0).encode()).output.ignore_class == 0
 
 
 def test_a_moved_tensor_is_rejected_by_the_layout_hash():

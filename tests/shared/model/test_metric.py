@@ -15,6 +15,7 @@ from fleetfed.shared.model.metric import Metric, Score
         (Metric.ACCURACY, 1.0, 0.0, False),
         (Metric.ERROR, 2.0, 2.0, True),
         (Metric.ERROR, 2.1, 2.0, False),
+        (Metric.LOSS, 1.9, 2.0, True),
         (Metric.ERROR, 0.0, 0.0, False),
         (Metric.ERROR, math.nan, 2.0, False),
     ],
@@ -29,7 +30,12 @@ def test_the_validation_set_counts_before_held_out_examples() -> None:
     metrics = {"loss": 1.5, "holdout_error": 3.0, "error": 2.0}
     assert Score.of(metrics) == Score(Metric.ERROR, 2.0)
     assert Score.of({"holdout_error": 3.0}) == Score(Metric.ERROR, 3.0, held_out=True)
-    assert Score.of({"loss": 1.5, "accuracy": None}) is None
+    assert Score.of({"accuracy": None}) is None
+
+
+def test_the_loss_is_the_score_only_if_there_is_no_other() -> None:
+    assert Score.of({"loss": 1.5, "holdout_loss": 2.0, "accuracy": None}) == Score(Metric.LOSS, 1.5)
+    assert Score.of({"loss": 1.5, "holdout_accuracy": 0.5}) == Score(Metric.ACCURACY, 0.5, held_out=True)
 
 
 def test_an_accuracy_has_four_places_and_an_error_four_digits() -> None:

@@ -2,23 +2,23 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing.small_models import with_output
 
 from fleetfed.models import zoo
-from fleetfed.shared.model.card import Task
+from fleetfed.shared.model.card import Padding, Task
 from fleetfed.shared.model.scores import score_examples
 
 
-def scores(task: Task, outputs: Any, *, x: Any = (), y: Any = (), probabilities: bool = False) -> Any:
+def scores(task: Task, outputs: Any, *, x: Any = (), y: Any = (), **more: Any) -> Any:
     found = np.array(outputs, dtype=np.float32)
     classes = 0 if task in (Task.REGRESSION, Task.RECONSTRUCTION) else max(2, found.shape[-1])
-    changes: dict[str, Any] = {"task": task, "output_shape": found.shape[1:], "classes": classes, "class_names": ()}
-    card = replace(zoo.load_card("digits"), probabilities=probabilities, **changes)
-    return score_examples(card, found, np.array(x), np.array(y)).tolist()
+    changes: dict[str, Any] = {"task": task, "shape": found.shape[1:], "classes": classes, "class_names": ()}
+    card = with_output(zoo.load_card("digits"), **changes, **more)
+    return score_examples(card, found, np.array(x or outputs), np.array(y)).tolist()
 
 
 def test_the_highest_score_is_the_class() -> None:
@@ -34,6 +34,14 @@ def test_a_single_score_is_compared_with_0_or_as_a_probability_with_one_half(
     probabilities: bool, expected: list[int]
 ) -> None:
     assert scores(Task.CLASSIFICATION, [[0.25], [0.75]], y=[1, 1], probabilities=probabilities) == expected
+
+
+def test_padded_steps_and_ignored_labels_do_not_count() -> None:
+    words = [[[0, 1], [0, 1], [0, 1], [0, 1]]]
+    given = {"x": [[4, 7, 2, 0]], "y": [[1, 0, 255, 1]]}
+    assert scores(Task.CLASSIFICATION, words, **given) == [2 / 4]
+    assert scores(Task.CLASSIFICATION, words, **given, ignore_class=255) == [2 / 3]
+    assert scores(Task.CLASSIFICATION, words, **given, ignore_class=255, padding=Padding()) == [1 / 2]
 
 
 def test_several_labels_count_one_by_one() -> None:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from fleetfed.shared.clock import unix_ms
-from fleetfed.shared.model.card import Input, ModelCard, file_fields
+from fleetfed.shared.model.card import Input, ModelCard, Output, file_fields
 from fleetfed.shared.model.table import TensorSlot
 from fleetfed.shared.wire.blobs import Publishable, make_publishable
 from fleetfed.shared.wire.messages import Manifest, Mode, PatchRef, Plan, Quantization, Training
@@ -33,8 +34,7 @@ def small_model(
         name=name,
         builder="test",
         inputs=(Input(shape=(width,)),),
-        output_shape=(5,),
-        classes=5,
+        outputs=(Output(shape=(5,), classes=5),),
         batch=4,
         signatures=(),
         **file_fields(file, tuple(slots)),
@@ -99,3 +99,8 @@ def plan_for(
         "mode": Mode.SECURE if changes.get("secure") else Mode.PLAIN,
     }
     return Plan(**{**settings, **changes})
+
+
+def with_output(card: ModelCard, **changes: Any) -> ModelCard:
+    """Return a card whose only output has these fields changed."""
+    return replace(card, outputs=(replace(card.output, **changes),))

@@ -41,10 +41,13 @@ function updateAges() {
 // --- Scores: accuracy, or the error of a model of numbers ------------------------------------------------------------
 
 /** The score among named numbers: of the coordinator's validation set, else of the devices' held-out examples. */
-const scoreOf = (named) => scoreOn(named, false) ?? scoreOn(named, true);
+const scoreOf = (named) => {
+  const found = [scoreOn(named, false), scoreOn(named, true)].filter(Boolean);
+  return found.find((score) => score.metric !== "loss") ?? found[0] ?? null;
+};
 
 function scoreOn(named, heldOut) {
-  for (const metric of ["accuracy", "error"]) {
+  for (const metric of ["accuracy", "error", "loss"]) {
     const value = named[heldOut ? `holdout_${metric}` : metric];
     if (typeof value === "number") return { metric, value, heldOut };
   }

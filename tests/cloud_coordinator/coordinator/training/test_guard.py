@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import math
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
-from fleetfed_testing.small_models import write_model
+from fleetfed_testing.small_models import with_output, write_model
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.training import guard
@@ -191,7 +190,7 @@ async def test_a_model_that_gives_numbers_is_judged_by_its_loss(
 ) -> None:
     path = write_model(tmp_path / "numbers", seed=2)
     card = ModelCard.decode(path.with_suffix(".card").read_bytes())
-    numbers = replace(card, task=Task.REGRESSION, classes=0, class_names=())
+    numbers = with_output(card, task=Task.REGRESSION, classes=0, class_names=())
     path.with_suffix(".card").write_bytes(numbers.encode())
     errors = judged_by(world, ScriptedEvaluator(9.0, 1.0, 8.0, 0.5, 9.0, 9.0))
     assert (await world.ask(Command.MODEL_PUBLISH, file=str(path))).error == ""
