@@ -84,12 +84,15 @@ class ReleaseConfig:
         tolerance: How much worse than the current version a new one may score on this device's examples. A margin for
             sampling error is added. 0.05 means 5 percentage points of accuracy, or a 5% larger error. 100 accepts every
             version.
+        anomaly_quantile: For an autoencoder, the fraction of this device's held-out examples whose reconstruction
+            error is at most the threshold of ``CurrentModel.anomaly``.
     """
 
     group: Annotated[str, Length(0, 100)] = ""
     on_model: Annotated[str, Length(0, 1000)] = ""
     on_model_seconds: Annotated[float, Range(0.1, 3600)] = 60.0
     tolerance: Annotated[float, Range(0, 100)] = 0.05
+    anomaly_quantile: Annotated[float, Range(0.5, 1)] = 0.99
 
     def __post_init__(self) -> None:
         _ = self.command

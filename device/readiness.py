@@ -23,7 +23,7 @@ import numpy as np
 
 from fleetfed.device.config import DeviceConfig, PowerSource, ReadyConfig
 from fleetfed.shared.clock import processor_seconds
-from fleetfed.shared.data import dataset, files
+from fleetfed.shared.data import sources
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.fingerprints import Fingerprints, count_new
 from fleetfed.shared.system.files import write_atomic
@@ -185,7 +185,7 @@ class Conditions:
     ) -> None:
         self._config = config
         self._data = data
-        self._used_file = state / "examples"
+        self._used_file = state / "used_examples"
         self._clock = clock
         self._hardware = hardware or Hardware()
         self._stamp: object = None
@@ -260,10 +260,10 @@ class Conditions:
             raise _UnmetError(f"the default route uses {interface}, but ready.network allows only {allowed}")
 
     def _check_examples(self) -> None:
-        stamp = dataset.source_stamp(self._data)
+        stamp = sources.stamp(self._data)
         if stamp != self._stamp:
             assert self._data.path is not None
-            self._examples, self._stamp, self._new = files.read_fingerprints(self._data.path), stamp, None
+            self._examples, self._stamp, self._new = sources.read_fingerprints(self._data.path), stamp, None
         self._check_known_examples()
 
     def _check_known_examples(self) -> None:

@@ -369,7 +369,7 @@ class DeviceRuntime:
 
     def next_deadline(self) -> int | None:
         """Return when the next timer is due, in unix milliseconds; None for never."""
-        deadlines = self._executor.machine.next_deadline(), self._sync.next_deadline()
+        deadlines = (part.next_deadline() for part in (self._executor.machine, self._sync, self._applications))
         return min((each for each in deadlines if each is not None), default=None)
 
     def _fire_timers(self) -> None:
@@ -380,6 +380,8 @@ class DeviceRuntime:
                 self._executor.handle(events.LinkBusy())
             self._on_model(self._sync.on_timer(now))
             self._executor.handle(TimerFired())
+            if (retry := self._applications.next_deadline()) is not None and retry <= now:
+                self._update_applications()
             # If this resent an update, its gateway is offline, perhaps for long. Nothing else waits for the receipt.
             self._worker.resume_idle_work()
 

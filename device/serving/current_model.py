@@ -24,6 +24,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from fleetfed.device.serving.anomaly import FEWEST_EXAMPLES, Anomaly, reconstruction_errors
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.runtime import make_interpreter, silent_stderr
 
@@ -82,13 +83,40 @@ class CurrentModel:
         Raises:
             ConfigError: There is no model yet, or ``x`` does not fit it.
         """
+        return self._predict(x)[1]
+
+    def anomaly(self, x: ArrayLike, *, threshold: float | None = None) -> Anomaly:
+        """Compare an autoencoder's reconstruction error with those of this device's held-out examples.
+
+        Args:
+            x: One example or a batch, as for `predict`.
+            threshold: The largest normal error. Defaults to the threshold that the device computed for this version.
+
+        Raises:
+            ConfigError: `predict` failed, the model is not an autoencoder, or the device has no threshold yet.
+        """
+        about, outputs = self._predict(x)
+        if "anomaly" not in about:
+            raise ConfigError(f"anomaly() needs an autoencoder, but {about['name']} is not one. Use predict()")
+        if threshold is None and about["anomaly"] is None:
+            raise ConfigError(
+                f"version {about['version']} has no anomaly threshold yet, because the device has fewer than "
+                f"{FEWEST_EXAMPLES} held-out examples. Add normal examples, or pass `threshold`"
+            )
+        arrays, one = _batch(x, about["inputs"])
+        errors = reconstruction_errors(arrays[about["inputs"][0]["name"]], outputs)
+        limit = about["anomaly"]["threshold"] if threshold is None else threshold
+        return Anomaly(float(errors[0]) if one else errors, limit)
+
+    def _predict(self, x: ArrayLike | Mapping[str, ArrayLike]) -> tuple[Mapping[str, Any], NDArray[np.float32]]:
+        """Return ``model.json`` and the outputs of the same version, whatever other threads load meanwhile."""
         with self._guard:
             loaded = self._refresh()
             if loaded.run is None:
                 raise ConfigError(f"{loaded.path} is not a TFLite model. Load it with the framework that created it")
             arrays, one = _batch(x, loaded.about["inputs"])
             scores: NDArray[np.float32] = loaded.run(**arrays)["scores"]
-        return scores[0] if one else scores
+        return loaded.about, scores[0] if one else scores
 
     def classify(self, x: ArrayLike | Mapping[str, ArrayLike]) -> Any:
         """Return the name of an example's class (see `classes`), or a list of them for a batch.

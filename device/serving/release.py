@@ -21,6 +21,7 @@ from typing import Any, Final
 import numpy as np
 
 from fleetfed.device.config import PersonalConfig, ReleaseConfig
+from fleetfed.device.serving.anomaly import describe_threshold
 from fleetfed.device.serving.directory import Released, ReleaseDirectory
 from fleetfed.device.serving.hook import ModelCommand
 from fleetfed.device.stored_records import HeldModel
@@ -35,7 +36,7 @@ from fleetfed.device.training.supervisor import (
     run_on,
 )
 from fleetfed.device.training.trainer import HeldBackError, InterruptedCheckError, Scores, Signals
-from fleetfed.device.training.work import Measure, Tune
+from fleetfed.device.training.work import Measure, Reconstruct, Tune
 from fleetfed.shared.errors import ConfigError, HeldBack
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.metric import Metric, worse_by
@@ -46,6 +47,8 @@ _log = logging.getLogger(__name__)
 
 _SURE: Final = 3.0
 """Standard errors by which a version must be worse. About one good version in a thousand is held back by chance."""
+_ENOUGH: Final = 100
+"""Held-out examples from which on an anomaly threshold is final for its version."""
 _TUNED: Final = "tuned"
 """File in a version's directory with two lines: the settings of its personal layers, and the result of tuning them."""
 
@@ -80,6 +83,7 @@ class Releases:
 
     Attributes:
         directory: the directory for applications.
+        wants_examples: whether the anomaly threshold in use is provisional, so that `release` should be repeated.
 
     Raises:
         ConfigError: the group or the command in the configuration is invalid.
@@ -98,6 +102,8 @@ class Releases:
         self._probes = probes or Probes()
         self._personal = personal
         self._tolerance = config.tolerance
+        self._quantile = config.anomaly_quantile
+        self.wants_examples = False
         self.directory = ReleaseDirectory(directory, group=config.group)
         self.directory.discard_corrupt()
         self._trainer = trainer
@@ -137,13 +143,14 @@ class Releases:
         self._settled = False
         before = self.directory.current()
         version = before.version if before else 0
-        if before is None or (version, before.fleet_sha256) != (model.version, model.sha256.hex()):
+        is_new = before is None or (version, before.fleet_sha256) != (model.version, model.sha256.hex())
+        if before is None or is_new:
             try:
                 # The fleet rolls back to an older version because the one in use is not good, whatever it scores here.
                 compared = None if model.version < version and not canary else before
                 scores = self._check(card, path, compared, interrupted)
                 about = describe(model, card, scores) | ({"decided": decided} if decided else {})
-                before = self.directory.put(path, card.encode(), about)
+                before = self.directory.put(path, card.encode(), about | self._calibrate(card, path, interrupted))
             except InterruptedCheckError:
                 return False
             except (HeldBackError, OSError) as error:
@@ -158,6 +165,7 @@ class Releases:
             _log.info("model version %d is released to applications: %s", version, before.model)
         done, personal = True, ""
         try:
+            before = before if is_new else self._recalibrate(before, card, interrupted)
             before, personal = self._personalize(before, card, interrupted)
         except InterruptedCheckError:
             done = False
@@ -165,10 +173,45 @@ class Releases:
         except (ConfigError, OSError, ValueError, RuntimeError, ProcessFailedError, UserCodeError) as error:
             personal = f"not tuned: {error}"
             _log.warning("personal layers: %s", personal)
+        self.wants_examples = self._is_provisional(before.about)
         self._on_state(ReleaseState(version, personal=personal))
         self._run_command(before)
-        self._settled = done and self._personal is None and not personal and self._command is None
+        self._settled = done and not (self._personal or personal or self._command or self.wants_examples)
         return done
+
+    def _calibrate(self, card: ModelCard, model: Path | bytes, interrupted: Callable[[], bool]) -> dict[str, Any]:
+        """Return the ``anomaly`` entry of ``model.json`` for an autoencoder, and nothing for any other model."""
+        if not (card.autoencoder and card.signatures and len(card.inputs) == len(card.outputs) == 1):
+            return {}
+        errors: Scores | None = np.empty(0)
+        try:
+            if not self._is_failing:
+                errors = run_on(self._trainer, Reconstruct(card, model), Signals(interrupted))
+        except (ConfigError, ValueError, RuntimeError, ProcessFailedError, UserCodeError) as error:
+            _log.warning("the anomaly threshold cannot be computed: %s", error)
+        return {} if errors is None else {"anomaly": describe_threshold(errors, self._quantile)}
+
+    def _is_provisional(self, about: Mapping[str, Any]) -> bool:
+        """Return whether a release needs an anomaly threshold, or one from more examples or for another quantile."""
+        known = about.get("anomaly")
+        if not known or known["quantile"] != self._quantile:
+            return "anomaly" in about
+        return bool(known["examples"] < _ENOUGH)
+
+    def _recalibrate(self, current: Released, card: ModelCard, interrupted: Callable[[], bool]) -> Released:
+        """Replace a provisional threshold. It takes twice the examples, because applications see a new release."""
+        if not self._is_provisional(current.about):
+            return current
+        old, new = current.about["anomaly"], self._calibrate(card, current.fleet_model, interrupted).get("anomaly")
+        needed = min(2 * old["examples"], _ENOUGH) if old and old["quantile"] == self._quantile else 0
+        if new is None or new["examples"] < needed:
+            return current
+        about = _describe_untuned(current.about) if "fleet" in current.about else current.about
+        try:
+            return self.directory.put(current.fleet_model, card.encode(), {**about, "anomaly": new})
+        except OSError as error:
+            _log.warning("the anomaly threshold cannot be saved: %s", error)
+            return current
 
     def _personalize(self, current: Released, card: ModelCard, interrupted: Callable[[], bool]) -> tuple[Released, str]:
         """Tune a release once for these settings; return what applications use then, and the result as text."""
@@ -187,7 +230,7 @@ class Releases:
         if tuned is None:
             return current, "not tuned: the trainer has no examples for this model yet"
         if tuned.file is not None:
-            about = _describe_tuned(current.about, tuned, card)
+            about = _describe_tuned(current.about, tuned, card, self._calibrate(card, tuned.file, interrupted))
             current = self.directory.put(current.model, card.encode(), about, personal=tuned.file)
         result = (
             f"{'in use' if tuned.file else 'not better'}: {card.metric} {tuned.after.score:.4g} on "
@@ -313,11 +356,13 @@ def describe(model: HeldModel, card: ModelCard, scores: Scores) -> dict[str, Any
     }
 
 
-def _describe_tuned(about: Mapping[str, Any], tuned: Tuned, card: ModelCard) -> dict[str, Any]:
+def _describe_tuned(
+    about: Mapping[str, Any], tuned: Tuned, card: ModelCard, anomaly: Mapping[str, Any]
+) -> dict[str, Any]:
     """Return ``model.json`` for a file with personal layers. The entries for the fleet's file move below ``fleet``."""
     assert tuned.file is not None
     metric = {"name": str(card.metric), "value": round(tuned.after.score, 6), "examples": tuned.after.examples}
-    own = {"metric": metric, "sha256": hashlib.sha256(tuned.file).hexdigest()}
+    own = {"metric": metric, "sha256": hashlib.sha256(tuned.file).hexdigest(), **anomaly}
     return {**about, **own, "fleet": {name: about[name] for name in own}}
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
+from typing import Final
 
 from fleetfed.device.events import ModelInstalled
 from fleetfed.device.serving.applications import Choice, choose
@@ -11,6 +12,10 @@ from fleetfed.device.serving.release import Releases
 from fleetfed.device.store import DeviceStore
 from fleetfed.device.sync import ModelSync
 from fleetfed.device.training.worker import TrainingWorker
+
+FIRST_PAUSE = 10_000
+"""Milliseconds until a provisional anomaly threshold is checked again. The pause doubles each time."""
+_LONGEST_PAUSE: Final = 3_600_000
 
 
 class ApplicationUpdater:
@@ -41,6 +46,11 @@ class ApplicationUpdater:
         self._worker = worker
         self._choose = partial(choose, device=device, site=site, labels=labels)
         self._scheduled: Choice | None = None
+        self._retry_at, self._pause = 0, FIRST_PAUSE
+
+    def next_deadline(self) -> int | None:
+        """Return when to call `update` to improve an anomaly threshold, in unix milliseconds; None for never."""
+        return self._retry_at if self._releases.wants_examples else None
 
     def update(self, now: int, *, reuse: bool) -> ModelInstalled | None:
         """Schedule the release of the right version, or fetch it first; return an event if that is done at once.
@@ -49,6 +59,7 @@ class ApplicationUpdater:
             now: The time in unix milliseconds.
             reuse: The same as for `choose`.
         """
+        self._retry_at, self._pause = now + self._pause, min(2 * self._pause, _LONGEST_PAUSE)
         choice = self._choose(self._sync.releases, self._store, self._releases.directory, reuse=reuse)
         self._sync.cancel_release(unless=choice.release if choice is not None and choice.card is None else None)
         if choice is None:
@@ -59,6 +70,8 @@ class ApplicationUpdater:
             self._store.keep_release(choice.model)
         if choice == self._scheduled and self._releases.is_settled:
             return None
+        if choice != self._scheduled:
+            self._retry_at, self._pause = now + FIRST_PAUSE, FIRST_PAUSE
         self._scheduled = choice
         decided = 0 if choice.release is None else choice.release.decided
         canary = choice.release is not None and choice.release.is_canary

@@ -10,7 +10,7 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.shared.data import dataset
+from fleetfed.shared.data import dataset, sources
 from fleetfed.shared.data.arrays import blocks
 from fleetfed.shared.data.columns import note_unnamed
 from fleetfed.shared.data.config import DataConfig
@@ -57,7 +57,7 @@ class TrainingData:
         """
         config = self._config
         # The stamp is taken before reading, so that a change during the reading is noticed next time.
-        origin = (dataset.source_stamp(config), card)
+        origin = (sources.stamp(config), card)
         if config.function or origin != self._origin:
             # Old and new examples may not fit into the memory together.
             self._parts, self._problem, self._origin = None, None, origin

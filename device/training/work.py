@@ -10,12 +10,14 @@ from pathlib import Path
 import numpy as np
 
 from fleetfed.device.config import PersonalConfig
+from fleetfed.device.serving import anomaly
 from fleetfed.device.training.analytics import compare_versions, profile_data
 from fleetfed.device.training.personal import Tuned, tune
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import (
     EvaluatingTrainer,
     ExampleSource,
+    InterruptedCheckError,
     MeasuringTrainer,
     Scores,
     Signals,
@@ -25,6 +27,7 @@ from fleetfed.device.training.trainer import (
     TrainingTask,
 )
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.probe import probe
 from fleetfed.shared.system import memory
 from fleetfed.shared.wire.messages import DeclineReason, Plan, Training
@@ -153,6 +156,33 @@ class Measure:
             return np.empty(0)
         finally:
             memory.trim(self.card.parameters)
+
+
+@dataclass(frozen=True, slots=True)
+class Reconstruct:
+    """Run the autoencoder with this card and file on the latest held-out examples, for its anomaly threshold."""
+
+    card: ModelCard
+    model: Path | bytes
+
+    def __call__(self, trainer: Trainer, signals: Signals) -> Scores | None:
+        """Return each example's reconstruction error; None if the model learns these examples' targets instead."""
+        examples = trainer.examples(self.card) if isinstance(trainer, ExampleSource) else None
+        if examples is None:
+            return np.empty(0)
+        holdout, errors = examples[1], []
+        if holdout.all_targets.size:
+            return None
+        try:
+            with Model(self.model, self.card) as model:
+                for index in np.arange(len(holdout))[-anomaly.MOST_EXAMPLES :]:
+                    if signals.cancelled():
+                        raise InterruptedCheckError
+                    x = holdout.batch(index[None])[0]
+                    errors.append(anomaly.reconstruction_errors(x, model.infer(x, chunk=1))[0])
+        finally:
+            memory.trim(self.card.parameters)
+        return np.array(errors)
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,6 +14,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
+from fleetfed.device.serving.windows import Windows
 from fleetfed.sdk.simulation import schemes
 from fleetfed.sdk.simulation.schemes import Indices
 from fleetfed.shared.data import dataset
@@ -353,11 +354,9 @@ def volunteers(arrays: dict[str, NDArray[Any]], partitioning: PartitionConfig, r
 
 def _windows(samples: NDArray[np.uint8]) -> NDArray[np.float32]:
     """Cut samples into half-overlapping windows of `WINDOW` samples, in g; shape (n, WINDOW, 3)."""
-    count = 0 if len(samples) < WINDOW else 1 + (len(samples) - WINDOW) // _STRIDE
     # The sensor's 6-bit codes represent -1.5 g to 1.5 g.
     g = (-1.5 + 3.0 * samples.astype(np.float32) / 63.0).astype(np.float32)
-    starts = np.arange(count)[:, None] * _STRIDE + np.arange(WINDOW)
-    return g[starts] if count else np.empty((0, WINDOW, samples.shape[1]), np.float32)
+    return Windows(WINDOW, _STRIDE).push(g)
 
 
 def _join(entries: list[tuple[NDArray[np.float32], int]]) -> Examples:

@@ -17,7 +17,8 @@ class DataConfig:
     """The ``[data]`` table.
 
     Attributes:
-        path: The data file: an ``.npz``, a text table (``.csv``), or an ``.npy`` or IDX file.
+        path: The examples: an ``.npz``, a text table (``.csv``), an ``.npy`` or IDX file, or the directory of an
+            application's ``Examples``.
         labels: The label file, if ``path`` is an ``.npy`` or IDX file.
         function: A function that reads a sensor, as ``module:name``. Use it instead of ``path``.
         x: The name of the input array in an ``.npz``. If the model has several inputs, name each array after its input.

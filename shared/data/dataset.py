@@ -17,7 +17,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from fleetfed.shared.data import files, fingerprints, functions, inputs
+from fleetfed.shared.data import files, fingerprints, functions, inputs, sources
 from fleetfed.shared.data.arrays import Array, blocks, join
 from fleetfed.shared.data.columns import with_columns
 from fleetfed.shared.data.config import DataConfig
@@ -154,7 +154,7 @@ def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = 
     elif config.path is None:
         raise ConfigError("no data source is configured; set `path` to a file or `function` to module:name")
     else:
-        content, where = files.read(config, config.path, targets), str(config.path)
+        content, where = sources.read(config, config.path, targets), str(config.path)
     if config.processing:
         content, where = functions.process(config, content, targets), f"{where} after {config.processing}"
     examples = files.count(content, where)
@@ -178,19 +178,6 @@ def name_columns(card: ModelCard, config: DataConfig, *, arrays: object = None) 
     """Return a card that names no columns with those of a table or a data frame; any other card as it is."""
     names = files.read_columns(config, Targets(card)) if arrays is None else functions.column_names(arrays)
     return with_columns(card, names)
-
-
-def source_stamp(config: DataConfig) -> tuple[object, ...]:
-    """Return a value that changes when a file of the source is written or replaced."""
-    found: list[object] = []
-    for path in (config.path, config.labels):
-        try:
-            status = path.stat() if path else None
-        except OSError as error:
-            found.append(error.errno)
-        else:
-            found.append(status and (status.st_mtime_ns, status.st_size, status.st_ino))
-    return tuple(found)
 
 
 def split(dataset: Dataset, *, holdout: float, seed: int) -> tuple[Dataset, Dataset]:

@@ -6,6 +6,7 @@ sequence of such batches. For an autoencoder, ``x`` alone is enough.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, Final
 
@@ -39,7 +40,16 @@ def read(config: DataConfig, targets: Targets) -> Content:
             DataProblem.UNREADABLE,
             f"{config.function} returned {type(value).__name__}, expected (x, y) or an iterable of (x, y) pairs",
         )
-    return _joined(_batches(iter(value), config, targets), config.function)
+    return join(_guarded(iter(value), config.function), config, targets, config.function)
+
+
+def join(values: Iterable[Any], config: DataConfig, targets: Targets, where: str) -> Content:
+    """Concatenate batches in the forms that a function returns, within the size limits.
+
+    Raises:
+        DataError: they differ in shape, or have no examples, or too many.
+    """
+    return _joined(_batches(values, config, targets, where), where)
 
 
 def process(config: DataConfig, content: Content, targets: Targets) -> Content:
@@ -54,29 +64,30 @@ def process(config: DataConfig, content: Content, targets: Targets) -> Content:
     return as_content(value, config, targets, config.processing)._replace(notes=content.notes, columns=content.columns)
 
 
-def _batches(values: Iterator[Any], config: DataConfig, targets: Targets) -> Iterator[Content]:
+def _guarded(values: Iterator[Any], reference: str) -> Iterator[Any]:
+    try:
+        yield from itertools.takewhile(lambda item: item is not None, values)
+    except (Exception, SystemExit) as error:
+        raise _failure(reference, error) from error
+
+
+def _batches(values: Iterable[Any], config: DataConfig, targets: Targets, where: str) -> Iterator[Content]:
     examples = size = empty = 0
-    while True:
-        try:
-            item = next(values, None)
-        except (Exception, SystemExit) as error:
-            raise _failure(config.function, error) from error
-        if item is None:
-            return
-        batch = as_content(item, config, targets, config.function)
-        more = count(batch, config.function)
+    for item in values:
+        batch = as_content(item, config, targets, where)
+        more = count(batch, where)
         empty = 0 if more else empty + 1
         if empty > _MOST_EMPTY:
             raise DataError(
                 DataProblem.MISSING,
-                f"{config.function} yields only empty batches; it must return when it has no more data",
+                f"{where} yields only empty batches; it must return when it has no more data",
             )
         progress.advance()
         examples += more
         size += batch.nbytes
         # Checked while reading: a sensor's generator may be infinite.
         if size > config.max_mib * MIB or examples > config.max_examples:
-            raise size_error(config.function, config, f"{examples} examples, {size / MIB:.1f} MiB so far")
+            raise size_error(where, config, f"{examples} examples, {size / MIB:.1f} MiB so far")
         yield batch
 
 

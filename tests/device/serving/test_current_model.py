@@ -174,7 +174,7 @@ def test_an_application_carries_nothing_of_the_agent(agent: Agent) -> None:
     forbidden = ("nacl", "tuf", "securesystemslib", "zstandard", "sqlalchemy", "asyncio", "ssl")
     assert not [name for name in loaded if name.partition(".")[0] in forbidden]
     ours = [name for name in loaded if name.startswith("fleetfed.device.")]
-    assert ours == ["fleetfed.device.serving", "fleetfed.device.serving.current_model"]
+    assert ours == [f"fleetfed.device.serving{name}" for name in ("", ".anomaly", ".current_model")]
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")

@@ -16,9 +16,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fleetfed.models import zoo
-from fleetfed.shared.data import dataset
+from fleetfed.shared.data import dataset, sources
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.dataset import Dataset, load, source_stamp, split
+from fleetfed.shared.data.dataset import Dataset, load, split
 from fleetfed.shared.errors import DataError
 from fleetfed.shared.model.card import Input, Task
 from tests.shared.data.examples import X, Y, card, write_npz
@@ -59,12 +59,12 @@ def test_labels_of_arrays(tmp_path: Path, y: np.ndarray, read: list[int] | str) 
 
 def test_a_file_that_was_written_again_has_another_stamp(tmp_path: Path) -> None:
     config = DataConfig(path=tmp_path / "d.npz")
-    missing = source_stamp(config)
+    missing = sources.stamp(config)
     write_npz(tmp_path / "d.npz", x=X, y=Y)
-    first = source_stamp(config)
+    first = sources.stamp(config)
     write_npz(tmp_path / "new.npz", x=X, y=Y).replace(tmp_path / "d.npz")
-    assert len({missing, first, source_stamp(config)}) == 3
-    assert source_stamp(config) == source_stamp(config)
+    assert len({missing, first, sources.stamp(config)}) == 3
+    assert sources.stamp(config) == sources.stamp(config)
 
 
 # --- Models with several inputs, with words, and without labels ---

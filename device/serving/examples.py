@@ -1,0 +1,240 @@
+"""Collect training examples in an application; no identity or configuration is needed.
+
+::
+
+    from fleetfed.device import Examples
+
+    examples = Examples("/var/lib/vision/examples", keep=5000, keep_days=30)
+    examples.add(x, label="fall")
+
+A device trains on them if ``data.path`` is that directory.
+"""
+
+from __future__ import annotations
+
+import math
+import sqlite3
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from numpy.typing import ArrayLike
+
+from fleetfed.shared.data import store
+from fleetfed.shared.data.arrays import Array
+from fleetfed.shared.errors import ConfigError, StorageError
+from fleetfed.shared.system.database import transaction
+from fleetfed.shared.system.files import DISK
+
+Arrays = ArrayLike | Mapping[str, ArrayLike]
+
+
+class Examples:
+    """A durable store of this device's training examples, which the device reads while the application adds more.
+
+    Any number of threads and processes may use a store. Each call is one transaction, which is on disk when the call
+    returns. A crash or a power cut loses only the call that it interrupts.
+
+    The limits are saved in the store. None keeps the saved limit, and 0 removes it. A new store has no limits.
+
+    Args:
+        directory: The store's directory, which is created if it is missing. Only its owner and group can read it.
+        keep: The maximum number of examples. The oldest ones are deleted first.
+        keep_days: The number of days after which an example expires. The device stops using it at once. It is deleted
+            when the store is next opened or changed.
+        keep_per_class: The maximum number of examples of each class, so that frequent classes do not displace rare
+            ones. It applies to examples whose label is a class name or index.
+
+    Raises:
+        ConfigError: A limit is negative.
+        StorageError: The store cannot be written, or is corrupt. All methods raise this.
+    """
+
+    def __init__(
+        self,
+        directory: str | Path,
+        *,
+        keep: int | None = None,
+        keep_days: float | None = None,
+        keep_per_class: int | None = None,
+    ) -> None:
+        self._directory = Path(directory).absolute()
+        given = {"keep": keep, "keep_days": keep_days, "keep_per_class": keep_per_class}
+        limits = {name: value for name, value in given.items() if value is not None}
+        for name, value in limits.items():
+            if not 0 <= value < math.inf or (name != "keep_days" and value % 1):
+                raise ConfigError(f"{name} = {value} is not a valid limit. Pass a positive number, or 0 for no limit")
+        with self._transaction(create=True) as connection:
+            for name, value in limits.items():
+                connection.execute(f"UPDATE retention SET {name} = ?", (float(value),))  # noqa: S608 - constant names
+            classes = connection.execute("SELECT DISTINCT class FROM examples").fetchall()
+            _retain(connection, {label for (label,) in classes})
+
+    def add(self, x: Arrays, label: Arrays | None = None, *, weight: float | None = None) -> None:
+        """Store one example.
+
+        Every example must have the same arrays and shapes as those in the store. 8-bit and 16-bit integer arrays keep
+        their dtype. Other numbers are stored as float32.
+
+        Args:
+            x: The input, without a batch axis. For a model with several inputs, pass a mapping keyed by input name.
+            label: A class name, a class index or an array of targets. For a model with several outputs, pass a mapping
+                keyed by output name. Omit it for an autoencoder.
+            weight: The example's sample weight. Pass it for all examples or for none.
+
+        Raises:
+            ConfigError: A value is not finite, or the example differs in form from the stored ones.
+        """
+        self._insert([_example(_named(x, label, weight))])
+
+    def extend(self, x: Arrays, labels: Arrays | None = None, *, weights: ArrayLike | None = None) -> None:
+        """Store a batch of examples, or none of them if one is invalid. This is much faster than `add` for each.
+
+        Args:
+            x, labels, weights: The same as for `add`, with a leading axis of length n, which may be 0.
+
+        Raises:
+            ConfigError: The lengths differ, or `add` would reject an example.
+        """
+        arrays = _named(x, labels, weights)
+        if len({array.shape[:1] for array in arrays.values()}) > 1 or not all(each.ndim for each in arrays.values()):
+            raise ConfigError(f"extend() needs one entry per example in each array, but got {_describe(arrays)}")
+        rows = zip(*arrays.values(), strict=True)
+        if examples := [_example(dict(zip(arrays, map(np.asarray, row), strict=True))) for row in rows]:
+            self._insert(examples)
+
+    def forget(
+        self, *, before: datetime | None = None, since: datetime | None = None, label: str | int | None = None
+    ) -> int:
+        """Delete the examples that match all given conditions, or all examples, and overwrite them in the file.
+
+        What the fleet's model has already learned from them stays in the model.
+
+        Args:
+            before: Only examples that were added before this time.
+            since: Only examples that were added at this time or later.
+            label: Only examples of this class, as it was passed to `add`.
+
+        Returns:
+            The number of deleted examples.
+        """
+        times = since.timestamp() if since else -math.inf, before.timestamp() if before else math.inf
+        which = label if label is None or isinstance(label, str) else float(label)
+        with self._transaction() as connection:
+            _retain(connection, set())
+            statement = "DELETE FROM examples WHERE time >= ? AND time < ? AND (? OR class = ?)"
+            return connection.execute(statement, (*times, label is None, which)).rowcount
+
+    def counts(self) -> dict[str | int | None, int]:
+        """Return the number of examples of each class. The key None counts those whose label is not a class."""
+        with self._transaction() as connection:
+            _retain(connection, set())
+            return dict(connection.execute("SELECT class, count(*) FROM examples GROUP BY class"))
+
+    def __len__(self) -> int:
+        return sum(self.counts().values())
+
+    def _insert(self, examples: Sequence[dict[str, Array]]) -> None:
+        rows = [(time.time(), _class_of(each), store.pack(each)) for each in examples]
+        with self._transaction() as connection:
+            latest = connection.execute("SELECT arrays FROM examples ORDER BY id DESC LIMIT 1").fetchone()
+            # The examples of one call come from the same arrays, so they have the same form.
+            found = _describe(examples[0])
+            if latest and found != (expected := _describe(store.unpack(latest[0]))):
+                raise ConfigError(
+                    f"{self._directory}: the stored examples have {expected}, but the new one has {found}. Convert it, "
+                    "or call forget() to start again"
+                )
+            connection.executemany("INSERT INTO examples (time, class, arrays) VALUES (?, ?, ?)", rows)
+            _retain(connection, {label for _, label, _ in rows})
+
+    @contextmanager
+    def _transaction(self, *, create: bool = False) -> Iterator[sqlite3.Connection]:
+        """Open the store for one transaction. Without a lasting connection, threads and forks need no care."""
+        file = self._directory / store.FILE
+        try:
+            if create and not file.exists():
+                self._directory.mkdir(mode=0o750, parents=True, exist_ok=True)
+                DISK.sync(self._directory.parent)
+            address = f"{file.as_uri()}?mode={'rwc' if create else 'rw'}"
+            opened = sqlite3.connect(address, uri=True, timeout=store.LOCK_SECONDS, isolation_level=None)
+            with closing(opened) as connection:
+                # Deleting the journal is the commit, and only EXTRA makes that deletion durable.
+                connection.executescript("PRAGMA synchronous = EXTRA; PRAGMA secure_delete = ON")
+                with transaction(connection):
+                    (version,) = connection.execute("PRAGMA user_version").fetchone()
+                    if not version:
+                        file.chmod(file.stat().st_mode & 0o770)
+                        for statement in store.SCHEMA:
+                            connection.execute(statement)
+                    elif version != store.VERSION:
+                        raise StorageError(f"{file}: expected version {store.VERSION}, found version {version}")
+                    yield connection
+        except (sqlite3.Error, OSError, ValueError) as error:
+            remedy = "Check the directory's permissions and free space. If the store is corrupt, delete the directory"
+            raise StorageError(f"{file}: the examples cannot be written: {error}. {remedy}") from error
+
+
+def _retain(connection: sqlite3.Connection, classes: set[str | int | None]) -> None:
+    """Delete expired examples, then the oldest beyond the limits of these classes and of the store."""
+    keep, per_class = connection.execute("SELECT keep, keep_per_class FROM retention").fetchone()
+    connection.execute("DELETE FROM examples WHERE time < ?", (store.oldest_kept(connection),))
+    for label in classes - {None} if per_class else ():
+        surplus = "SELECT id FROM examples WHERE class = ? ORDER BY id DESC LIMIT -1 OFFSET ?"
+        connection.execute(f"DELETE FROM examples WHERE id IN ({surplus})", (label, per_class))  # noqa: S608
+    if keep:
+        surplus = "SELECT id FROM examples ORDER BY id LIMIT max(0, (SELECT count(*) FROM examples) - ?)"
+        connection.execute(f"DELETE FROM examples WHERE id IN ({surplus})", (keep,))  # noqa: S608
+
+
+def _named(x: Arrays, label: Arrays | None, weight: ArrayLike | None) -> dict[str, Array]:
+    """Return the arrays by the names that they would have in an ``.npz``."""
+    inputs = x if isinstance(x, Mapping) else {"x": x}
+    labels = {f"y_{name}": each for name, each in label.items()} if isinstance(label, Mapping) else {"y": label}
+    others: dict[str, Any] = {**labels, "sample_weight": weight}
+    try:
+        arrays = {name: np.asarray(each) for name, each in {**inputs, **others}.items() if each is not None}
+    except ValueError as error:
+        raise ConfigError(f"the example is not an array of numbers: {error}") from error
+    for name in inputs or ("x",):
+        if name not in arrays or arrays[name].dtype.kind not in "biuf":
+            raise ConfigError(f"the input {name!r} is not an array of numbers")
+    return arrays
+
+
+def _example(arrays: dict[str, Array]) -> dict[str, Array]:
+    """Return one example's arrays in the dtypes in which they are stored."""
+    stored = {}
+    for name, array in arrays.items():
+        if array.dtype.kind == "U" and not array.ndim and str(array).strip():
+            stored[name] = array
+        elif array.dtype.kind not in "biuf" or not array.size:
+            raise ConfigError(f"{name}: expected numbers or one class name, got {array.tolist()!r:.60}")
+        else:
+            compact = array.ndim and array.dtype.kind != "f" and array.dtype.itemsize <= 2
+            with np.errstate(over="ignore"):
+                stored[name] = array if compact else array.astype(np.float32)
+            if not np.isfinite(stored[name]).all():
+                raise ConfigError(f"{name} contains NaN, infinity or a number that is too large. Skip this example")
+    return stored
+
+
+def _class_of(example: Mapping[str, Array]) -> str | int | None:
+    """Return the first label that is a name or an integer."""
+    for name, array in example.items():
+        if (name == "y" or name.startswith("y_")) and not array.ndim:
+            value = array.item()
+            if isinstance(value, str):
+                return value
+            if value.is_integer() and 0 <= value < 2**24:
+                return int(value)
+    return None
+
+
+def _describe(arrays: Mapping[str, Array]) -> str:
+    kinds = {name: "str" if array.dtype.kind == "U" else array.dtype.name for name, array in arrays.items()}
+    return ", ".join(f"{name}: {kinds[name]} {arrays[name].shape}" for name in sorted(arrays))

@@ -1,0 +1,123 @@
+"""The example store: an SQLite database that an application writes while a device reads it.
+
+The database has a rollback journal and not a write-ahead log. So a reader needs no write access, and a deleted example
+stays in no log. A reader blocks writers, so it reads a few examples in each transaction.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import sqlite3
+import time
+import zlib
+from collections.abc import Iterator, Mapping
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any, Final
+
+import msgpack
+import numpy as np
+
+from fleetfed.shared.data.arrays import Array
+from fleetfed.shared.data.fingerprints import Fingerprints
+from fleetfed.shared.errors import DataError, DataProblem
+
+FILE: Final = "examples.db"
+"""The database in the store's directory."""
+VERSION: Final = 1
+SCHEMA: Final = (
+    "CREATE TABLE examples (id INTEGER PRIMARY KEY AUTOINCREMENT, time REAL NOT NULL, class, arrays BLOB NOT NULL)",
+    "CREATE INDEX by_time ON examples (time)",
+    "CREATE INDEX by_class ON examples (class)",
+    "CREATE TABLE retention (keep INTEGER NOT NULL, keep_days REAL NOT NULL, keep_per_class INTEGER NOT NULL)",
+    "INSERT INTO retention VALUES (0, 0, 0)",
+    f"PRAGMA user_version = {VERSION}",
+)
+LOCK_SECONDS: Final = 30.0
+"""The longest wait for another process's transaction."""
+_DAY: Final = 86_400
+_BATCH_BYTES: Final = 1 << 20
+_EVERY_EXAMPLE: Final = "FROM examples WHERE time >= ?"
+
+
+def is_store(path: Path) -> bool:
+    """Return whether a path is the directory of an example store."""
+    # Unlike the method of `Path`, this raises nothing if the directory may not be entered.
+    return os.path.isfile(path / FILE)
+
+
+def pack(example: Mapping[str, Array]) -> bytes:
+    """Encode the named arrays of one example, with their dtypes and shapes."""
+    packed: bytes = msgpack.packb({name: (a.dtype.str, a.shape, a.tobytes()) for name, a in example.items()})
+    return packed
+
+
+def unpack(packed: bytes) -> dict[str, Array]:
+    """Decode what `pack` returned; raise `ValueError` if it is corrupt."""
+    try:
+        parts = msgpack.unpackb(packed).items()
+        return {name: np.frombuffer(data, dtype).reshape(shape) for name, (dtype, shape, data) in parts}
+    # NumPy parses some dtypes as Python expressions.
+    except (TypeError, AttributeError, SyntaxError) as error:
+        raise ValueError(str(error)) from error
+
+
+def oldest_kept(connection: sqlite3.Connection) -> float:
+    """Return the unix time before which examples have expired."""
+    (days,) = connection.execute("SELECT keep_days FROM retention").fetchone()
+    return float(time.time() - days * _DAY) if days else -math.inf
+
+
+def batches(directory: Path) -> Iterator[dict[str, Array]]:
+    """Yield the examples that have not expired, oldest first, as the arrays that an ``.npz`` would have.
+
+    Raises:
+        DataError: The store is empty, corrupt or not readable.
+    """
+    with _reading(directory) as connection:
+        # Examples that are added meanwhile are left for the next reading, which therefore ends.
+        [(end,)] = connection.execute("SELECT max(id) FROM examples").fetchall()
+        query = "SELECT id, arrays FROM examples WHERE id > ? AND id <= ? AND +time >= ? ORDER BY id LIMIT ?"
+        last, count, oldest = 0, 1, oldest_kept(connection)
+        while rows := connection.execute(query, (last, end, oldest, count)).fetchall():
+            last, count = rows[-1][0], 1 + _BATCH_BYTES // len(rows[0][1])
+            examples = [unpack(packed) for _, packed in rows]
+            yield {name: np.stack([each[name] for each in examples]) for name in examples[0]}
+    if not last:
+        raise DataError(DataProblem.MISSING, f"{directory} has no examples. Add some with Examples.add()")
+
+
+def stamp(directory: Path) -> tuple[Any, ...]:
+    """Return a value that changes when examples are added, are deleted or expire; raise as `batches`."""
+    with _reading(directory) as connection:
+        query = f"SELECT count(*), max(id), max(time) {_EVERY_EXAMPLE}"
+        return tuple(connection.execute(query, (oldest_kept(connection),)).fetchone())
+
+
+def fingerprints(directory: Path) -> Fingerprints:
+    """Return a number that identifies each example, without reading its arrays; raise as `batches`."""
+    with _reading(directory) as connection:
+        rows = connection.execute(f"SELECT id, time {_EVERY_EXAMPLE}", (oldest_kept(connection),))
+        return np.fromiter((zlib.crc32(repr(row).encode()) for row in rows), dtype=np.uint32)
+
+
+@contextmanager
+def _reading(directory: Path) -> Iterator[sqlite3.Connection]:
+    # With write access, a reader rolls back an interrupted transaction. Without it, SQLite opens the file read-only.
+    address = f"{(directory / FILE).absolute().as_uri()}?mode=rw"
+    try:
+        with closing(sqlite3.connect(address, uri=True, timeout=LOCK_SECONDS, isolation_level=None)) as connection:
+            (version,) = connection.execute("PRAGMA user_version").fetchone()
+            if version != VERSION:
+                message = f"{directory}: expected an example store of version {VERSION}, found version {version}"
+                raise DataError(DataProblem.UNREADABLE, f"{message}. Use the same FleetFed in the application")
+            yield connection
+    except (sqlite3.Error, ValueError, KeyError, TypeError) as error:
+        problem, remedy = DataProblem.UNREADABLE, "If the store is corrupt, delete the directory"
+        match getattr(error, "sqlite_errorname", ""):
+            case "SQLITE_CANTOPEN":
+                problem, remedy = DataProblem.MISSING, f"Give this user read access to {FILE}"
+            case "SQLITE_READONLY_ROLLBACK":
+                remedy = "The application was interrupted while it wrote. Start it again, which repairs the store"
+        raise DataError(problem, f"{directory}: the examples cannot be read: {error}. {remedy}") from error

@@ -1,0 +1,37 @@
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from fleetfed.device import Windows
+from fleetfed.shared.errors import ConfigError
+
+
+@given(size=st.integers(1, 9), step=st.integers(1, 12), cuts=st.lists(st.integers(0, 40)))
+def test_the_windows_do_not_depend_on_the_chunks(size: int, step: int, cuts: list[int]) -> None:
+    samples, windows, found = np.arange(80, dtype=np.int16).reshape(40, 2), Windows(size, step), []
+    for chunk in np.split(samples.copy(), sorted(cuts)):
+        found.append(windows.push(chunk))
+        chunk[:] = -1
+    expected = np.stack([samples[start : start + size] for start in range(0, 41 - size, step)])
+    np.testing.assert_array_equal(np.concatenate(found), expected, strict=True)
+
+
+def test_no_window_spans_a_reset() -> None:
+    windows = Windows(2)
+    assert windows.push([1, 2, 3]).tolist() == [[1, 2]]
+    windows.reset()
+    assert windows.push([]).shape == (0, 2)
+    assert windows.push([4, 5, 6, 7]).tolist() == [[4, 5], [6, 7]]
+
+
+def test_samples_of_another_shape_are_rejected() -> None:
+    windows = Windows(2)
+    windows.push([[1, 2, 3]])
+    with pytest.raises(ConfigError, match=r"shape \(k, 3\), got \(3,\)"):
+        windows.push([4, 5, 6])
+    assert windows.push([[4, 5, 6]]).tolist() == [[[1, 2, 3], [4, 5, 6]]]
+    with pytest.raises(ConfigError, match="at least 1"):
+        Windows(2, 0)
