@@ -85,6 +85,7 @@ nav:
       - Train:
           - how-to/models.md
           - how-to/data.md
+          - how-to/statistics.md
           - how-to/python.md
           - how-to/rounds.md
           - how-to/differential-privacy.md

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import click
 
 from fleetfed.cli import output
 from fleetfed.cli.control import connected, control_options
-from fleetfed.sdk.client.control import ControlClient
+from fleetfed.sdk.client.evaluation import run_evaluation
 from fleetfed.shared.control import aborts, commands
-from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.control.replies import RoundRow
 from fleetfed.shared.system import console
-from fleetfed.shared.wire.messages import Outcome
 
 
 @click.command(epilog=output.example("fleetfed round evaluate", "fleetfed round evaluate --label class=pi3 --json"))
@@ -35,34 +34,12 @@ def evaluate(fraction: float, labels: tuple[str, ...], config: Path, timeout: fl
     Ctrl-C only stops this command. To cancel the evaluation, run `fleetfed round abort`.
     """
     command = commands.Evaluate(fraction=fraction, labels=dict(label.partition("=")[::2] for label in labels))
-    row = connected(config, lambda client: _run(client, command), timeout=timeout)
-    if row.outcome != Outcome.EVALUATED:
-        why = "; ".join(filter(None, (aborts.explain(row), row.remedy)))
-        raise CommandFailedError(f"round {row.round} was aborted: {why}")
+    tell = partial(click.echo, err=True)
+    row = connected(config, lambda client: run_evaluation(client, command, tell), timeout=timeout)
     if as_json:
         output.print_json(row)
     else:
         console.print_lines(*describe(row))
-
-
-async def _run(client: ControlClient, command: commands.Evaluate) -> RoundRow:
-    """Ask for an evaluation round, and return its row of the history when it is over."""
-    number = (await client.ask(command)).evaluation_round
-    told = ""
-    async for _ in client.watch():
-        # The published status may be older than the request, so the coordinator is asked.
-        status = await client.ask(commands.GetStatus())
-        for row in status.history:
-            if row.round == number and row.evaluates is not None:
-                return row
-        waiting = status.waiting_for
-        if not status.evaluating:
-            rejected = (each for each in status.warnings if each.startswith("no evaluation"))
-            raise CommandFailedError(next(rejected, "an operator canceled the evaluation"))
-        if waiting not in ("", told):
-            told = waiting
-            click.echo(console.printable(f"The evaluation is waiting for {waiting}"), err=True)
-    raise AssertionError("the status stream ended unexpectedly")
 
 
 def describe(row: RoundRow) -> list[str]:

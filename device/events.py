@@ -227,12 +227,12 @@ class Train:
 
     Attributes:
         plan: the plan.
-        model: the model to start from.
+        model: the model to start from; None in a statistics round.
         time: milliseconds after which to stop training and return what is done; 0 for no limit.
     """
 
     plan: SignedPlan
-    model: HeldModel
+    model: HeldModel | None
     time: int = 0
 
 

@@ -21,7 +21,7 @@ from fleetfed.device.store import DeviceStore
 from fleetfed.device.stored_records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.device.training.worker import RoundLost, TrainingWorker
 from fleetfed.device.trust import DeviceTrust
-from fleetfed.device.update import TrainingJob
+from fleetfed.device.update import StatisticsJob, TrainingJob
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.messages import DeclineReason
@@ -176,6 +176,10 @@ class InstructionExecutor:
 
     def _start_training(self, order: events.Train) -> None:
         plan = order.plan.plan
+        if order.model is None:
+            self._recorder.on_training_started(plan)
+            self._worker.start(StatisticsJob(order.plan))
+            return
         if not self._trust.verifier.policy.allows_card(order.model.card):
             detail = "the policy no longer allows this model card"
             self._on_declined(events.TrainingDeclined(order.plan, DeclineReason.POLICY, detail))

@@ -59,7 +59,9 @@ class Recorder:
 
     def on_training_started(self, plan: Plan) -> None:
         """Start to measure the training time."""
-        self._status.on_training_started(plan.round, self._clock(), evaluation=plan.evaluation)
+        self._status.on_training_started(
+            plan.round, self._clock(), evaluation=plan.evaluation, statistics=bool(plan.statistics)
+        )
         self._telemetry.on_training_started(self._clock())
         self._status.usage.on_training_started(self._steady())
 

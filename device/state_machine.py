@@ -352,7 +352,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         if self._resting or now < plan.opened - SLOW_CLOCK or self._gateway_key(signed, now) is None:
             return []
         model = self._find_model(plan)
-        if model is not None:
+        if model is not None or plan.statistics:
             self.state = DeviceState.TRAINING
             return [Train(signed, model, self._training_time(plan, now))]
         if self._unavailable.version == plan.model_version:

@@ -82,11 +82,11 @@ class StatusFile:
         for answer in answers:
             self.record_answer(answer)
 
-    def on_training_started(self, round_: int, now: int, *, evaluation: bool = False) -> None:
+    def on_training_started(self, round_: int, now: int, *, evaluation: bool = False, statistics: bool = False) -> None:
         """Record that training started, or the evaluation in a round without training."""
         self._row(round_).update(train_started=now, train_ended=0, outcome="training")
         if evaluation:
-            self._row(round_)["evaluation"] = True
+            self._row(round_)["statistics" if statistics else "evaluation"] = True
 
     def on_update_made(self, round_: int, now: int, update: PreparedUpdate, *, size: int) -> None:
         """Record an update of ``size`` bytes and how its training went."""
@@ -134,7 +134,11 @@ class StatusFile:
         """Record whether a version counts an accepted update; return that as text."""
         if answer.version:
             what = "the evaluation of version" if self._row(answer.round).get("evaluation") else "version"
-            text = f"counted in {what} {answer.version}"
+            text = (
+                "counted in the statistics"
+                if self._row(answer.round).get("statistics")
+                else f"counted in {what} {answer.version}"
+            )
         elif answer.outcome is AnswerOutcome.VOID:
             text = f"not counted: {answer.reason}"
         else:

@@ -29,7 +29,7 @@ from fleetfed.device.training.supervisor import AnyTrainer, run_on
 from fleetfed.device.training.trainer import Signals, Trained, TrainingDeclinedError
 from fleetfed.device.training.weighting import weigh
 from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
-from fleetfed.shared.aggregate.scheme import derive_scheme
+from fleetfed.shared.aggregate.scheme import NO_TENSORS, Scheme, derive_scheme
 from fleetfed.shared.errors import LocalProtocolError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import memory
@@ -76,6 +76,7 @@ class TrainingJob:
     @classmethod
     def of(cls, order: Train, store: DeviceStore, *, device: str, labels: Mapping[str, str], seed: int) -> Self:
         """Return the job for an instruction; ``seed`` is the setting, 0 for none."""
+        assert order.model is not None
         card = store.card(order.model)
         return cls(
             plan=order.plan,
@@ -104,6 +105,24 @@ class TrainingJob:
             compared=self.compared,
             counted=self.counted,
         )
+
+
+@dataclass(frozen=True, slots=True)
+class StatisticsJob:
+    """The measurement of the device's data for a statistics round."""
+
+    plan: SignedPlan
+
+    def work(self) -> work.Describe:
+        """Return the trainer's part of the job."""
+        assert self.plan.plan.statistics is not None
+        return work.Describe(self.plan.plan.statistics)
+
+    def make_update(self, trainer: AnyTrainer, cancelled: Callable[[], bool]) -> PreparedUpdate:
+        """Return the update that carries the statistics. Raises like `make_update`."""
+        scheme = derive_scheme(self.plan.plan, NO_TENSORS)
+        measured = run_on(trainer, self.work(), Signals(cancelled))
+        return _pack(measured, self.plan, scheme, layout=b"", rng=np.random.default_rng(), residual=None)
 
 
 def seed_of(seed: int, round_: int, device: str) -> list[int]:
@@ -180,6 +199,18 @@ def prepare(
         RemoteProtocolError: the plan's quantization is not possible.
     """
     scheme = derive_scheme(signed.plan, tuple(slot.size for slot in card.tensors))
+    return _pack(trained, signed, scheme, layout=card.layout, rng=rng, residual=residual)
+
+
+def _pack(
+    trained: Trained,
+    signed: SignedPlan,
+    scheme: Scheme,
+    *,
+    layout: bytes,
+    rng: np.random.Generator,
+    residual: Residual | None,
+) -> PreparedUpdate:
     quantized = signed.mode.privacy.quantize(trained, scheme, rng=rng, residual=residual)
     # It is as large as the model, and packing needs memory.
     del residual
@@ -188,7 +219,7 @@ def prepare(
         dimension=scheme.grid.dimension,
         meta_words=scheme.ring.meta.words,
         lost=quantized.lost,
-        layout=card.layout,
+        layout=layout,
         weight=quantized.weight,
         clipped=quantized.clipped,
         training=replace(trained, delta=_NO_DELTA),

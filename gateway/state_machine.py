@@ -29,7 +29,7 @@ from fleetfed.gateway.results import SiteResults
 from fleetfed.gateway.round_state import GatewayContext, RoundMachine, close_time
 from fleetfed.gateway.saved_round import RoundState, SavedRound
 from fleetfed.shared.aggregate.accumulator import Ring
-from fleetfed.shared.aggregate.scheme import derive_scheme
+from fleetfed.shared.aggregate.scheme import NO_TENSORS, derive_scheme
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.system.on_demand import Workload
@@ -320,6 +320,8 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
 
     def _open_if_served(self, now: int) -> list[ev.Instruction]:
         pending, served = self._pending, self.served
+        if pending is not None and pending.plan.statistics:
+            served = ev.ModelServed(version=0, sha256=pending.plan.model_sha256, sizes=NO_TENSORS)
         if pending is None or served is None or served.version < pending.plan.model_version:
             return []
         pending, self._pending = self._with_room(pending), None

@@ -10,14 +10,16 @@ if TYPE_CHECKING:
     from fleetfed.sdk.run import Run
     from fleetfed.sdk.simulation.data import partition
     from fleetfed.sdk.simulation.simulate import simulate
+    from fleetfed.sdk.statistics import statistics
 
-__all__ = ["Fleet", "Run", "federated_learning", "partition", "simulate"]
+__all__ = ["Fleet", "Run", "federated_learning", "partition", "simulate", "statistics"]
 _MODULES = {
     "Fleet": "fleet",
     "Run": "run",
     "partition": "simulation.data",
     "federated_learning": "flox",
     "simulate": "simulation.simulate",
+    "statistics": "statistics",
 }
 
 

@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from fleetfed.sdk.client.control import DEFAULT_TIMEOUT, ControlClient, OperatorConfig
+from fleetfed.sdk.client.evaluation import run_statistics
 from fleetfed.sdk.client.models import fetch_model, upload_model
 from fleetfed.sdk.client.pages import ask_contributors, ask_rounds
 from fleetfed.sdk.models import as_run
 from fleetfed.sdk.run import Run, make_row, progress_line
 from fleetfed.sdk.settings import as_toml, rounds_table
+from fleetfed.sdk.statistics import BINS, collect
+from fleetfed.shared.aggregate.statistics import Statistics
 from fleetfed.shared.control import aborts, commands
 from fleetfed.shared.control.cohorts import cohort_warnings
 from fleetfed.shared.control.errors import NoAnswerError
@@ -24,6 +27,7 @@ from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import console
+from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.messages import Command, Outcome
 
 T = TypeVar("T")
@@ -57,6 +61,36 @@ class Fleet:
     def status(self) -> Table:
         """Return what `fleetfed round status --json` prints."""
         return self.request(Command.ROUND_STATUS)
+
+    def statistics(
+        self,
+        *,
+        bins: int = BINS,
+        class_names: Sequence[str] = (),
+        labels: Mapping[str, str] | None = None,
+        progress: bool = True,
+    ) -> Statistics:
+        """Compute the statistics of the devices' examples. The fleet needs no model for this.
+
+        It takes three rounds, or two without histograms. They use secure aggregation if the training rounds do.
+
+        Args:
+            bins: The number of bins in each histogram, as in `fleetfed.statistics`.
+            class_names: The names of the classes, if the labels are strings.
+            labels: The labels that a device must have to take part.
+            progress: Whether to print the reason for any wait, and why devices did not take part.
+
+        Raises:
+            CommandFailedError: A round was aborted.
+            ConfigError: The devices disagree about the number of features.
+        """
+        tell = console.print_lines if progress else lambda _: None
+
+        def ask(query: StatisticsQuery) -> tuple[int, list[int]]:
+            command = commands.QueryStatistics(query=query, labels=dict(labels or {}))
+            return self._connected(lambda client: run_statistics(client, command, tell))
+
+        return collect(ask, bins=bins, class_names=class_names)
 
     def publish(self, model: Any) -> int:
         """Publish a model in any form that `simulate` accepts, and return its version number."""

@@ -60,7 +60,7 @@ class ActiveRound:
         self, plan: Plan, plan_hash: Digest, record: RoundRecord, secret: SealSecret | None, config: RoundConfig
     ) -> Round:
         """Make a round the active one, and return its state for the state machine."""
-        ring = ring_of(plan, self.versions.card(self.versions.recent[0]))
+        ring = ring_of(plan, None if plan.statistics else self.versions.card(self.versions.recent[0]))
         try:
             quarantined = quarantined_by(plan, self.store.document(PLAN_QUARANTINE) or b"")
         except RemoteProtocolError as error:

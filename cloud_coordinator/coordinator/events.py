@@ -20,6 +20,7 @@ from fleetfed.cloud_coordinator.coordinator.round_state import Round
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.model.metric import Score
+from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.envelope import Digest
 
 # --- The operator's request -------------------------------------------------------------------------------------------
@@ -40,11 +41,13 @@ class EvaluationRequested:
     Attributes:
         fraction, labels: Which devices take part.
         watch: Whether drift detection asked. If so, the latest version is released if it is better on devices.
+        statistics: The query of a statistics round, which evaluates no model.
     """
 
     fraction: float = 1.0
     labels: dict[str, str] = field(default_factory=dict)
     watch: bool = False
+    statistics: StatisticsQuery | None = None
 
     def apply(self, config: RoundConfig) -> RoundConfig:
         """Return the evaluation round's settings: the training settings without those that concern deltas."""
@@ -244,13 +247,13 @@ class OpenRound:
     Attributes:
         number: The number of the round.
         awaited: Gateways that the round waits for.
-        evaluation: Whether devices only measure the model.
+        evaluation: The request, if the round is an evaluation round.
     """
 
     number: int
     config: RoundConfig
     awaited: frozenset[str]
-    evaluation: bool = False
+    evaluation: EvaluationRequested | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.active_round import ActiveRound
 from fleetfed.cloud_coordinator.coordinator.analytics import FleetAnalytics
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.events import EvaluationRequested
 from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
 from fleetfed.cloud_coordinator.coordinator.quarantine_list import QuarantineList
@@ -18,7 +19,12 @@ from fleetfed.cloud_coordinator.coordinator.secure.updates import mask_plan, sec
 from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History
-from fleetfed.cloud_coordinator.coordinator.training.plan import default_training_time, evaluation_time, make_plan
+from fleetfed.cloud_coordinator.coordinator.training.plan import (
+    default_training_time,
+    evaluation_time,
+    make_plan,
+    statistics_plan,
+)
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
@@ -56,7 +62,7 @@ class RoundPlanner:
     verifier: Verifier
     randomness: Callable[[int], bytes]
 
-    def check(self, config: RoundConfig, now: int, *, evaluation: bool = False) -> None:
+    def check(self, config: RoundConfig, now: int, *, evaluation: EvaluationRequested | None = None) -> None:
         """Check that these settings make a plan that the fleet's policy allows.
 
         Raises:
@@ -92,40 +98,45 @@ class RoundPlanner:
         number: int,
         now: int,
         secret: SealSecret,
-        evaluation: bool,
+        evaluation: EvaluationRequested | None,
         helper: bytes = _ANY_HELPER,
     ) -> Plan:
         """Return an unsigned plan. It raises the same errors as `check`."""
-        verifier = self.verifier
-        base = self.versions.recent[0]
-        card = self.versions.card(base)
-        if not verifier.policy.allows_card(base.card_ref.digest):
-            detail = f"the policy does not allow the model card of version {base.version}"
-            raise RemoteProtocolError(RejectReason.BELOW_POLICY, detail)
-        history = self.store.history(base.version)
-        if not evaluation:
-            config = for_fleet(config, devices=self.machine.fleet.devices, parameters=card.parameters)
+        verifier, card = self.verifier, None
+        common: dict[str, Any] = {
+            "number": number,
+            "tiers": self.machine.fleet.tiers,
+            "devices": self.machine.fleet.devices,
+            "now": now,
+            "nonce": self.randomness(16),
+            "policy": verifier.policy.version,
+            "quarantine": quarantine_digest(encode_quarantine(self.quarantine.devices)),
+        }
         try:
-            plan = make_plan(
-                config,
-                number=number,
-                base=base,
-                card=card,
-                tiers=self.machine.fleet.tiers,
-                devices=self.machine.fleet.devices,
-                last_sum=self._largest_sum(number - 1, config),
-                now=now,
-                nonce=self.randomness(16),
-                policy=verifier.policy.version,
-                quarantine=quarantine_digest(encode_quarantine(self.quarantine.devices)),
-                history=history,
-                seconds=evaluation_time(config) if evaluation else self._training_time(config, history),
-                analytics=self.analytics.choose(config, evaluation=evaluation),
-                evaluation=evaluation,
-            )
+            if evaluation and evaluation.statistics:
+                plan = statistics_plan(config, evaluation.statistics, **common)
+            else:
+                base = self.versions.recent[0]
+                card, history = self.versions.card(base), self.store.history(base.version)
+                if not verifier.policy.allows_card(base.card_ref.digest):
+                    detail = f"the policy does not allow the model card of version {base.version}"
+                    raise RemoteProtocolError(RejectReason.BELOW_POLICY, detail)
+                if not evaluation:
+                    config = for_fleet(config, devices=self.machine.fleet.devices, parameters=card.parameters)
+                plan = make_plan(
+                    config,
+                    base=base,
+                    card=card,
+                    last_sum=self._largest_sum(number - 1, config),
+                    history=history,
+                    seconds=evaluation_time(config) if evaluation else self._training_time(config, history),
+                    analytics=self.analytics.choose(config, evaluation=bool(evaluation)),
+                    evaluation=bool(evaluation),
+                    **common,
+                )
             if config.mode is Mode.SECURE:
                 plan = mask_plan(plan, config, secret, helper)
-            if config.privacy is not None:
+            if config.privacy is not None and card is not None:
                 plan = self.privacy.make_private(plan, config, base.clips, card)
         except ValueError as error:
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, str(error)) from error

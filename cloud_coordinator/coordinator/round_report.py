@@ -30,7 +30,7 @@ def result_of(record: RoundRecord, exchanges: Iterable[ExchangeRecord]) -> Round
     It names the proposals of gateways whose sum is not in the version, and the updates in sums that were dropped. It
     does not repeat the updates that a commit excludes: the gateway has the commit.
     """
-    version = record.base if record.outcome == Outcome.EVALUATED else record.version
+    version = max(record.base, 1) if record.outcome == Outcome.EVALUATED else record.version
     if not version:
         return RoundResult(round=record.number, plan=short_id(record.plan_hash), reason=record.reason[:100])
     left_out: defaultdict[str, list[bytes]] = defaultdict(list)

@@ -77,7 +77,7 @@ _SETTLE: Final = 250
 round that opened with the first one would be over before the second is there."""
 
 
-_BETWEEN_ROUNDS: Final = (State.IDLE, State.WAITING, State.PAUSED, State.FINISHED)
+_BETWEEN_ROUNDS: Final = (State.NO_MODEL, State.IDLE, State.WAITING, State.PAUSED, State.FINISHED)
 
 
 class CoordinatorMachine(Machine[State, Event, Instruction]):
@@ -101,7 +101,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     MOVES: ClassVar = {
         State.NO_MODEL: {State.IDLE, State.WAITING, State.PAUSED},
         State.IDLE: {State.WAITING, State.PAUSED},
-        State.WAITING: {State.OPENING, State.IDLE, State.PAUSED, State.FINISHED},
+        State.WAITING: {State.OPENING, State.NO_MODEL, State.IDLE, State.PAUSED, State.FINISHED},
         State.OPENING: {State.COLLECTING, *_BETWEEN_ROUNDS},
         State.COLLECTING: {State.STEPPING, *_BETWEEN_ROUNDS},
         State.STEPPING: {*_BETWEEN_ROUNDS},
@@ -195,7 +195,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
     def validate(self) -> None:
         """Assert every invariant."""
         assert (self.round is not None) == (self.state in (State.COLLECTING, State.STEPPING)), self.state
-        assert self._has_model or self.state is State.NO_MODEL
+        assert self._has_model or self.state is State.NO_MODEL or self.run.evaluation
         assert self.state is not State.WAITING or self.run.desired_state is DesiredState.ROUNDS or self.run.evaluation
         assert self.state is not State.STEPPING or (self.round is not None and self.round.enough)
         if self.round is not None:
@@ -287,10 +287,10 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
 
     def _idle_state(self) -> State:
         """Return the state between rounds that follows from the operator's request."""
-        if not self._has_model:
-            return State.NO_MODEL
         if self.run.evaluation:
             return State.WAITING
+        if not self._has_model:
+            return State.NO_MODEL
         if self.run.desired_state is DesiredState.NOTHING:
             return State.IDLE
         if self.run.desired_state is DesiredState.PAUSE:
@@ -319,7 +319,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         self.last_round += 1
         asked = self.run.evaluation
         config = asked.apply(self.run.config) if asked else self.run.config
-        return [OpenRound(number=self.last_round, config=config, awaited=self._invited(), evaluation=bool(asked))]
+        return [OpenRound(number=self.last_round, config=config, awaited=self._invited(), evaluation=asked)]
 
     def _stay_or_idle(self, now: int) -> list[Instruction]:
         """Continue an open round; without one, do what the operator's request now asks for."""

@@ -181,6 +181,7 @@ class NoPrivacy:
             log2_rms=quantized.log2_rms,
             comparison=trained.comparison,
             profile=trained.profile,
+            statistics=trained.statistics,
         )
         return QuantizedUpdate(
             values=quantized.values,

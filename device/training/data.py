@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -46,18 +47,19 @@ class TrainingData:
         self._notes: tuple[str, ...] = ()
         self._problem: tuple[DataProblem, str] | None = None
 
-    def read(self, card: ModelCard | None) -> tuple[Dataset, Dataset]:
+    def read(self, card: ModelCard | None, *, allow_missing: bool = False) -> tuple[Dataset, Dataset]:
         """Return the training and the held-out examples.
 
         Args:
             card: card of the model that the examples must fit; None while there is no model.
+            allow_missing: whether inputs may have missing values.
 
         Raises:
             DataError: the data cannot be read, or does not fit the model.
         """
-        config = self._config
+        config = replace(self._config, allow_missing=allow_missing)
         # The stamp is taken before reading, so that a change during the reading is noticed next time.
-        origin = (sources.stamp(config), card)
+        origin = (sources.stamp(config), allow_missing, card)
         if config.function or origin != self._origin:
             # Old and new examples may not fit into the memory together.
             self._parts, self._problem, self._origin = None, None, origin

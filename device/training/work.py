@@ -12,6 +12,7 @@ import numpy as np
 from fleetfed.device.config import PersonalConfig
 from fleetfed.device.serving import anomaly
 from fleetfed.device.training.analytics import compare_versions, profile_data
+from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.personal import Tuned, tune
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import (
@@ -26,10 +27,13 @@ from fleetfed.device.training.trainer import (
     TrainingDeclinedError,
     TrainingTask,
 )
+from fleetfed.shared.aggregate.scheme import NO_TENSORS
+from fleetfed.shared.aggregate.statistics import encode_statistics
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.probe import probe
 from fleetfed.shared.system import memory
+from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.messages import DeclineReason, Plan, Training
 
 _FOR_COMPARING = 0.25
@@ -118,7 +122,27 @@ class CheckData:
         if self.card is not None:
             trainer.prepare(self.card)
         elif type(trainer) is TfliteTrainer:
-            trainer.data.read(None)
+            # Statistics rounds count missing values, so these must not keep the device from taking part.
+            trainer.data.read(None, allow_missing=True)
+
+
+@dataclass(frozen=True, slots=True)
+class Describe:
+    """Compute the device's part of the fleet's statistics."""
+
+    query: StatisticsQuery
+
+    def __call__(self, trainer: Trainer, signals: Signals) -> Trained:
+        """Return the statistics as a training without steps, or raise as `Trainer.train`."""
+        data = getattr(trainer, "data", None)
+        if not isinstance(data, TrainingData):
+            detail = (
+                f"{type(trainer).__name__} has no attribute `data` of type TrainingData. See docs/how-to/trainers.md"
+            )
+            raise TrainingDeclinedError(DeclineReason.TRAINING_FAILED, detail)
+        words = encode_statistics(self.query, data.read(None, allow_missing=True)[0])
+        delta = np.zeros(sum(NO_TENSORS), dtype=np.float32)
+        return Trained(delta=delta, examples=0, seen=0, steps=0, training_loss=0.0, statistics=words)
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,7 +28,7 @@ from fleetfed.device.training.supervisor import (
     run_on,
 )
 from fleetfed.device.training.trainer import Signals, TrainingCancelledError, TrainingDeclinedError, Work
-from fleetfed.device.update import TrainingJob, make_update
+from fleetfed.device.update import StatisticsJob, TrainingJob, make_update
 from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem, FleetFedError, LocalProtocolError, StorageError
 from fleetfed.shared.model.card import ModelCard
@@ -72,8 +72,9 @@ class RoundLost:
 
 
 TrainingEnd = TrainingDone | TrainingDeclined
-Job = TrainingJob | Work[object]
-"""A training, or a check of the data that raises `ConfigError`."""
+RoundJob = TrainingJob | StatisticsJob
+Job = RoundJob | Work[object]
+"""The work for a plan, or a check of the data that raises `ConfigError`."""
 
 
 class TrainingWorker:
@@ -269,6 +270,8 @@ class TrainingWorker:
                 if crash := self._probes.known_crash(job.card):
                     return TrainingDeclined(job.plan, DeclineReason.NO_MODEL, f"model {job.card.name}: {crash}")
                 return TrainingDone(job.plan, make_update(self._trainer, job, cancel.is_set))
+            if isinstance(job, StatisticsJob):
+                return TrainingDone(job.plan, job.make_update(self._trainer, cancel.is_set))
             run_on(self._trainer, job, self._cancel_when_overdue())
         except ProcessFailedError:
             raise
@@ -280,7 +283,7 @@ class TrainingWorker:
         # would end this thread, and with it all training.
         except (Exception, SystemExit) as error:  # noqa: BLE001
             reason, detail = _explain(error)
-            if isinstance(job, TrainingJob):
+            if isinstance(job, RoundJob):
                 return TrainingDeclined(job.plan, reason, detail[:500])
             return DataState(str(DataProblem.UNREADABLE), detail)
         return DataState()
@@ -292,10 +295,10 @@ class TrainingWorker:
         # A bad model file is not a fault of this device.
         if not (crashed and isinstance(job, TrainingJob) and self._probes.find_crash(job.card, job.model)):
             self._failures += 1
-        if self._failures >= MOST_FAILURES or not isinstance(job, TrainingJob):
-            self._failed_work = job.work() if isinstance(job, TrainingJob) else job
+        if self._failures >= MOST_FAILURES or not isinstance(job, RoundJob):
+            self._failed_work = job.work() if isinstance(job, RoundJob) else job
             self._set_data(DataState(str(error.reason), error.detail, failing=True))
-        if isinstance(job, TrainingJob):
+        if isinstance(job, RoundJob):
             self._on_result(TrainingDeclined(job.plan, error.reason, error.detail))
             self._on_result(RoundLost(job.plan.plan.round, error.reason, error.detail))
 

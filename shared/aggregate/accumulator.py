@@ -25,7 +25,7 @@ from fleetfed.shared.aggregate.lanes import WORD_BITS, LaneLayout, Values, Words
 from fleetfed.shared.aggregate.meta import MetaLayout, MetaSum, PrivateMeta
 from fleetfed.shared.errors import LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.model.metric import Metric
-from fleetfed.shared.wire.analytics import AnalyticsQuery
+from fleetfed.shared.wire.analytics import AnalyticsQuery, StatisticsQuery
 
 _NARROW_MAX: Final = (1 << 15) - 1
 _WORTHWHILE: Final = 16
@@ -101,10 +101,11 @@ class Ring:
         most: int = 1,
         metric: Metric = Metric.ACCURACY,
         analytics: AnalyticsQuery | None = None,
+        statistics: StatisticsQuery | None = None,
         checksum: bool = False,
     ) -> Ring:
         """Return the ring of a plan; ``sizes`` come from the model card, ``most`` is its cohort's limit."""
-        meta = MetaLayout(sizes, weight_cap, None if noise is None else noise.meta(most), metric, analytics)
+        meta = MetaLayout(sizes, weight_cap, None if noise is None else noise.meta(most), metric, analytics, statistics)
         return cls(LaneLayout(sum(sizes), lane_bits, meta.words, checksum), meta, bits, noise)
 
     @property

@@ -15,6 +15,7 @@ log2_work             log2 of w times examples, in units of 2**-8, within 0..64
 clipped  (T words)    per tensor, clipped coordinates
 log2_rms (T words)    per tensor, log2 of the weighted delta's rms plus 24, in units of 2**-8, within 0..32
 analytics             the answers to the plan's query, if it has one (`fleetfed.shared.aggregate.analytics`)
+statistics            the answers of a statistics round (`fleetfed.shared.aggregate.statistics`)
 ====================  =========================================================================================
 
 One contribution's word is below 2**46, so that the sum over the largest cohort (100,000, below 2**17) stays below
@@ -47,9 +48,10 @@ from fleetfed.shared.aggregate.analytics import (
     encode_analytics,
 )
 from fleetfed.shared.aggregate.lanes import Words
+from fleetfed.shared.aggregate.statistics import check_statistics, statistics_words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.metric import Metric
-from fleetfed.shared.wire.analytics import AnalyticsQuery
+from fleetfed.shared.wire.analytics import AnalyticsQuery, StatisticsQuery
 
 _FIXED: Final = 1 << 16
 _LOG_UNIT: Final = 1 << 8
@@ -78,6 +80,7 @@ class Contribution:
         clipped: per tensor, from `quantize.Quantized`.
         log2_rms: per tensor, from `quantize.Quantized`.
         comparison, profile: answers to the plan's analytics query, as `encode_analytics` takes them.
+        statistics: the words of `encode_statistics`.
     """
 
     weight: int
@@ -90,6 +93,7 @@ class Contribution:
     log2_rms: tuple[float, ...]
     comparison: Comparison | None = None
     profile: tuple[float, ...] = ()
+    statistics: tuple[int, ...] = ()
 
 
 class Report(Enum):
@@ -120,6 +124,7 @@ class MetaSum:
         beyond: the noisy fraction of contributions that exceeded an adaptive DP clip. It may be below 0 or above 1.
             None without an adaptive DP clip.
         comparison, profile: answers to the plan's analytics query; None if no device gave one.
+        statistics: the summed words of a statistics round.
         unconfirmed: the parts that come from so few masked sums that one device may have forged them.
     """
 
@@ -136,6 +141,7 @@ class MetaSum:
     beyond: float | None = None
     comparison: Comparison | None = None
     profile: ProfileSum | None = None
+    statistics: tuple[int, ...] = ()
     unconfirmed: frozenset[Report] = frozenset()
 
 
@@ -162,6 +168,7 @@ class MetaLayout:
         private: the reduced words of a round under differential privacy; None for all of them.
         metric: the model's metric.
         analytics: the plan's analytics query, or None.
+        statistics: the query of a statistics round, which has no analytics query; or None.
     """
 
     sizes: tuple[int, ...]
@@ -169,6 +176,7 @@ class MetaLayout:
     private: PrivateMeta | None = None
     metric: Metric = Metric.ACCURACY
     analytics: AnalyticsQuery | None = None
+    statistics: StatisticsQuery | None = None
 
     def __post_init__(self) -> None:
         if not self.sizes or min(self.sizes) < 1 or not 1 <= self.weight_cap <= _WORD_CAP:
@@ -177,7 +185,11 @@ class MetaLayout:
     @property
     def words(self) -> int:
         """M, meta words."""
-        return PRIVATE_WORDS if self.private is not None else meta_words(len(self.sizes), self.analytics)
+        if self.private is not None:
+            return PRIVATE_WORDS
+        return meta_words(len(self.sizes), self.analytics) + (
+            statistics_words(self.statistics) if self.statistics else 0
+        )
 
     def encode_private(self, *, beyond: bool) -> Words:
         """Return one contribution's meta words under differential privacy: uint64 of shape (words,)."""
@@ -226,6 +238,7 @@ class MetaLayout:
             *c.clipped,
             *(_log_word(value) for value in c.log2_rms),
             *(() if self.analytics is None else encode_analytics(self.analytics, c.comparison, c.profile)),
+            *c.statistics,
         ]
         return np.array(words, dtype=np.uint64)
 
@@ -261,6 +274,9 @@ class MetaLayout:
         comparison = profile = None
         if self.analytics is not None:
             comparison, profile = decode_analytics(self.analytics, values[meta_words(t) :], count=n, metric=self.metric)
+        statistics = tuple(values[meta_words(t) :]) if self.statistics else ()
+        if self.statistics:
+            check_statistics(self.statistics, statistics, count=n)
         return MetaSum(
             count=n,
             weight=weight,
@@ -274,6 +290,7 @@ class MetaLayout:
             work=2.0 ** (work / _LOG_UNIT / n) / self.weight_cap,
             comparison=comparison,
             profile=profile,
+            statistics=statistics,
         )
 
     def level_holdout(self, total: Words, each: Sequence[Words]) -> Words:

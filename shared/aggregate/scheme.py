@@ -17,6 +17,8 @@ from fleetfed.shared.wire.messages import Mode, Plan
 
 _LEAST_CLIP_SHARE: Final = 0.5
 """A slot that adds several values has no long tail, so it needs only this fraction of its tensor's clip."""
+NO_TENSORS: Final = (1,)
+"""The tensor sizes of a statistics round, which has no model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +78,10 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
         noise = _checked_noise(plan)
         if plan.evaluation and (plan.sketch or quantization.error_feedback):
             raise ValueError("an evaluation cannot be combined with a sketch or with error feedback")
+        if (plan.statistics is None) != bool(plan.model_version):
+            raise ValueError("a plan must have either a model or a statistics query")
+        if plan.statistics and (plan.analytics or not plan.evaluation):
+            raise ValueError("a statistics round must be an evaluation round without an analytics query")
         traveling = (1,) * len(sizes) if plan.evaluation else plan.sketch or sizes
         sketches = _sketches(plan, sizes)
         # The clips follow each tensor's rms, which this gain keeps. Differential privacy bounds the norm instead, which
@@ -90,6 +96,7 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
             most=plan.quorum.cohort_cap,
             metric=plan.metric,
             analytics=plan.analytics,
+            statistics=plan.statistics,
             checksum=bool(plan.sketch),
         )
         if plan.quorum.cohort_cap > ring.capacity:

@@ -19,6 +19,7 @@ from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Length, Range, SchemaError
 from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.messages import Command
 
 R = TypeVar("R")
@@ -156,6 +157,24 @@ class ListContributors(Query[replies.ContributorPage]):
     """Return the devices whose updates count in a round."""
 
     command = Command.ROUND_CONTRIBUTORS
+    round: Positive
+    skip: Count = 0
+
+
+@dataclass(frozen=True, kw_only=True)
+class QueryStatistics(Change[replies.EvaluationStarted]):
+    """Make the next round a statistics round, on the devices that have these labels."""
+
+    command = Command.DATA_QUERY
+    query: StatisticsQuery = field(default_factory=StatisticsQuery)
+    labels: Labels = field(default_factory=dict)
+
+
+@dataclass(frozen=True, kw_only=True)
+class GetStatistics(Query[replies.StatisticsPage]):
+    """Return the summed words of the latest statistics round."""
+
+    command = Command.DATA_RESULT
     round: Positive
     skip: Count = 0
 

@@ -76,7 +76,7 @@ class RoundRow(Reply):
         expected, committed, contributors: The devices that were invited, that a commit named, and that counted.
         reason, remedy: Why the round was aborted, and what an operator can do.
         declined, rejected, excluded, failed_reveals: Counts by reason.
-        evaluates: The version that an evaluation round measured.
+        evaluates: The version that an evaluation round measured, or 0 for a statistics round.
         metrics: All other measurements. A custom evaluator chooses the names of its own.
     """
 
@@ -216,6 +216,14 @@ class ContributorPage(Reply):
     """The ids of some of the devices whose updates count in a round, and the number of all of them."""
 
     devices: tuple[str, ...]
+    total: int
+
+
+@dataclass(frozen=True, kw_only=True)
+class StatisticsPage(Reply):
+    """Some of the summed words of a statistics round, and the number of all of them."""
+
+    words: tuple[int, ...]
     total: int
 
 

@@ -33,6 +33,7 @@ class DataConfig:
         processing: A preprocessing function ``(x, y) -> (x, y)``, as ``module:name``. It is applied once, after
             reading.
         max_examples: The maximum number of examples. This is a constant, not a setting.
+        allow_missing: Whether inputs may be NaN or empty, which statistics count. This is not a setting.
         max_mib: The memory limit for the data, in MiB. Larger datasets are rejected.
     """
 
@@ -48,6 +49,7 @@ class DataConfig:
     scale: Annotated[float, Range(0.0, 1e9)] = 0.0
     processing: Annotated[str, Length(0, 200)] = ""
     max_examples: int = field(default=10_000_000, metadata=INTERNAL)
+    allow_missing: bool = field(default=False, metadata=INTERNAL)
     max_mib: Annotated[int, Range(1, 1 << 20)] = 512
 
     def __post_init__(self) -> None:

@@ -161,7 +161,9 @@ def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = 
     size = content.nbytes + _BOOKKEEPING * examples
     if examples > config.max_examples or size > config.max_mib * MIB:
         raise size_error(where, config, f"{examples} examples, {size / MIB:.1f} MiB")
-    taken = inputs.fit(content.x, card.inputs if card else (), scale=config.scale, where=where)
+    taken = inputs.fit(
+        content.x, card.inputs if card else (), scale=config.scale, allow_missing=config.allow_missing, where=where
+    )
     y = targets.fit(content.y, examples, where)
     return Dataset(
         {name: each.x for name, each in taken.items()},

@@ -393,9 +393,11 @@ class _Rows:
                     if len(known) > _MOST_KNOWN:
                         known.clear()
                     known[label] = self._targets.number(label)
+                if self._config.allow_missing:
+                    cells = [cell.strip() or "nan" for cell in cells]
                 numbers = list(map(float, cells if table.separator == "," else self._with_points(cells)))
                 # NaN, infinity and values too large for float32 all show up in the sum.
-                if not abs(sum(numbers)) <= _LARGEST:
+                if not (abs(sum(numbers)) <= _LARGEST or self._config.allow_missing):
                     raise ValueError
             except ValueError as error:
                 column, reason = self._diagnose(line, label, cells)

@@ -47,7 +47,9 @@ class FittedInput(NamedTuple):
     notes: tuple[str, ...] = ()
 
 
-def fit(parts: dict[str, Array], expected: Sequence[Input], *, scale: float, where: str) -> dict[str, FittedInput]:
+def fit(
+    parts: dict[str, Array], expected: Sequence[Input], *, scale: float, where: str, allow_missing: bool = False
+) -> dict[str, FittedInput]:
     """Fit examples to a model's inputs.
 
     Args:
@@ -55,12 +57,15 @@ def fit(parts: dict[str, Array], expected: Sequence[Input], *, scale: float, whe
         expected: the model's inputs, in whose order the examples are returned; none while there is no model.
         scale: the configured factor, or 0 to choose it automatically.
         where: the source of the examples, for messages.
+        allow_missing: whether examples may contain NaN while there is no model.
 
     Raises:
         DataError: the arrays are not examples, or do not fit the model. The message gives the fix.
     """
     if not expected:
-        return {name: _fit(part, None, scale, _place(where, name, parts)) for name, part in parts.items()}
+        return {
+            name: _fit(part, None, scale, _place(where, name, parts), allow_missing) for name, part in parts.items()
+        }
     if len(expected) == len(parts) == 1:
         (part,) = parts.values()
         return {expected[0].name: _fit(part, expected[0], scale, where)}
@@ -74,10 +79,11 @@ def _place(where: str, name: str, parts: dict[str, Array]) -> str:
     return where if len(parts) == 1 else f"{where}: {name}"
 
 
-def _fit(x: Array, expected: Input | None, scale: float, where: str) -> FittedInput:
+def _fit(x: Array, expected: Input | None, scale: float, where: str, allow_missing: bool = False) -> FittedInput:
     if not x.size:
         raise DataError(DataProblem.MISSING, f"{where}: there are no examples to train on")
-    x = check_finite(x, f"{where}: x")
+    if not (allow_missing and x.dtype.kind == "f"):
+        check_finite(x, f"{where}: x")
     if x.ndim == 1:
         x = x[:, None]
     if expected is not None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import operator
 from dataclasses import dataclass
 from typing import Annotated, Final
 
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire.fields import Bytes32, Positive
 
@@ -12,6 +14,9 @@ MAX_CLASSES: Final = 100
 MAX_CHANNELS: Final = 64
 MAX_COMPARED: Final = 100
 """Most examples on which one device compares two versions."""
+MAX_FEATURES: Final = 1024
+MAX_LABELS: Final = 256
+MAX_BINS: Final = 64
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -20,6 +25,29 @@ class VersionRef:
 
     version: Positive
     sha256: Bytes32
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StatisticsQuery:
+    """A request for statistics of the devices' examples. It needs no model.
+
+    Attributes:
+        features: the number of features that an example must have. 0 asks only for that number.
+        class_names: the classes of labels that are strings.
+        bins: the bins of each feature's histogram; 0 for no histograms.
+        low, high: the first and the last edge of each histogram.
+    """
+
+    features: Annotated[int, Range(0, MAX_FEATURES)] = 0
+    class_names: Annotated[tuple[Annotated[str, Length(1, 100)], ...], Length(0, MAX_LABELS)] = ()
+    bins: Annotated[int, Range(0, MAX_BINS)] = 0
+    low: Annotated[tuple[Annotated[float, Range(-1e40, 1e40)], ...], Length(0, MAX_FEATURES)] = ()
+    high: Annotated[tuple[Annotated[float, Range(-1e40, 1e40)], ...], Length(0, MAX_FEATURES)] = ()
+
+    def __post_init__(self) -> None:
+        ranges = self.features if self.bins else 0
+        if not len(self.low) == len(self.high) == ranges or any(map(operator.gt, self.low, self.high)):
+            raise ConfigError(f"expected {ranges} histogram ranges, each with `low` below `high`")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -16,7 +16,8 @@ from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.version import FORMAT
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.analytics import AnalyticsQuery
+from fleetfed.shared.wire.analytics import AnalyticsQuery, StatisticsQuery
+from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.defense import Defense
 from fleetfed.shared.wire.fields import (
     Bytes16,
@@ -325,7 +326,7 @@ class Plan:
 
     Attributes:
         round: grows by one with every plan.
-        model_version, model_sha256: what devices start from.
+        model_version, model_sha256: what devices start from; zeros in a statistics round.
         since: the version from which on rounds alone have changed the model; whatever a device kept of training before
             it is void.
         dimension: trainable values in the model.
@@ -345,10 +346,12 @@ class Plan:
         policy: version of the pinned policy that it was made under; 0 where the fleet has none.
         analytics: what else devices measure, to be summed with their updates; None for nothing.
         evaluation: whether devices only measure the model. Their updates then have one zero for each tensor.
+        statistics: what devices report about their data in a statistics round, which is an evaluation round without a
+            model. Its updates have one zero.
     """
 
     round: Positive
-    model_version: Positive
+    model_version: Count
     model_sha256: Bytes32
     since: Count = 0
     dimension: Annotated[int, Range(1, limits.MAX_PARAMETERS)]
@@ -372,6 +375,7 @@ class Plan:
     policy: Count = 0
     analytics: AnalyticsQuery | None = None
     evaluation: bool = False
+    statistics: StatisticsQuery | None = field(default=None, metadata=SPARSE)
 
     @property
     def coordinates(self) -> int:
@@ -740,6 +744,8 @@ class Command(StrEnum):
     ROUND_LIST = "round.list"
     ROUND_CONTRIBUTORS = "round.contributors"
     ROUND_COSTS = "round.costs"
+    DATA_QUERY = "data.query"
+    DATA_RESULT = "data.result"
     MODEL_UPLOAD = "model.upload"
     MODEL_DOWNLOAD = "model.download"
     MODEL_PUBLISH = "model.publish"

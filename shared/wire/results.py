@@ -62,7 +62,7 @@ class RoundResult:
         round: its number.
         plan: the first 8 bytes of its plan's hash.
         version: that holds them, but for those left out; 0 if no version holds any. In an evaluation round,
-            the version that they measured.
+            the version that they measured. In a statistics round, 1.
         reason: why none counts; empty where there is a version.
         left_out: by reason, the messages that do not count: the first 8 bytes of each id, sorted, end to end.
         abridged: whether ``left_out`` omits updates of the site's own devices, which must ask (`result_request`).

@@ -22,6 +22,7 @@ LEAVES = [path for path, command in ALL.items() if not isinstance(command, click
 def test_the_commands_are_those_of_the_manual() -> None:
     assert {path[0] for path in LEAVES} == {
         "quickstart",
+        "data",
         "demo",
         "dashboard",
         "coordinator",

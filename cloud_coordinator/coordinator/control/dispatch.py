@@ -42,6 +42,8 @@ class Dispatcher:
                 return self.rounds.page(command)
             case commands.ListContributors():
                 return self.rounds.contributors(command)
+            case commands.GetStatistics():
+                return self.rounds.statistics(command)
             case commands.ListCosts():
                 return self.costs.page(command)
             case commands.ListVersions():
@@ -69,6 +71,8 @@ class Dispatcher:
                 return await self.rounds.start(command)
             case commands.Evaluate():
                 return await self.rounds.evaluate(command)
+            case commands.QueryStatistics():
+                return await self.rounds.query(command)
             case commands.PauseRounds():
                 return self.rounds.pause()
             case commands.ResumeRounds():

@@ -7,6 +7,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+import numpy as np
+
 from fleetfed.cloud_coordinator.coordinator import events
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.control import report
@@ -17,17 +19,26 @@ from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget,
 from fleetfed.cloud_coordinator.coordinator.round_planner import RoundPlanner
 from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.cloud_coordinator.coordinator.storage.tables import STATISTICS, StatisticsSum
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared import config
 from fleetfed.shared.control import aborts, commands
 from fleetfed.shared.control.errors import CommandError
-from fleetfed.shared.control.replies import ContributorPage, EvaluationStarted, RoundPage, RoundSettings, RunSummary
+from fleetfed.shared.control.replies import (
+    ContributorPage,
+    EvaluationStarted,
+    RoundPage,
+    RoundSettings,
+    RunSummary,
+    StatisticsPage,
+)
 from fleetfed.shared.control.states import State
 from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 
 _MAX_IDS: Final = 1000
 """The number of ids of maximum length that fit into one response."""
+_MAX_WORDS: Final = 10_000
 _BETWEEN_ROUNDS: Final = frozenset({State.NO_MODEL, State.IDLE, State.WAITING, State.PAUSED, State.FINISHED})
 
 
@@ -80,15 +91,29 @@ class RoundCommands:
 
     async def evaluate(self, command: commands.Evaluate) -> Callable[[], EvaluationStarted]:
         """Make the next round an evaluation round."""
-        machine, event = self.machine, events.EvaluationRequested(fraction=command.fraction, labels=command.labels)
-        if machine.state is State.NO_MODEL:
+        if not self.versions.recent:
             raise CommandError("no_such_version", "there is no model to evaluate. Run `fleetfed model publish` first.")
+        event = events.EvaluationRequested(fraction=command.fraction, labels=command.labels)
+        return await self._request(event, "evaluation on devices. Use a validation set instead")
+
+    async def query(self, command: commands.QueryStatistics) -> Callable[[], EvaluationStarted]:
+        """Make the next round a statistics round."""
+        event = events.EvaluationRequested(labels=command.labels, statistics=command.query)
+        return await self._request(event, "statistics. Use public data or the sensor's data sheet instead")
+
+    def statistics(self, command: commands.GetStatistics) -> StatisticsPage:
+        """Return a part of the result of the latest statistics round."""
+        found = self.store.decoded_document(STATISTICS, StatisticsSum, what="statistics")
+        if found is None or found.round != command.round:
+            raise CommandError("no_such_round", f"round {command.round} is not the latest statistics round. Ask again.")
+        words = np.frombuffer(found.words, dtype="<u8")
+        return StatisticsPage(words=tuple(words[command.skip :][:_MAX_WORDS].tolist()), total=len(words))
+
+    async def _request(self, event: events.EvaluationRequested, uncovered: str) -> Callable[[], EvaluationStarted]:
+        machine = self.machine
         if machine.run.config.privacy is not None:
-            raise CommandError(
-                "privacy_budget",
-                "the privacy budget for DP rounds does not cover evaluation on devices. Use a validation set instead.",
-            )
-        await self._check_plan(event.apply(machine.run.config), evaluation=True)
+            raise CommandError("privacy_budget", f"the privacy budget for DP rounds does not cover {uncovered}.")
+        await self._check_plan(event.apply(machine.run.config), evaluation=event)
         if machine.run.evaluation:
             raise CommandError(
                 "round_open", "an evaluation is in progress. Wait for it to finish, or run `fleetfed round abort`."
@@ -153,10 +178,10 @@ class RoundCommands:
                 table[name] = value
         return config.build(RoundConfig, table, where="round start")
 
-    async def _check_plan(self, settings: RoundConfig, *, evaluation: bool = False) -> None:
+    async def _check_plan(self, settings: RoundConfig, *, evaluation: events.EvaluationRequested | None = None) -> None:
         await PrivacyBudget.prepare(settings)
         try:
-            if self.versions.recent:
+            if self.versions.recent or evaluation:
                 self.planner.check(settings, self.clock(), evaluation=evaluation)
         except RemoteProtocolError as error:
             # Every device would decline such a plan, so the operator gets the error instead.

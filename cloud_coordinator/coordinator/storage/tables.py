@@ -39,6 +39,8 @@ PRIVACY: Final = "privacy"
 """Key of the privacy statement (`accounting.statement`) in a round's report."""
 EVALUATES: Final = "evaluates"
 """Key of the version that an evaluation round measures, in its report."""
+STATISTICS: Final = "statistics"
+"""Name of the document that holds the `StatisticsSum`."""
 LOST: Final = "lost"
 """Outcome of a round that a restored database knows only by its number; it also stands for unknown rounds before it."""
 
@@ -94,6 +96,14 @@ class VersionRecord:
     created: int
     state: bytes | None = None
     clips: ClipState
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StatisticsSum:
+    """The result of the latest statistics round: its number, and its summed words as little-endian uint64."""
+
+    round: int
+    words: bytes
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -6,7 +6,7 @@ import math
 import statistics
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.drift import profile_analytics
@@ -16,16 +16,18 @@ from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
 from fleetfed.shared.aggregate.analytics import COMPARISON_WORDS
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.meta import meta_words
+from fleetfed.shared.aggregate.scheme import NO_TENSORS
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE, ModelCard
 from fleetfed.shared.model.metric import Metric
-from fleetfed.shared.wire.analytics import AnalyticsQuery
+from fleetfed.shared.wire.analytics import AnalyticsQuery, StatisticsQuery
 from fleetfed.shared.wire.messages import (
     TRAINING_MARGIN,
     Eligibility,
     Plan,
     Quantization,
     Quorum,
+    Training,
     Weighting,
 )
 
@@ -61,38 +63,29 @@ class PlanBase(Protocol):
 def make_plan(
     config: RoundConfig,
     *,
-    number: int,
     base: PlanBase,
     card: ModelCard,
     history: History,
-    tiers: int,
-    now: int,
-    nonce: bytes,
     devices: int = 0,
     last_sum: int = 0,
     seconds: float = 0.0,
-    policy: int = 0,
-    quarantine: bytes = b"",
     analytics: AnalyticsQuery | None = None,
     evaluation: bool = False,
+    **frame: Any,
 ) -> Plan:
-    """Return the plan of round ``number``; the modes of rounds that are not plain add their part to it.
+    """Return the plan of a round; the modes of rounds that are not plain add their part to it.
 
     Args:
         config: The configuration of rounds.
-        number: The number of the round.
         base: The version that devices start from; it carries the clips.
         card: The card of the model.
         history: The training history of the version.
-        tiers: The maximum number of gateways between a device and the coordinator.
-        now: The current time, in unix milliseconds.
-        nonce: 16 unpredictable bytes.
         devices: The number of devices that are ready or asleep, or 0 if unknown.
         last_sum: The number of updates in the largest sum of the previous round.
         seconds: The devices' time budget for training, or 0 to use the configured one.
-        policy: Version of the pinned active policy.
-        quarantine: Digest of the quarantine list, or empty.
         analytics, evaluation: As in `Plan`.
+        frame: The round's ``number``, the time ``now`` in unix milliseconds, and ``tiers``, ``nonce``, ``policy`` and
+            ``quarantine`` as in `Plan`.
 
     Raises:
         ConfigError: An update cannot be as small as the settings ask for, the model cannot be trained like this, or it
@@ -114,7 +107,6 @@ def make_plan(
         )
     live = config.training.live_statistics and history.rounds < config.statistics_rounds
     quantization = _quantization(config, base, card, live=live)
-    selected = config.fraction * devices
     sketch: tuple[int, ...] = ()
     # A DP round gets its sketch together with its lanes, in `PrivacyBudget.make_private`.
     if (budget := config.update_budget(card.parameters)) and not evaluation and config.privacy is None:
@@ -124,7 +116,6 @@ def make_plan(
         words = meta_words(len(card.tensors), profile_analytics(card) if config.drift else None) + COMPARISON_WORDS
         sketch = choose_slots(card, budget=budget, lane_bits=quantization.lane_bits, meta_words=words, live=live)
     return Plan(
-        round=number,
         model_version=base.version,
         model_sha256=base.sha256,
         since=history.since,
@@ -133,31 +124,70 @@ def make_plan(
         quantization=quantization,
         training=replace(config.training, live_statistics=live, seconds=seconds or config.training.seconds),
         training_for=config.training_for,
-        eligibility=Eligibility(
+        sketch=sketch,
+        defense=config.defense,
+        analytics=analytics,
+        evaluation=evaluation,
+        **_frame(config, devices=devices, **frame),
+    )
+
+
+def statistics_plan(config: RoundConfig, query: StatisticsQuery, **frame: Any) -> Plan:
+    """Return the plan of a statistics round; `make_plan` describes the arguments.
+
+    Raises:
+        ConfigError: The rounds use differential privacy.
+    """
+    if config.privacy is not None:
+        raise ConfigError("the privacy budget for DP rounds does not cover statistics")
+    return Plan(
+        model_version=0,
+        model_sha256=bytes(32),
+        dimension=sum(NO_TENSORS),
+        quantization=Quantization(bits=2, lane_bits=32, clips=(1.0,), weight_cap=1),
+        training=Training(seconds=evaluation_time(config)),
+        evaluation=True,
+        statistics=query,
+        **_frame(config, **frame),
+    )
+
+
+def _frame(
+    config: RoundConfig,
+    *,
+    number: int,
+    tiers: int,
+    now: int,
+    nonce: bytes,
+    devices: int,
+    policy: int = 0,
+    quarantine: bytes = b"",
+) -> dict[str, Any]:
+    """Return the fields of a plan that do not depend on the model: who takes part, and when."""
+    selected = config.fraction * devices
+    return {
+        "round": number,
+        "eligibility": Eligibility(
             fraction=config.fraction,
             labels=config.labels,
             minimum_examples=config.minimum_examples,
             quarantine=quarantine,
         ),
-        quorum=Quorum(
+        "quorum": Quorum(
             fraction=config.quorum_fraction,
             overdue=config.quorum_overdue if config.quorum_fraction < 1 else 1.0,
             minimum=config.quorum_minimum,
             share=min(1.0, config.quorum_minimum / selected) if selected and config.quorum_minimum > 1 else 0.0,
             cohort_cap=config.cohort_cap,
         ),
-        weighting=config.weighting,
-        tiers=tiers,
-        opened=now,
-        deadline=now + round(config.deadline * 1000),
-        expires=now + round(config.expires * 1000),
-        nonce=nonce,
-        policy=policy,
-        sketch=sketch,
-        defense=config.defense,
-        analytics=analytics,
-        evaluation=evaluation,
-    )
+        "weighting": config.weighting,
+        "tiers": tiers,
+        "opened": now,
+        "deadline": now + round(config.deadline * 1000),
+        "expires": now + round(config.expires * 1000),
+        "nonce": nonce,
+        "policy": policy,
+    }
 
 
 def default_training_time(config: RoundConfig, times: Sequence[int]) -> float:

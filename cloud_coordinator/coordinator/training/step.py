@@ -32,7 +32,7 @@ from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, check_partia
 from fleetfed.shared.aggregate.lanes import Values
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.quantize import Grid, mean_delta
-from fleetfed.shared.aggregate.scheme import Scheme, derive_scheme
+from fleetfed.shared.aggregate.scheme import NO_TENSORS, Scheme, derive_scheme
 from fleetfed.shared.errors import FleetFedError, StorageError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.patch import PatchResult, Weights, make_patch
@@ -178,9 +178,9 @@ def scheme_for(plan: Plan, card: ModelCard) -> Scheme:
     return derive_scheme(plan, tuple(slot.size for slot in card.tensors))
 
 
-def ring_of(plan: Plan, card: ModelCard) -> Ring:
-    """Return the ring of a plan's round for the model of ``card``."""
-    return scheme_for(plan, card).ring
+def ring_of(plan: Plan, card: ModelCard | None) -> Ring:
+    """Return the ring of a plan's round for the model of ``card``, which is None in a statistics round."""
+    return (derive_scheme(plan, NO_TENSORS) if card is None else scheme_for(plan, card)).ring
 
 
 def take_step(

@@ -1,0 +1,100 @@
+"""`fleetfed data`: describe the devices' data without collecting it."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import click
+
+from fleetfed.cli import output
+from fleetfed.cli.control import control_options
+from fleetfed.shared.system import console
+
+if TYPE_CHECKING:
+    from fleetfed.shared.aggregate.statistics import Counts, Statistics
+
+_BARS: Final = " ▁▂▃▄▅▆▇█"
+
+
+@click.group(epilog=output.example("fleetfed data describe"))
+def data() -> None:
+    """Describe the devices' data without collecting it."""
+
+
+@data.command(
+    epilog=output.example(
+        "fleetfed data describe",
+        "fleetfed data describe --class-name walk --class-name fall --json",
+        "fleetfed data describe recordings/",
+    )
+)
+@click.argument("directory", required=False, type=click.Path(path_type=Path, exists=True, file_okay=False))
+@click.option("--bins", type=click.IntRange(0, 64), default=16, show_default=True, help="Bins in each histogram.")
+@click.option(
+    "--class-name", "class_names", multiple=True, help="Name of a class, if the labels are strings. Repeat for each."
+)
+@click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", help="Use only devices with this label.")
+@control_options
+@output.json_option
+def describe(
+    directory: Path | None,
+    bins: int,
+    class_names: tuple[str, ...],
+    labels: tuple[str, ...],
+    config: Path,
+    timeout: float,
+    as_json: bool,
+) -> None:
+    """Show counts, class shares, means, standard deviations, histograms and missing values.
+
+    The running fleet computes them in three rounds, which use secure aggregation if the training rounds do. It needs no
+    model. To describe local data instead, pass a DIRECTORY with one file per device.
+    """
+    from fleetfed.sdk.fleet import Fleet
+    from fleetfed.sdk.statistics import statistics
+
+    if directory is None:
+        selected = dict(label.partition("=")[::2] for label in labels)
+        fleet = Fleet(config, timeout=timeout)
+        found = fleet.statistics(bins=bins, class_names=class_names, labels=selected, progress=not as_json)
+    elif labels:
+        raise click.UsageError("--label selects devices of a running fleet. Omit it, or omit DIRECTORY.")
+    else:
+        found = statistics(directory, bins=bins, class_names=class_names)
+    if as_json:
+        facts = asdict(found) | {"class_shares": found.class_shares}
+        output.print_json({name: each if isinstance(each, int) else each.tolist() for name, each in facts.items()})
+    else:
+        _show(found, class_names)
+
+
+def _show(found: Statistics, class_names: tuple[str, ...]) -> None:
+    print(f"{found.examples:,} examples on {found.devices:,} devices")
+    if found.left_out:
+        print(f"Devices that were left out because they do not have {len(found.mean)} features: {found.left_out:,}")
+    print()
+    columns = zip(found.count, found.missing, found.mean, found.std, found.edges, found.histogram, strict=True)
+    output.table(
+        ("feature>", "values>", "missing>", "mean>", "std>", "histogram"),
+        (
+            (number, int(count), int(missing), f"{mean:.6g}", f"{std:.4g}", _bars(bins, edges[0], edges[-1]))
+            for number, (count, missing, mean, std, edges, bins) in enumerate(columns)
+        ),
+    )
+    if found.class_counts.size:
+        print()
+        names = dict(enumerate(map(console.printable, class_names)))
+        classes = enumerate(zip(found.class_counts, found.class_shares, strict=True))
+        rows = ((names.get(number, number), int(count), f"{share:.1%}") for number, (count, share) in classes)
+        output.table(("class", "labels>", "share>"), rows)
+    if found.other_labels:
+        print(f"\n{found.other_labels:,} labels are in no class. If they are strings, name them with --class-name.")
+
+
+def _bars(counts: Counts, low: float, high: float) -> str:
+    if not counts.any():
+        return ""
+    heights = -(-counts * (len(_BARS) - 1) // counts.max())
+    return f"{low:>10.4g} {''.join(_BARS[height] for height in heights)} {high:.4g}"

@@ -1,0 +1,56 @@
+"""Run an evaluation round or a statistics round, and wait for its result."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from fleetfed.sdk.client.control import ControlClient
+from fleetfed.shared.control import aborts, commands
+from fleetfed.shared.control.errors import CommandFailedError
+from fleetfed.shared.control.replies import RoundRow
+from fleetfed.shared.system import console
+from fleetfed.shared.wire.messages import Outcome
+
+
+async def run_evaluation(
+    client: ControlClient, command: commands.Evaluate | commands.QueryStatistics, tell: Callable[[str], object]
+) -> RoundRow:
+    """Request the round, and return its row of the history. ``tell`` receives the reason for any wait.
+
+    Raises:
+        CommandFailedError: The round was aborted or canceled.
+    """
+    number = (await client.ask(command)).evaluation_round
+    told = ""
+    async for _ in client.watch():
+        # The published status may be older than the request, so the coordinator is asked.
+        status = await client.ask(commands.GetStatus())
+        for row in status.history:
+            if row.round == number and row.evaluates is not None:
+                if row.outcome != Outcome.EVALUATED:
+                    why = "; ".join(filter(None, (aborts.explain(row), row.remedy)))
+                    raise CommandFailedError(f"round {row.round} was aborted: {why}")
+                return row
+        waiting = status.waiting_for
+        if not status.evaluating:
+            rejected = (each for each in status.warnings if each.startswith("no evaluation"))
+            raise CommandFailedError(next(rejected, "an operator canceled the evaluation"))
+        if waiting not in ("", told):
+            told = waiting
+            tell(console.printable(f"The evaluation is waiting for {waiting}"))
+    raise AssertionError("the status stream ended unexpectedly")
+
+
+async def run_statistics(
+    client: ControlClient, command: commands.QueryStatistics, tell: Callable[[str], object]
+) -> tuple[int, list[int]]:
+    """Return the number of devices in a statistics round and the sum of their words. Raises like `run_evaluation`."""
+    row = await run_evaluation(client, command, tell)
+    for absence in aborts.absences(row):
+        tell(console.printable(f"round {row.round}: {absence}"))
+    words: list[int] = []
+    while True:
+        page = await client.ask(commands.GetStatistics(round=row.round, skip=len(words)))
+        words += page.words
+        if len(words) >= page.total:
+            return row.contributors, words

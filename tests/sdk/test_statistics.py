@@ -1,0 +1,84 @@
+"""Federated statistics equal those of the pooled data."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+from click.testing import CliRunner
+from sklearn.preprocessing import StandardScaler
+
+from fleetfed import statistics
+from fleetfed.cli.app import cli
+from fleetfed.shared.aggregate.statistics import check_statistics, encode_statistics
+from fleetfed.shared.data import dataset
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.wire.analytics import StatisticsQuery
+
+
+@pytest.mark.parametrize(("mean", "std"), [(0, 1), (-80, 3), (1e9, 1), (0, 1e-4), (3e12, 1e11)])
+def test_moments_and_histograms_equal_those_of_the_pooled_data(mean: float, std: float) -> None:
+    rng = np.random.default_rng(0)
+    parts = [rng.normal(mean + n * std, std, (7 * n + 1, 5, 3)) for n in range(6)]
+    parts[2][0, 0, 1] = parts[3][1, 1, 1] = np.nan
+    found, pooled = statistics([(x, np.zeros(len(x), int)) for x in parts]), np.concatenate(parts).reshape(-1, 3)
+    scaler = StandardScaler().fit(pooled)
+    np.testing.assert_allclose(found.mean, scaler.mean_, rtol=1e-14, atol=2**-32)
+    np.testing.assert_allclose(found.variance, scaler.var_, rtol=1e-5)
+    assert (found.count.tolist(), found.missing.tolist()) == (scaler.n_samples_seen_.tolist(), [0, 2, 0])
+    for values, edges, counts in zip(pooled.T, found.edges, found.histogram, strict=True):
+        assert counts.tolist() == np.histogram(values[~np.isnan(values)].clip(edges[0], edges[-1]), edges)[0].tolist()
+
+
+def test_bytes_are_scaled_as_for_a_model() -> None:
+    found = statistics([(np.full((4, 2, 2, 1), 51, np.uint8), np.zeros(4, int))] * 2)
+    assert (found.mean, found.variance, found.histogram.sum()) == (pytest.approx([0.2]), pytest.approx([0]), 32)
+
+
+def test_class_names_count_alike_in_whichever_order_devices_meet_them() -> None:
+    data = [(np.ones((3, 1)), np.array(names)) for names in (["walk", "walk", "fall"], ["sit", "Fall", "walk"])]
+    found = statistics(data, class_names=["walk", "fall", "run"])
+    assert (found.class_shares.tolist(), found.other_labels) == ([0.6, 0.4, 0.0], 1)
+
+
+def test_regression_targets_are_in_no_class() -> None:
+    found = statistics([(np.ones((2, 1)), np.array([0.5, -3.0]))])
+    assert (found.class_counts.size, found.other_labels) == (0, 2)
+
+
+def test_a_device_with_other_features_or_huge_values_costs_only_itself() -> None:
+    usual, y = np.array([[1.0, 2.0], [3.0, 4.0]]), np.zeros(2, int)
+    found = statistics([(usual, y), (usual, y), (np.ones((2, 7)), y), (usual * [1e30, 1], y)])
+    assert (found.devices, found.left_out, found.mean.tolist(), found.missing.tolist()) == (3, 1, [2, 3], [2, 0])
+
+
+@pytest.mark.parametrize(
+    ("widths", "problem"), [((3, 5, 6), "no majority"), ((2, 4), "no majority"), ((2000,), "1024")]
+)
+def test_unusable_widths_are_explained(widths: tuple[int, ...], problem: str) -> None:
+    with pytest.raises(ConfigError, match=problem):
+        statistics([(np.ones((2, width)), np.zeros(2, int)) for width in widths])
+
+
+@pytest.mark.parametrize(("place", "word"), [(0, 2), (24, 2), (25, 1 << 46), (-1, 9), (-7, 0)])
+def test_impossible_sums_are_rejected(place: int, word: int) -> None:
+    query = StatisticsQuery(features=1, bins=2, low=(0.0,), high=(4.0,))
+    words = list(encode_statistics(query, dataset.load(DataConfig(), arrays=np.array([[1.0], [3.0]]))))
+    check_statistics(query, words, count=1)
+    words[place] = word
+    with pytest.raises(RemoteProtocolError):
+        check_statistics(query, words, count=1)
+
+
+def test_the_command_counts_the_empty_cells_of_tables(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("t,h,label\n1,,dry\n3,50,wet\n")
+    (tmp_path / "b.csv").write_text("t,h,label\nNaN,70,wet\n")
+    arguments = ["data", "describe", str(tmp_path), "--class-name", "dry", "--class-name", "wet"]
+    found = json.loads(CliRunner().invoke(cli, [*arguments, "--json"]).output)
+    assert (found["mean"], found["missing"], found["class_counts"]) == ([2, 60], [1, 1], [1, 2])
+    shown = CliRunner().invoke(cli, arguments).output
+    assert "3 examples on 2 devices" in shown
+    assert "66.7%" in shown
