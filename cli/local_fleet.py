@@ -136,7 +136,7 @@ def train(next_steps: Sequence[Step], *, keep: bool, as_json: bool, **given: Any
 
     data = given["data"]
     reject_partitioning(data)
-    if data and Path(data).is_dir():
+    if data and datasets.is_per_device(Path(data)):
         names = tuple(datasets.files(Path(data)))
         given |= {"devices": len(names), "names": names}
     options = Options(**{name: value for name, value in given.items() if value is not None})

@@ -40,12 +40,14 @@ def operator_option(purpose: str) -> Callable[[F], F]:
 
 
 def reject_partitioning(data: str) -> None:
-    """Reject the current command's options for partitioning one file, if ``data`` is a directory.
+    """Reject the current command's options for partitioning one file, if ``data`` is already per device.
 
     Raises:
         click.UsageError: The command line has such an option.
     """
-    if not data or not Path(data).is_dir():
+    from fleetfed.sdk.simulation import datasets
+
+    if not data or not datasets.is_per_device(Path(data)):
         return
     context = click.get_current_context()
     for option in context.command.params:

@@ -32,8 +32,8 @@ _DIRECTORY: Final = Path("fleet")
     multiple=True,
     help="Name of a class, if the labels are strings. Repeat for each class, in order.",
 )
-@click.option("--label", "labels", multiple=True, help="CSV column to predict.  [default: label]")
-@click.option("--ignore", multiple=True, help="CSV column to ignore, such as a timestamp.")
+@click.option("--label", "labels", multiple=True, help="Table column to predict.  [default: label]")
+@click.option("--ignore", multiple=True, help="Table column to ignore, such as a timestamp.")
 @directory_option(str(_DIRECTORY), "Directory of the fleet. Existing files are not replaced.")
 @click.option(
     "--host", default="", help="Hostname or address of this machine. Needed if devices on other machines will join."
@@ -55,9 +55,10 @@ def quickstart(
     MODEL is a .keras file, file.py:function, a .tflite file from `fleetfed model build`, or the name of a built-in
     model.
 
-    DATA is a directory with one .npz or .csv file per device, or a single file to partition among the devices. See
-    docs/how-to/data.md for the formats. If the directory contains validation.npz, that file is the validation set.
-    Otherwise, a fifth of the data is held out.
+    DATA is a directory with one file or subdirectory per device. It can also be a single file, or a directory of images
+    or audio files by class, which is partitioned among the devices. See docs/how-to/data.md for the formats.
+    If the directory contains validation.npz, that file is the validation set. Otherwise, a fifth of the data is
+    held out.
 
     The fleet's keys and configuration are kept in --dir. Run the command without MODEL and DATA to resume training.
     """

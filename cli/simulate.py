@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -72,7 +73,7 @@ def simulate(
     """Train MODEL on DATA in a simulated fleet, in a single process.
 
     MODEL is the name of a built-in model, a .keras file or a .tflite file. DATA is `digits`, a file, or a directory
-    with one file per device. Part of the data is used as the validation set.
+    with one file or subdirectory per device. Part of the data is used as the validation set.
     """
     # The coordinator's image does not include the device package.
     extras.require("demo", "fleetfed.device", purpose="a simulation")
@@ -89,6 +90,7 @@ def simulate(
     start = models.as_run(model, seed=seed)
     if out is not None and out.suffix != start.card.suffix:
         raise click.UsageError(f"--out must end in {start.card.suffix}")
+    start = replace(start, card=datasets.name_columns(start.card, data, None))
     partition = datasets.load(data, datasets.PartitionConfig(devices=devices, scheme=scheme, seed=seed), start.card)
     validation, *parts = (
         (each.x, each.y if each.y.size else None) for each in (partition.validation, *partition.devices)
@@ -101,7 +103,7 @@ def simulate(
         "progress": not as_json,
     } | given
     path = Path(data)
-    named = dict(zip(datasets.files(path), parts, strict=True)) if path.is_dir() else parts
+    named = dict(zip(datasets.files(path), parts, strict=True)) if datasets.is_per_device(path) else parts
     run = simulation.simulate(start, named, **arguments)
     facts = {"sha256": run.sha256} | ({} if out is None else {"file": str(run.save(out))})
     if as_json:

@@ -263,7 +263,8 @@ class Conditions:
         stamp = sources.stamp(self._data)
         if stamp != self._stamp:
             assert self._data.path is not None
-            self._examples, self._stamp, self._new = sources.read_fingerprints(self._data.path), stamp, None
+            self._examples = sources.read_fingerprints(self._data, self._data.path)
+            self._stamp, self._new = stamp, None
         self._check_known_examples()
 
     def _check_known_examples(self) -> None:

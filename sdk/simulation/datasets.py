@@ -8,6 +8,7 @@ import re
 import zipfile
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,7 +18,7 @@ from numpy.typing import NDArray
 from fleetfed.device.serving.windows import Windows
 from fleetfed.sdk.simulation import schemes
 from fleetfed.sdk.simulation.schemes import Indices
-from fleetfed.shared.data import dataset
+from fleetfed.shared.data import dataset, media, sources, store
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
@@ -31,7 +32,7 @@ _MNIST_PER_DEVICE: Final = 600
 """As many as FedKeeper's 100 clients had of 60,000."""
 _MOST_MIB: Final = 4096
 """Largest size in MiB of a file with the examples of all devices."""
-_ENDINGS: Final = (".npz", ".csv")
+_ENDINGS: Final = (".npz", ".csv", ".parquet", ".jsonl", ".ndjson")
 _MOST_NAMED: Final = 10
 """Most files whose problems one error lists."""
 _VALIDATION_FILE: Final = "validation"
@@ -125,7 +126,7 @@ def load(
 
     Args:
         source: ``digits``, or the path of a file: an ``.npz`` in the form of ``mnist.npz`` or ``hmp.npz``, or what
-            devices read (docs/how-to/data.md). A directory has a file for each device, see `files`.
+            devices read (docs/how-to/data.md). A directory may have a source for each device, see `files`.
         partitioning: the partitioning settings.
         card: card of the model, which the examples must fit.
         reading: how to read custom files, such as the name of a table's label column; without a path.
@@ -137,7 +138,7 @@ def load(
     path = Path(source)
     reading = replace(reading or DataConfig(), max_mib=_MOST_MIB)
     notes: list[str] = []
-    if path.is_dir():
+    if is_per_device(path):
         return replace(_directory(path, rng, card, reading, notes), notes=tuple(notes))
     known = None if source == "digits" or not zipfile.is_zipfile(path) else _known(path, partitioning, rng)
     if known is not None:
@@ -155,10 +156,10 @@ def load(
 
 
 def name_columns(card: ModelCard, source: str, reading: DataConfig | None) -> ModelCard:
-    """Return the card with the columns of a source's first table, so that all others are read in that order."""
+    """Return the card with the columns of a source's first table, or with the classes of its directories."""
     path = Path(source)
-    first = next(iter(files(path).values())) if path.is_dir() else path
-    return dataset.name_columns(card, replace(reading or DataConfig(), path=first))
+    paths = list(files(path).values()) if is_per_device(path) else [path]
+    return dataset.name_columns(sources.name_classes(card, paths), replace(reading or DataConfig(), path=paths[0]))
 
 
 def require(source: str) -> None:
@@ -171,16 +172,33 @@ def require(source: str) -> None:
         raise ConfigError(f"{source}: no such file or directory")
 
 
+def is_per_device(path: Path) -> bool:
+    """Return whether a path is a directory for `files`, and not a single source such as images by class."""
+    if not path.is_dir() or store.is_store(path):
+        return False
+    return bool(_device_sources(path)) or not any(map(media.is_media, chain(path.glob("*"), path.glob("*/*"))))
+
+
+def _device_sources(directory: Path) -> list[Path]:
+    """Return the data files in a directory, or else its example stores and directories of classes."""
+    paths = [path for path in sorted(directory.iterdir()) if path.stem != _VALIDATION_FILE]
+    return [path for path in paths if path.suffix.lower() in _ENDINGS] or [
+        path for path in paths if not path.name.startswith(".") and _is_source(path)
+    ]
+
+
+def _is_source(directory: Path) -> bool:
+    return store.is_store(directory) or any(map(media.is_media, directory.glob("[!.]*/*")))
+
+
 def files(directory: Path) -> dict[str, Path]:
-    """Return the files of a directory that has one for each device, by the devices' names.
+    """Return the files or subdirectories of a directory that has one for each device, by the devices' names.
 
     Raises:
         ConfigError: the directory has no such file, or two files give the same device name.
     """
     found: dict[str, Path] = {}
-    for path in sorted(directory.iterdir()):
-        if path.suffix.lower() not in _ENDINGS or path.stem == _VALIDATION_FILE:
-            continue
+    for path in _device_sources(directory):
         name = re.sub(r"[^a-z0-9_-]+", "-", path.stem.lower()).strip("-")[: limits.MAX_ID]
         # Other members, and the directories next to the devices' directories, use these names.
         if not name or name in _TAKEN or name.startswith("g-"):
@@ -190,8 +208,8 @@ def files(directory: Path) -> dict[str, Path]:
         found[name] = path
     if not found:
         raise ConfigError(
-            f"{directory}: no {' or '.join(_ENDINGS)} files found. Add one file per device. Convert images and other "
-            "formats to arrays first (docs/how-to/data.md)"
+            f"{directory} has no data for devices. Add one file ({', '.join(_ENDINGS)}) per device, or one "
+            "subdirectory per device with a directory for each class (docs/how-to/data.md)"
         )
     return found
 
@@ -200,7 +218,7 @@ def _directory(
     directory: Path, rng: np.random.Generator, card: ModelCard | None, reading: DataConfig, notes: list[str]
 ) -> Partition:
     """Return one file for each device; the validation set is a separate file, or a fifth of each device's."""
-    extra = [path for ending in _ENDINGS if (path := directory / f"{_VALIDATION_FILE}{ending}").exists()][:1]
+    extra = [path for ending in (*_ENDINGS, "") if (path := directory / f"{_VALIDATION_FILE}{ending}").exists()][:1]
     whole = _read([*files(directory).values(), *extra], card, reading, notes)
     if extra:
         *devices, validation = whole

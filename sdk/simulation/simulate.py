@@ -33,6 +33,7 @@ from fleetfed.shared.aggregate.robust import Robust
 from fleetfed.shared.config import build
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import name_columns
+from fleetfed.shared.data.sources import name_classes
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.metric import Score
 from fleetfed.shared.system.blobstore import BlobStore
@@ -154,7 +155,8 @@ def simulate(
     limits = build_policy(chosen | as_toml(policy or {}), where="simulate: policy")
     start, evaluator, sources = as_run(model, seed=seed), None, [device.data for device in devices]
     # All tables are read in the order of the first one.
-    start = replace(start, card=name_columns(start.card, sources[0].config, arrays=sources[0].arrays))
+    card = name_columns(start.card, sources[0].config, arrays=sources[0].arrays)
+    start = replace(start, card=name_classes(card, (source.config.path for source in sources)))
     _check_possible(configured.rounds, start, combines=combine is not None)
     if scaffold:
         check_scaffold(configured.rounds)

@@ -17,8 +17,8 @@ class DataConfig:
     """The ``[data]`` table.
 
     Attributes:
-        path: The examples: an ``.npz``, a text table (``.csv``), an ``.npy`` or IDX file, or the directory of an
-            application's ``Examples``.
+        path: The examples: an ``.npz``, ``.npy``, IDX, CSV, Parquet or JSON Lines file, a directory of images or audio
+            files, or the directory of an application's ``Examples``.
         labels: The label file, if ``path`` is an ``.npy`` or IDX file.
         function: A function that reads a sensor, as ``module:name``. Use it instead of ``path``.
         x: The name of the input array in an ``.npz``. If the model has several inputs, name each array after its input.
@@ -26,6 +26,9 @@ class DataConfig:
         label: The name of a table's label column, or a list of names for several regression targets. The other columns
             are the model's inputs and must be numeric.
         ignore: The names of table columns that are not inputs, such as a timestamp.
+        shape: The shape to which images are resized, or audio is cut. Defaults to the model's input shape, or to the
+            first file's shape if ``processing`` is set.
+        sample_rate: The sample rate that audio files must have, in Hz. 0 accepts any rate that all of them share.
         holdout: The fraction of examples that is held out for evaluation and never used for training.
         seed: The random seed for the holdout split. With the same seed, an example always goes into the same set.
         scale: The scale factor for inputs. 0 selects 1/255 for uint8 data, unless the model takes raw values, and 1
@@ -44,6 +47,8 @@ class DataConfig:
     y: _Name = "y"
     label: _Name | Annotated[tuple[_Name, ...], Length(1, 65_536)] = "label"
     ignore: Annotated[tuple[_Name, ...], Length(0, 1000)] = ()
+    shape: Annotated[tuple[Annotated[int, Range(1, 1 << 24)], ...], Length(0, 3)] = ()
+    sample_rate: Annotated[int, Range(0, 10_000_000)] = 0
     holdout: Annotated[float, Range(0.0, 0.9)] = 0.2
     seed: Annotated[int, Range(0, 2**32 - 1)] = 0
     scale: Annotated[float, Range(0.0, 1e9)] = 0.0

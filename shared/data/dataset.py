@@ -178,7 +178,7 @@ def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = 
 
 def name_columns(card: ModelCard, config: DataConfig, *, arrays: object = None) -> ModelCard:
     """Return a card that names no columns with those of a table or a data frame; any other card as it is."""
-    names = files.read_columns(config, Targets(card)) if arrays is None else functions.column_names(arrays)
+    names = sources.read_columns(config, Targets(card)) if arrays is None else functions.column_names(arrays)
     return with_columns(card, names)
 
 

@@ -94,10 +94,16 @@ def read(config: DataConfig, path: Path, targets: Targets) -> Content:
     """Read the examples of one file, or of a pair of files.
 
     Raises:
-        DataError: it is missing, corrupt, too large, or is ambiguous.
+        Exception: it is missing, corrupt, too large, or is ambiguous. `data_errors` explains these errors.
     """
+    return _reader(path)(config, path, targets)
+
+
+@contextmanager
+def data_errors(path: Path) -> Iterator[None]:
+    """Turn the errors of reading a path into a `DataError` that gives the remedy."""
     try:
-        return _reader(path)(config, path, targets)
+        yield
     except DataError:
         raise
     except ConfigError as error:
@@ -124,11 +130,11 @@ def read_fingerprints(path: Path) -> Fingerprints:
     try:
         reader = _reader(path)
         if reader is _read_table:
-            with _unpacked(path) as file, open_text(file) as text:
+            with unpacked(path) as file, open_text(file) as text:
                 lines = TextTable(str(path), text, key="", needed=False).lines()
                 return np.fromiter((zlib.crc32(line.encode()) for line in lines), dtype=np.uint32)
         if reader is _read_pair:
-            with _unpacked(path) as file:
+            with unpacked(path) as file:
                 return _array_fingerprints(file, path)
         with zipfile.ZipFile(path) as archive:
             names = sorted(name for name in archive.namelist() if name.endswith(".npy"))
@@ -171,12 +177,10 @@ def _reader(path: Path) -> Callable[[DataConfig, Path, Targets], Content]:
     Raises:
         ConfigError, OSError: there is none.
     """
-    if path.is_dir():
-        raise ConfigError(unsupported.explain_directory(path))
     # Reading a pipe would block this process until another one writes into it.
     if path.exists() and not path.is_file():
         raise DataError(DataProblem.MISSING, f"{path} is not a regular file. To use it, {unsupported.USE_FUNCTION}")
-    with _unpacked(path) as file:
+    with unpacked(path) as file:
         head = file.read(unsupported.HEAD_BYTES)
     if not head:
         raise DataError(DataProblem.MISSING, f"{path}: the file is empty; add examples to it")
@@ -192,7 +196,7 @@ def _reader(path: Path) -> Callable[[DataConfig, Path, Targets], Content]:
     return _read_pair if path.suffix.lower() == ".npy" or (head[:2] == _IDX and head[2:3] != b"\0") else _read_table
 
 
-def _unpacked(path: Path) -> IO[bytes]:
+def unpacked(path: Path) -> IO[bytes]:
     """Open a file for reading, through gzip where it is compressed."""
     with path.open("rb") as file:
         compressed = file.read(2) == _GZIP
@@ -259,12 +263,12 @@ def _read_pair(config: DataConfig, path: Path, targets: Targets) -> Content:
     if config.labels is None and targets.needed:
         raise ConfigError(f"{path} contains only one array; set `labels` to the file that contains the labels")
     reader = _ArrayReader(config)
-    x = {"x": reader.read(_unpacked(path), str(path))}
+    x = {"x": reader.read(unpacked(path), str(path))}
     if config.labels is None:
         return Content(x, None)
     # This names another format, and rejects a pipe.
     _reader(config.labels)
-    return Content(x, reader.read(_unpacked(config.labels), str(config.labels)))
+    return Content(x, reader.read(unpacked(config.labels), str(config.labels)))
 
 
 class _ArrayReader:
@@ -337,7 +341,7 @@ def read_columns(config: DataConfig, targets: Targets) -> tuple[str, ...]:
 
 @contextmanager
 def _open_table(config: DataConfig, path: Path, targets: Targets) -> Iterator[_Rows]:
-    with _unpacked(path) as file, open_text(file) as text:
+    with unpacked(path) as file, open_text(file) as text:
         remedy = "set `label` to the name of the label column (--label in `fleetfed quickstart`)"
         table = TextTable(str(path), text, key=config.label_columns[0], remedy=remedy, needed=targets.needed)
         yield _Rows(table, config, targets)

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import zlib
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
-from fleetfed.shared.data import files, functions, store
+import numpy as np
+
+from fleetfed.shared.data import files, functions, media, records, store
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content
 from fleetfed.shared.data.fingerprints import Fingerprints
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import DataError
+from fleetfed.shared.model.card import ModelCard, Task
 
 
 def read(config: DataConfig, path: Path, targets: Targets) -> Content:
@@ -18,19 +25,55 @@ def read(config: DataConfig, path: Path, targets: Targets) -> Content:
     Raises:
         DataError: They are missing, corrupt, too large or ambiguous.
     """
-    if store.is_store(path):
-        return functions.join(store.batches(path), config, targets, str(path))
-    return files.read(config, path, targets)
+    with files.data_errors(path):
+        if store.is_store(path):
+            return functions.join(store.batches(path), config, targets, str(path))
+        reader = media.read if path.is_dir() else records.read if records.is_records(path) else files.read
+        return reader(config, path, targets)
 
 
-def read_fingerprints(path: Path) -> Fingerprints:
-    """Return a fingerprint of each example, without holding the examples in memory.
+def read_columns(config: DataConfig, targets: Targets) -> tuple[str, ...]:
+    """Return the names of a table's input columns; empty for another source, or one that cannot be read."""
+    if config.path is not None:
+        with suppress(DataError), files.data_errors(config.path):
+            if records.is_records(config.path):
+                return records.read_columns(config, config.path, targets)
+    return files.read_columns(config, targets)
+
+
+def name_classes(card: ModelCard, paths: Iterable[Path | None]) -> ModelCard:
+    """Name a classifier's classes after the subdirectories of all these sources, in alphabetical order as Keras does.
+
+    The card stays as it is if it has names, or if the subdirectories are numbered or are not one for each class.
+    """
+    if card.task is not Task.CLASSIFICATION or card.class_names:
+        return card
+    names: set[str] = set()
+    for path in paths:
+        with suppress(OSError):
+            names |= media.class_names(path) if path else set()
+    if len(names) != card.classes or any(name.isdecimal() or len(name) > 100 for name in names):
+        return card
+    named = replace(card.output, class_names=tuple(sorted(names)))
+    return replace(card, outputs=tuple(named if each is card.output else each for each in card.outputs))
+
+
+def read_fingerprints(config: DataConfig, path: Path) -> Fingerprints:
+    """Return a fingerprint of each example or media file, without holding the examples in memory.
 
     Raises:
-        OSError, ValueError: They are missing or corrupt.
+        ValueError: They are missing or corrupt.
     """
     try:
-        return store.fingerprints(path) if store.is_store(path) else files.read_fingerprints(path)
+        with files.data_errors(path):
+            if store.is_store(path):
+                return store.fingerprints(path)
+            if path.is_dir():
+                entries = (entry for entry in media.listing(path) if media.is_media(entry[0]))
+                return np.fromiter((zlib.crc32(repr(entry).encode()) for entry in entries), dtype=np.uint32)
+            if records.is_records(path):
+                return records.read_fingerprints(path, config.ignore)
+            return files.read_fingerprints(path)
     except DataError as error:
         raise ValueError(str(error)) from error
 
@@ -44,6 +87,8 @@ def _stamp(path: Path) -> object:
     try:
         if store.is_store(path):
             return store.stamp(path)
+        if path.is_dir():
+            return sum(map(hash, media.listing(path)))
         status = path.stat()
     except (OSError, DataError) as error:
         return str(error)

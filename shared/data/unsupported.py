@@ -14,20 +14,21 @@ USE_FUNCTION: Final = (
 )
 
 _TO_ARRAYS: Final = f"Convert it to an .npz with arrays x and y, or {USE_FUNCTION}"
-_TO_CSV: Final = f"Save it as CSV, or {USE_FUNCTION}"
+_TO_CSV: Final = f"Save it as CSV, Parquet or JSON Lines, or {USE_FUNCTION}"
+_TO_DIRECTORY: Final = "Put it into a directory with a subdirectory for each class, and set data.path to that directory"
 _UNPACK: Final = "Unpack it and set data.path to the extracted file. Only gzip is read directly"
 _SIGNATURES: Final = (
-    (rb"(RIFF|RF64)....WAVE", "WAV audio", _TO_ARRAYS),
+    (rb"(RIFF|RF64)....WAVE", "WAV audio", _TO_DIRECTORY),
     (rb"FORM....AIF", "AIFF audio", _TO_ARRAYS),
-    (rb"fLaC", "FLAC audio", _TO_ARRAYS),
-    (rb"OggS\0", "Ogg audio", _TO_ARRAYS),
+    (rb"fLaC", "FLAC audio", _TO_DIRECTORY),
+    (rb"OggS\0", "Ogg audio", _TO_DIRECTORY),
     (rb"ID3[\x02-\x04]|\xff[\xf2\xf3\xfa\xfb]", "MP3 audio", _TO_ARRAYS),
-    (rb"\x89PNG", "a PNG image", _TO_ARRAYS),
-    (rb"\xff\xd8\xff", "a JPEG image", _TO_ARRAYS),
-    (rb"GIF8[79]a", "a GIF image", _TO_ARRAYS),
-    (rb"II\*\0|MM\0\*", "a TIFF image", _TO_ARRAYS),
-    (rb"BM....\0\0\0\0", "a BMP image", _TO_ARRAYS),
-    (rb"RIFF....WEBP", "a WebP image", _TO_ARRAYS),
+    (rb"\x89PNG", "a PNG image", _TO_DIRECTORY),
+    (rb"\xff\xd8\xff", "a JPEG image", _TO_DIRECTORY),
+    (rb"GIF8[79]a", "a GIF image", _TO_DIRECTORY),
+    (rb"II\*\0|MM\0\*", "a TIFF image", _TO_DIRECTORY),
+    (rb"BM....\0\0\0\0", "a BMP image", _TO_DIRECTORY),
+    (rb"RIFF....WEBP", "a WebP image", _TO_DIRECTORY),
     (rb".{128}DICM", "a DICOM image", _TO_ARRAYS),
     (rb"RIFF....AVI ", "AVI video", _TO_ARRAYS),
     (rb"\0...ftyp", "an MP4 file", _TO_ARRAYS),
@@ -37,15 +38,13 @@ _SIGNATURES: Final = (
     (rb"CDF[\x01\x02\x05]", "a NetCDF file", _TO_ARRAYS),
     (rb"\x80[\x02-\x05]", "a Python pickle", _TO_ARRAYS),
     (rb'....\0\0\0\0\{"', "a safetensors file", _TO_ARRAYS),
-    (rb"PAR1\x15", "a Parquet file", _TO_CSV),
     (rb"ARROW1\0|FEA1\0", "an Arrow (Feather) file", _TO_CSV),
     (rb"Obj\x01", "an Avro file", _TO_CSV),
     (rb"SQLite format 3", "an SQLite database", _TO_CSV),
     (rb"\xd0\xcf\x11\xe0", "an Excel workbook", _TO_CSV),
     (rb"RDX[23]\n|X\n\0\0\0", "an R data file", _TO_CSV),
     (rb"%PDF-", "a PDF document", _TO_CSV),
-    (rb'(\xef\xbb\xbf)?\s*\{ *"[^\n]*\}\r?\n\s*\{', "JSON Lines", _TO_CSV),
-    (rb'(\xef\xbb\xbf)?\s*(\{\s*"|\[\s*([\[{"]|[-\d.]+\s*,))', "JSON or JSON Lines", _TO_CSV),
+    (rb'(\xef\xbb\xbf)?\s*(\{\s*"|\[\s*([\[{"]|[-\d.]+\s*,))', "a JSON document", _TO_CSV),
     (rb"(\xef\xbb\xbf)?\s*<(\?xml|!DOCTYPE|html)", "XML or HTML", _TO_CSV),
     (rb"(?i:(%[^\n]*\n|\s)*@relation\s)", "an ARFF table", _TO_CSV),
     (rb"[-+\d.]+ \d+:[-+\d.eE]+\s", "a LIBSVM table", _TO_CSV),
@@ -86,10 +85,5 @@ def explain_zip(path: Path, members: Sequence[str]) -> str:
     return _message(path, "a ZIP archive without NumPy arrays", _UNPACK)
 
 
-def explain_directory(path: Path) -> str:
-    """Return an error message for a directory, such as one of images."""
-    return _message(path, "a directory", _TO_ARRAYS)
-
-
 def _message(path: Path, name: str, remedy: str) -> str:
-    return f"{path} is {name}, but data.path must be an .npz, .npy, IDX or CSV file. {remedy}"
+    return f"{path} is {name}, but data.path must be a file of arrays, a table or a directory. {remedy}"

@@ -161,7 +161,7 @@ def test_two_files_of_one_name_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="both map to the device name 'bath'"):
         datasets.files(tmp_path / "data")
     (tmp_path / "empty").mkdir()
-    with pytest.raises(ConfigError, match="Add one file per device"):
+    with pytest.raises(ConfigError, match="no data for devices"):
         datasets.files(tmp_path / "empty")
 
 

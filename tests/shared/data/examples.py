@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 from fleetfed_testing.small_models import with_output
+from PIL import Image
 
 from fleetfed.models import zoo
 from fleetfed.shared.model.card import Input, ModelCard
@@ -31,3 +32,8 @@ def card(*, classes: int = 3, class_names: tuple[str, ...] = (), **changes: Any)
 
 
 TWO = (Input(name="image", shape=(2, 2), range=(0, 1)), Input(name="word", shape=(1,), dtype="int32", range=(0, 9)))
+
+
+def write_image(path: Path, pixels: Any, **options: Any) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    Image.fromarray(np.ascontiguousarray(pixels)).save(path, **options)

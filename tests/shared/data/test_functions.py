@@ -117,7 +117,6 @@ def test_processing(tmp_path: Path) -> None:
         ({"function": "nocolon"}, "expected module:function"),
         ({}, "no data"),
         ({"path": Path("/nowhere/d.npz")}, "No such file"),
-        ({"path": Path("/")}, "is a directory"),
     ],
 )
 def test_sources_that_fail_say_why(changes: dict[str, Any], says: str) -> None:

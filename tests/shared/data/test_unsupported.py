@@ -27,11 +27,9 @@ CARD = with_output(dataclasses.replace(DIGITS, inputs=(Input(shape=(2,)),)), sha
     [
         (b"RIFF\x24\0\0\0WAVEfmt ", "WAV audio"),
         (b"\x89PNG\r\n\x1a\n\0\0", "a PNG image"),
-        (b'{"x": 0.1, "label": 1}\n{"x": 0.2, "label": 0}\n', "JSON Lines"),
-        (gzip.compress(b'[\n {"x": 0.1}]'), "JSON"),
+        (gzip.compress(b'[\n {"x": 0.1}]'), "a JSON document"),
         (pickle.dumps([1.0]), "a Python pickle"),
         (bz2.compress(b"label,a,b\n"), "a bzip2 archive"),
-        (b"PAR1\x15\x04", "a Parquet file"),
         (b"\0\0\0\x18ftypmp42", "an MP4 file"),
         (b"% weather\n@RELATION weather\n", "an ARFF table"),
     ],
@@ -40,7 +38,7 @@ CARD = with_output(dataclasses.replace(DIGITS, inputs=(Input(shape=(2,)),)), sha
 def test_another_format_is_named_with_the_way_to_use_it(tmp_path: Path, content: bytes, name: str) -> None:
     path = tmp_path / "data.npz"
     path.write_bytes(content)
-    with pytest.raises(DataError, match=f"data.npz is {name}.*(data.function|Unpack it)"):
+    with pytest.raises(DataError, match=f"data.npz is {name}.*(data.function|Unpack it|for each class)"):
         load(DataConfig(path=path), CARD)
 
 

@@ -1,0 +1,95 @@
+"""Parquet and JSON Lines files are read like each other, and like CSV files."""
+
+from __future__ import annotations
+
+import gzip
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pandas
+import pyarrow
+import pytest
+from pyarrow import parquet
+
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.dataset import load, name_columns
+from fleetfed.shared.errors import DataError
+from tests.shared.data.examples import TWO, X, Y, card
+
+Write = Callable[..., DataConfig]
+
+
+@pytest.fixture(params=["parquet", "jsonl"])
+def write(request: pytest.FixtureRequest, tmp_path: Path) -> Write:
+    def write(columns: dict[str, Any], **settings: Any) -> DataConfig:
+        frame, path = pandas.DataFrame(columns), tmp_path / "table"
+        if request.param == "parquet":
+            frame.to_parquet(path, index=True)
+        else:
+            frame.to_json(path, orient="records", lines=True, date_format="iso")
+        return DataConfig(path=path, **settings)
+
+    return write
+
+
+def test_columns_are_matched_by_name(write: Write) -> None:
+    rows = np.arange(9000)
+    weather = pandas.Categorical(np.where(rows < 8000, "sun", "thunder"))
+    columns = {"time": pandas.to_datetime(rows), "y": rows / 4, "x": rows, "Weather": weather}
+    config = write(columns, label="weather", ignore=("time",))
+    model = card(shape=(2,), class_names=("rain", "thunder", "sun"))
+    assert name_columns(model, config).inputs[0].columns == ("y", "x")
+    data = load(config, card(shape=(2,), columns=("x", "y"), class_names=model.class_names))
+    np.testing.assert_array_equal(data.x, np.c_[rows, rows / 4])
+    np.testing.assert_array_equal(data.y, np.where(rows < 8000, 2, 1))
+
+
+def test_a_column_of_lists_is_a_whole_input(write: Write) -> None:
+    data = load(write({"pixels": X.tolist(), "y": Y}), card())
+    assert (data.x[..., 0].tolist(), data.y.tolist()) == (X.tolist(), Y.tolist())
+    assert len(load(write({"id": list("abcdef"), "pixels": X.tolist(), "label": Y}, x="pixels"), card())) == 6
+    data = load(write({"word": Y, "image": (X / 24).tolist(), "label": Y}), replace(card(), inputs=TWO))
+    assert data.x["word"].ravel().tolist() == Y.tolist()
+
+
+@pytest.mark.parametrize(
+    ("columns", "message"),
+    [
+        ({"a": [1, None], "b": [1, 2], "label": [0, 1]}, "example 2 of 2 contains NaN"),
+        ({"a": [1, 2], "b": [1, 2], "label": ["0", None]}, "example 2: the label is missing"),
+        ({"a": [1, 2], "b": ["x", "y"], "label": [0, 1]}, r"'b' is not numeric.*ignore = \['b'\]"),
+        ({"a": [1, 2], "b": [1, 2], "kind": [0, 1]}, "there is no column 'label'"),
+        ({"x": [[1, 2], [3]], "label": [0, 1]}, "lists in column 'x' .* differ in length"),
+        ({"a": [[1, 2]], "b": [[1, 2]], "label": [0]}, "Set `x` to the column"),
+    ],
+)
+def test_an_unusable_table_is_explained(write: Write, columns: dict[str, Any], message: str) -> None:
+    with pytest.raises(DataError, match=message):
+        load(write(columns), card(shape=(2,)))
+
+
+def test_the_size_limit_holds(write: Write) -> None:
+    with pytest.raises(DataError, match="exceeds the limit"):
+        load(write({"x": [[0] * 1000] * 300}, max_mib=1))
+
+
+def test_parquet_keeps_bytes_and_reports_a_truncated_file(tmp_path: Path) -> None:
+    path, pixels = tmp_path / "table", pyarrow.array(X.reshape(6, 4).tolist(), pyarrow.list_(pyarrow.uint8(), 4))
+    parquet.write_table(pyarrow.table({"x": pixels, "label": Y}), path)
+    assert load(DataConfig(path=path), card()).scales == (1 / 255,)
+    path.write_bytes(path.read_bytes()[:-10])
+    with pytest.raises(DataError, match="corrupt or still being written"):
+        load(DataConfig(path=path), card())
+
+
+def test_only_the_last_line_of_json_may_be_incomplete(tmp_path: Path) -> None:
+    path, text = tmp_path / "log.jsonl.gz", b'{"a": 1, "label": 0}\n\n{"label": 1, "a": 2.5}\n{"a": 3, "lab'
+    path.write_bytes(gzip.compress(text))
+    data = load(DataConfig(path=path))
+    assert (data.x.tolist(), data.notes) == ([[1], [2.5]], ("line 4 is incomplete and was skipped",))
+    path.write_bytes(text + b'\n{"a": 4, "label": 0}\n')
+    with pytest.raises(DataError, match="line 4 is not a JSON object"):
+        load(DataConfig(path=path))
