@@ -87,6 +87,7 @@ nav:
           - how-to/data.md
           - how-to/statistics.md
           - how-to/python.md
+          - how-to/metrics.md
           - how-to/rounds.md
           - how-to/differential-privacy.md
           - how-to/trainers.md

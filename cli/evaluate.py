@@ -9,13 +9,17 @@ import click
 
 from fleetfed.cli import output
 from fleetfed.cli.control import connected, control_options
+from fleetfed.cli.metrics import metric_option
 from fleetfed.sdk.client.evaluation import run_evaluation
 from fleetfed.shared.control import aborts, commands
 from fleetfed.shared.control.replies import RoundRow
+from fleetfed.shared.model.metric import Metric, Score
 from fleetfed.shared.system import console
 
 
-@click.command(epilog=output.example("fleetfed round evaluate", "fleetfed round evaluate --label class=pi3 --json"))
+@click.command(
+    epilog=output.example("fleetfed round evaluate --metric recall", "fleetfed round evaluate --label class=pi3 --json")
+)
 @click.option(
     "--fraction",
     type=click.FloatRange(0, 1, min_open=True),
@@ -23,9 +27,17 @@ from fleetfed.shared.system import console
     help="Fraction of the devices to use.  [default: all]",
 )
 @click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", help="Use only devices with this label.")
+@metric_option(
+    "--metric",
+    "metrics",
+    multiple=True,
+    help="Metric to measure. Repeat for several.  [default: those of the training rounds]",
+)
 @control_options
 @output.json_option
-def evaluate(fraction: float, labels: tuple[str, ...], config: Path, timeout: float, as_json: bool) -> None:
+def evaluate(
+    fraction: float, labels: tuple[str, ...], metrics: tuple[str, ...], config: Path, timeout: float, as_json: bool
+) -> None:
     """Evaluate the latest version on the devices' held-out examples.
 
     The evaluation runs as the next round and uses secure aggregation if the training rounds do. It does not affect the
@@ -33,7 +45,8 @@ def evaluate(fraction: float, labels: tuple[str, ...], config: Path, timeout: fl
 
     Ctrl-C only stops this command. To cancel the evaluation, run `fleetfed round abort`.
     """
-    command = commands.Evaluate(fraction=fraction, labels=dict(label.partition("=")[::2] for label in labels))
+    wanted = dict(label.partition("=")[::2] for label in labels)
+    command = commands.Evaluate(fraction=fraction, labels=wanted, metrics=tuple(map(Metric, metrics)))
     tell = partial(click.echo, err=True)
     row = connected(config, lambda client: run_evaluation(client, command, tell), timeout=timeout)
     if as_json:
@@ -49,7 +62,9 @@ def describe(row: RoundRow) -> list[str]:
         lines = [f"{what}: no device has held-out examples. Set holdout under [data] in device.toml."]
     else:
         examples = f"{row.holdout_examples} held-out examples"
-        lines = [f"{what}: {score.metric} {score}, loss {row.holdout_loss:.4g}, {examples}"]
+        found = (Score.of(row.metrics, each) for each in Metric if each is not Metric.LOSS)
+        values = "".join(f"{each.metric} {each}, " for each in found if each)
+        lines = [f"{what}: {values}loss {row.holdout_loss:.4g}, {examples}"]
     if scores := row.comparison:
         newer, older = scores.versions
         lines.append(

@@ -16,7 +16,7 @@ SPARE: Final = ("mode", "patch", "lost", "up", "seconds")
 
 def round_rows(rounds: Sequence[RoundRow]) -> tuple[Sequence[str], Iterable[Sequence[object]]]:
     """Return columns and cells of the last rounds."""
-    metric = output.metric(row.metrics for row in reversed(rounds))
+    metric = output.metric(row.scores for row in reversed(rounds))
     columns = ("round>", "outcome", "mode", "version>", f"{metric}>", "devices>", "lost>", "up>", "patch>", "seconds>")
     if any(row.drift for row in rounds):
         return (*columns, "label drift>", "input drift>"), ((*_cells(row, metric), *_drift(row)) for row in rounds)
@@ -33,7 +33,7 @@ def _cells(row: RoundRow, metric: Metric) -> Sequence[object]:
         row.outcome,
         row.mode,
         row.version or "-",
-        output.score(row.metrics, metric),
+        output.score(row.scores, metric),
         f"{row.contributors} of {max(row.contributors, row.expected)}",
         _lost(row),
         format_size(row.update_bytes) if row.update_bytes else "-",

@@ -10,6 +10,7 @@ import click
 from fleetfed.cli import output
 from fleetfed.cli.control import ask, connected, control_options
 from fleetfed.cli.export import export
+from fleetfed.cli.metrics import metrics
 from fleetfed.sdk.client.pages import ask_versions
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.replies import VersionRow
@@ -327,6 +328,7 @@ def rollback(version: int, config: Path, timeout: float, as_json: bool) -> None:
 
 
 model.add_command(export)
+model.add_command(metrics)
 
 
 def _show(result: VersionRow, as_json: bool) -> None:

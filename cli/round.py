@@ -17,6 +17,7 @@ from fleetfed.cli import output
 from fleetfed.cli.control import ask, connected, control_options
 from fleetfed.cli.evaluate import evaluate
 from fleetfed.cli.history import SPARE, round_rows
+from fleetfed.cli.metrics import metric_option
 from fleetfed.sdk.client.control import ControlClient, OperatorConfig
 from fleetfed.sdk.client.pages import ask_rounds
 from fleetfed.shared.clock import format_countdown, unix_ms
@@ -44,15 +45,17 @@ def round_() -> None:
 @round_.command(
     epilog=output.example(
         "fleetfed round start --rounds 20 --target 0.95",
+        "fleetfed round start --metric recall --monitor auc --early-stopping 5",
         "fleetfed round start --fraction 0.2 --set training.epochs=2 --set training.learning_rate=0.01",
         "fleetfed round start --mode secure --minimum-cohort 20 --minimum-owners 3",
         "fleetfed round start --mode secure --bucket 64 --robust trimmed_mean",
     )
 )
 @click.option("--rounds", type=click.IntRange(0, 1_000_000), help="Stop after this many new versions (0 for no limit).")
-@click.option(
-    "--target", type=click.FloatRange(0), help="Stop when the model reaches this accuracy (for regression, this error)."
-)
+@metric_option("--metric", "metrics", multiple=True, help="Metric to report. Repeat for several.")
+@metric_option("--monitor", help="Metric that decides the target, releases and early stopping.  [default: the model's]")
+@click.option("--target", type=click.FloatRange(0), help="Stop when the monitored metric reaches this value.")
+@click.option("--early-stopping", type=click.IntRange(0), help="Stop after this many rounds without a better score.")
 @click.option("--fraction", type=click.FloatRange(0, 1), help="Fraction of the devices to select for each round.")
 @click.option("--interval", type=click.FloatRange(0), help="Seconds between rounds.")
 @click.option("--deadline", type=click.FloatRange(0.05), help="Seconds until gateways close a round.")
@@ -93,7 +96,10 @@ def round_() -> None:
 @output.json_option
 def start(
     rounds: int | None,
+    metrics: tuple[str, ...],
+    monitor: str | None,
     target: float | None,
+    early_stopping: int | None,
     fraction: float | None,
     interval: float | None,
     deadline: float | None,
@@ -117,7 +123,10 @@ def start(
     """
     given = {
         "rounds": rounds,
+        "metrics": list(metrics) or None,
+        "monitor": monitor,
         "target": target,
+        "early_stopping": early_stopping,
         "fraction": fraction,
         "interval": interval,
         "deadline": deadline,

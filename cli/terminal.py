@@ -111,7 +111,7 @@ def _needs_somebody(found: Sequence[Trouble], screen: Console, room: int) -> lis
 
 def _rounds(view: View, width: int, room: int) -> list[RenderableType]:
     """Return the score's history, and the last rounds that fit."""
-    scores = [score for score in Score.series(row.metrics for row in view.rounds) if score]
+    scores = [score for score in Score.series(row.scores for row in view.rounds) if score]
     if room <= _HEADS or not view.rounds:
         return []
     lines: list[RenderableType] = [Text()]

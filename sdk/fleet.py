@@ -7,13 +7,14 @@ import contextlib
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from fleetfed.sdk.client.control import DEFAULT_TIMEOUT, ControlClient, OperatorConfig
 from fleetfed.sdk.client.evaluation import run_statistics
-from fleetfed.sdk.client.models import fetch_model, upload_model
-from fleetfed.sdk.client.pages import ask_contributors, ask_rounds
+from fleetfed.sdk.client.models import download_version, fetch_model, upload_model
+from fleetfed.sdk.client.pages import ask_contributors, ask_metrics, ask_rounds
 from fleetfed.sdk.models import as_run
 from fleetfed.sdk.run import Run, make_row, progress_line
 from fleetfed.sdk.settings import as_toml, rounds_table
@@ -21,11 +22,12 @@ from fleetfed.sdk.statistics import BINS, collect
 from fleetfed.shared.aggregate.statistics import Statistics
 from fleetfed.shared.control import aborts, commands
 from fleetfed.shared.control.cohorts import cohort_warnings
-from fleetfed.shared.control.errors import NoAnswerError
-from fleetfed.shared.control.replies import RoundRow
+from fleetfed.shared.control.errors import NoAnswerError, RejectedError
+from fleetfed.shared.control.replies import MetricReport, RoundRow
 from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.metric import Best, Score
 from fleetfed.shared.system import console
 from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.messages import Command, Outcome
@@ -92,6 +94,10 @@ class Fleet:
 
         return collect(ask, bins=bins, class_names=class_names)
 
+    def metrics(self, site: str = "") -> MetricReport:
+        """Return the last round's metrics per class and per site. With ``site``, ``holdout`` is that site's."""
+        return self._connected(lambda client: ask_metrics(client, site=site))
+
     def publish(self, model: Any) -> int:
         """Publish a model in any form that `simulate` accepts, and return its version number."""
         run, timeout = as_run(model), max(self._timeout, _FOR_MODELS)
@@ -119,7 +125,26 @@ class Fleet:
         table, show = rounds_table(rounds, settings), console.print_lines if progress else lambda _: None
         history = self._connected(lambda client: _follow(client, table, stop, show))
         fetched = _run_in_thread(fetch_model(self._config, timeout=max(self._timeout, _FOR_MODELS)))
-        return Run(model=fetched.data, card=ModelCard.decode(fetched.card), history=history)
+        run = Run(model=fetched.data, card=ModelCard.decode(fetched.card), history=history, metrics=self.metrics())
+        return self._with_best(run, latest=fetched.version)
+
+    def _with_best(self, run: Run, *, latest: int) -> Run:
+        """Add the model with the best score of a run, unless the coordinator no longer keeps it."""
+        best = Best()
+        for row in run.history:
+            # An unconfirmed score decides nothing in the fleet, but the caller can judge it.
+            if row["version"] and (score := Score.of(row)):
+                best = best.after(replace(score, confirmed=True), row["version"])
+        if best.score is None:
+            return run
+        model = run.model
+        rounds = next((count for count, row in enumerate(run.history, start=1) if row["version"] == best.version), 0)
+        if best.version != latest:
+            try:
+                model = self._connected(lambda client: download_version(client, best.version)).data
+            except RejectedError:
+                return run
+        return replace(run, best_model=model, best_rounds=rounds)
 
     def _connected(self, use: Callable[[ControlClient], Coroutine[Any, Any, T]]) -> T:
         async def run() -> T:
@@ -192,6 +217,7 @@ def _row(entry: RoundRow, participants: tuple[str, ...] | None, *, ready: int) -
     for counts in (entry.declined, entry.rejected, entry.excluded):
         missing += Counter(counts)
     known = {
+        "version": entry.version or None,
         "reason": aborts.explain(entry) if entry.outcome == Outcome.ABORTED else None,
         "participants": participants,
         "missing": dict(missing),

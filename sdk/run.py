@@ -9,19 +9,34 @@ from itertools import accumulate
 from pathlib import Path
 from typing import Any, Final
 
+import numpy as np
+from numpy.typing import NDArray
+
 from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
+from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, validate
 from fleetfed.cloud_coordinator.coordinator.training.step import ServerState
 from fleetfed.models.export.keras_model import fill
+from fleetfed.sdk import plots
+from fleetfed.sdk.simulation.data import DataSource
 from fleetfed.sdk.simulation.scaffold import ControlVariates
 from fleetfed.shared.control.aborts import tally
+from fleetfed.shared.control.replies import MetricReport
+from fleetfed.shared.data import inputs
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.metric import Score
+from fleetfed.shared.model.counts import countable
+from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.measurement import Measurement
+from fleetfed.shared.model.metric import COUNTED, MONITOR, NOISE, UNCONFIRMED, Metric, Score
 from fleetfed.shared.system import extras
 from fleetfed.shared.system.output import format_size
+from fleetfed.shared.wire.analytics import MAX_COUNTED, MAX_MATRIX
 
 COLUMNS: Final = (
     "round",
+    "version",
     "outcome",
     "reason",
     "accuracy",
@@ -42,11 +57,12 @@ COLUMNS: Final = (
     "fleet_seconds",
 )
 """The columns of the history. They are described in docs/how-to/python.md."""
+_OPTIONAL: Final = (*(name for each in COUNTED for name in (each.value, each.of_holdout)), NOISE, UNCONFIRMED, MONITOR)
 
 
 def make_row(known: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a row with all columns; None where nothing is known."""
-    return {name: known.get(name) for name in COLUMNS}
+    """Return a row with all `COLUMNS`, None where nothing is known, and those of the metrics that were asked for."""
+    return {name: known.get(name) for name in COLUMNS} | {name: known[name] for name in _OPTIONAL if name in known}
 
 
 def progress_line(row: Mapping[str, Any]) -> str:
@@ -54,7 +70,8 @@ def progress_line(row: Mapping[str, Any]) -> str:
     if row["reason"]:
         return f"round {row['round']:>3}  {row['outcome']}: {row['reason']}"
     score = Score.of(row)
-    measured = "" if score is None else f"{'held-out ' * score.held_out}{score.metric} {score}  "
+    others = (Score.of(row, each) for each in COUNTED if not score or each is not score.metric)
+    measured = "".join(f"{'held-out ' * each.held_out}{each.metric} {each}  " for each in (score, *others) if each)
     traffic = f"up {format_size(row['bytes_up']):>8}  down {format_size(row['bytes_down']):>8}"
     epsilon = f"  epsilon {row['epsilon']:.3g}" if row["epsilon"] else ""
     missing = f"  without: {tally(row['missing'])}" if row["missing"] else ""
@@ -69,7 +86,10 @@ class Run:
     Attributes:
         model: The contents of the model file.
         card: The model card.
-        history: One row per round. Each row is a dictionary with the keys in `COLUMNS`.
+        history: One row per round. Each row is a dictionary with the keys in `COLUMNS`, and with those of the
+            setting ``metrics``.
+        metrics: The last round's metrics on the validation set, on the devices' held-out examples and for each site.
+        best_model, best_rounds: The model file of `best`, and the number of rows in its history.
         state: The server's optimizer state, which a simulation needs to resume.
         clips: The state of the quantization clips, which a simulation needs to resume.
         variates: SCAFFOLD's control variates, which a simulation needs to resume.
@@ -80,6 +100,9 @@ class Run:
     model: bytes
     card: ModelCard
     history: list[dict[str, Any]] = field(default_factory=list)
+    metrics: MetricReport = field(default_factory=MetricReport)
+    best_model: bytes = b""
+    best_rounds: int = 0
     state: ServerState = field(default_factory=ServerState)
     clips: ClipState | None = None
     variates: ControlVariates = field(default_factory=ControlVariates)
@@ -94,6 +117,105 @@ class Run:
     def sha256(self) -> str:
         """The SHA-256 of the model file, in hex."""
         return hashlib.sha256(self.model).hexdigest()
+
+    @property
+    def best(self) -> Run:
+        """The run up to the version with the best ``monitor``. Its optimizer state is reset.
+
+        Devices measure a version in the next round. So without a validation set, the last version is never the best.
+
+        Raises:
+            ConfigError: No round has a score, or the coordinator no longer keeps that version.
+        """
+        if not self.best_model:
+            raise ConfigError(
+                "the run has no best model. It needs a validation set or held-out examples, and a fleet must still "
+                "keep the version (see storage.keep_versions)"
+            )
+        model, rounds = self.best_model, self.best_rounds
+        return Run(model=model, card=self.card, history=self.history[:rounds], best_model=model, best_rounds=rounds)
+
+    def predict(self, x: Any) -> NDArray[Any]:
+        """Return the model's outputs, such as the probability of each class.
+
+        Args:
+            x: The examples, of shape (n, ...), or a dictionary with an array for each input. They are scaled as on a
+                device.
+
+        Returns:
+            float32 of shape (n, ...), or a structured array with a field for each of several outputs.
+
+        Raises:
+            ConfigError: The examples do not fit the model, or the model is not a .tflite.
+        """
+        self._require_tflite()
+        if hasattr(x, "columns") and self.card.inputs[0].columns:
+            x = x[list(self.card.inputs[0].columns)]
+        parts = {name: np.asarray(part) for name, part in (x if isinstance(x, Mapping) else {"x": x}).items()}
+        taken = inputs.fit(parts, self.card.inputs, scale=0.0, where="predict")
+        arrays, count = {name: each.x for name, each in taken.items()}, min(len(each.x) for each in taken.values())
+        data = Dataset(arrays, np.empty((count, 0)), tuple(each.scale for each in taken.values()))
+        with Model(self.model, self.card) as model:
+            return model.infer(data.batch(np.arange(count))[0])
+
+    def evaluate(self, x: Any, y: Any = None) -> dict[str, float]:
+        """Return the loss and all metrics of the model, by name.
+
+        Args:
+            x: The examples, of shape (n, ...). Alternatively, a path or a ``[data]`` table, without ``y``.
+            y: Their targets.
+
+        Raises:
+            ConfigError: The data does not fit the model, or the model is not a .tflite.
+        """
+        return self._measure(x, y).values
+
+    def class_metrics(self, x: Any = None, y: Any = None) -> dict[str, dict[str, float | None]]:
+        """Return support, precision, recall, F1, IoU and AUC by class name. An undefined value is None.
+
+        Args:
+            x, y: As in `evaluate`. By default, the result is the last round's: on the validation set if there is one,
+                and otherwise on the devices' held-out examples.
+
+        Raises:
+            ConfigError: As `evaluate`, or there are no metrics per class.
+        """
+        return self._classes(x, y).by_class(self.card.class_names)
+
+    def confusion_matrix(self, x: Any = None, y: Any = None) -> NDArray[Any]:
+        """Return the confusion matrix, of shape (classes, classes), with a row for each true class.
+
+        It holds counts as int64. If it comes from a DP round, it holds noisy fractions as float64.
+
+        Args:
+            x, y: As in `class_metrics`.
+
+        Raises:
+            ConfigError: As `class_metrics`, or the model is multi-label or has more than 32 classes.
+        """
+        found = self._classes(x, y)
+        if not found.matrix:
+            raise ConfigError(
+                f"a confusion matrix needs one label per target and at most {MAX_MATRIX} classes. Use class_metrics()"
+            )
+        return np.array(found.matrix, dtype=np.float64 if found.noise else np.int64)
+
+    def _classes(self, x: Any, y: Any) -> Measurement:
+        found = self.metrics.main if x is None else self._measure(x, y)
+        if found is not None and found.per_class:
+            return found
+        if Metric.RECALL not in countable(self.card):
+            raise ConfigError(f"model {self.card.name} has no metrics per class. They need 1 to {MAX_COUNTED} classes")
+        raise ConfigError("no predictions were counted. Pass examples and labels, or train with metrics=['recall']")
+
+    def _measure(self, x: Any, y: Any) -> Measurement:
+        self._require_tflite()
+        source = DataSource.of(x if y is None else (x, y), DataConfig(), name="evaluate")
+        return validate(Evaluator(source.config, arrays=source.arrays), self.model, self.card)
+
+    def _require_tflite(self) -> None:
+        if not self.card.signatures:
+            raise ConfigError(f"model {self.card.name} has only weights. Load them into your framework to run it")
 
     def save(self, path: str | Path) -> Path:
         """Write the model file and its card, and return the path of the model file.
@@ -125,26 +247,41 @@ class Run:
         extras.require("notebook", "pandas", purpose="to_pandas()")
         import pandas
 
-        return pandas.DataFrame(self.history, columns=COLUMNS).set_index("round")
+        optional = [name for name in _OPTIONAL if any(name in row for row in self.history)]
+        return pandas.DataFrame(self.history, columns=[*COLUMNS, *optional]).set_index("round")
 
-    def plot(self, axes: Any = None, *, label: str = "") -> Any:
-        """Plot the score against cumulative traffic, and return the Matplotlib axes.
+    def plot(self, axes: Any = None, *, label: str = "", metric: str = "") -> Any:
+        """Plot a metric, by default ``monitor``, against cumulative traffic, and return the Matplotlib axes.
 
         To compare runs, pass the returned axes to another run's ``plot``.
 
         Raises:
             ConfigError: No round has a score.
         """
-        extras.require("notebook", "matplotlib", purpose="plot()")
-        from matplotlib import pyplot
-
+        if metric and metric not in set(Metric):
+            raise ConfigError(f"there is no metric named {metric}. Use one of: {', '.join(Metric)}")
+        scores = Score.series(self.history, Metric(metric) if metric else None)
         megabytes = accumulate((row["bytes_up"] + row["bytes_down"]) / 1e6 for row in self.history)
-        points = [(at, score) for at, score in zip(megabytes, Score.series(self.history), strict=True) if score]
+        points = [(at, score) for at, score in zip(megabytes, scores, strict=True) if score]
+        if metric and not points:
+            raise ConfigError(f"no round has measured {metric}. Train with metrics=[{metric!r}]")
         if not points:
             raise ConfigError("no round has been evaluated. Pass a validation set, or set `holdout` to a value above 0")
-        axes = axes or pyplot.subplots()[1]
+        axes = axes or plots.new_axes()
         axes.plot([at for at, _ in points], [score.value for _, score in points], marker=".", label=label)
-        axes.set(xlabel="MB of updates and patches", ylabel=str(self.card.metric))
+        axes.set(xlabel="MB of updates and patches", ylabel=str(points[-1][1].metric))
         if label:
             axes.legend()
+        return axes
+
+    def plot_confusion_matrix(self, x: Any = None, y: Any = None, *, axes: Any = None) -> Any:
+        """Plot the result of `confusion_matrix`, and return the Matplotlib axes."""
+        matrix, axes = self.confusion_matrix(x, y), axes or plots.new_axes()
+        plots.draw_matrix(axes, matrix, self.card.class_names or [str(each) for each in range(len(matrix))])
+        return axes
+
+    def plot_class_metrics(self, x: Any = None, y: Any = None, *, axes: Any = None) -> Any:
+        """Plot the result of `class_metrics` as bars, and return the Matplotlib axes."""
+        rows, axes = self.class_metrics(x, y), axes or plots.new_axes()
+        plots.draw_bars(axes, rows)
         return axes

@@ -45,6 +45,7 @@ from fleetfed.shared import config
 from fleetfed.shared.aggregate.robust import Robust
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.model.patch import DEFAULT_CLIP
 from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.mqtt.config import ConnectionConfig, Endpoint
@@ -102,9 +103,15 @@ class RoundConfig:
 
     Attributes:
         rounds: The number of rounds to complete. Aborted rounds do not count. 0 means no limit.
-        target: The score at which the run finishes: an accuracy such as 0.95, or the mean absolute error of a
-            regression model. It is measured on the validation set if there is one, and otherwise on the devices'
-            held-out examples. 0 means no target.
+        metrics: The metrics to report in addition to the model's own, such as ``["recall", "auc"]``. Defaults to those
+            that the model was compiled with. Devices then add counts of their predictions to each update, which a
+            gateway can read in plain mode. See docs/how-to/metrics.md.
+        monitor: The metric that decides the target, releases and early stopping. It is measured on the validation set
+            if there is one, and otherwise on the devices' held-out examples. Defaults to the model's own metric:
+            ``accuracy``, ``error`` for regression, or ``loss`` for a custom loss or several outputs.
+        target: The value of ``monitor`` at which the run finishes, such as 0.95. 0 means no target.
+        early_stopping: The number of rounds without a better ``monitor`` after which the run finishes. 0 disables early
+            stopping.
         interval: The pause between rounds, in seconds.
         start_when: The number of devices that must be ready or asleep before a round opens. The threshold drops when
             devices are revoked or have been offline for more than 15 seconds.
@@ -164,7 +171,10 @@ class RoundConfig:
     """
 
     rounds: Annotated[int, Range(0, 1_000_000)] = 0
+    metrics: Annotated[tuple[Metric, ...], Length(0, 16)] | None = None
+    monitor: Metric | None = None
     target: Annotated[float, Range(0.0, 1e30)] = 0.0
+    early_stopping: Annotated[int, Range(0, 1_000_000)] = 0
     interval: Seconds = 0.0
     start_when: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
     fraction: Fraction = 1.0

@@ -19,7 +19,7 @@ from fleetfed.cloud_coordinator.coordinator.gateway_messages import (
 from fleetfed.cloud_coordinator.coordinator.round_state import Round
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
-from fleetfed.shared.model.metric import Score
+from fleetfed.shared.model.metric import Best, Metric, Score
 from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.envelope import Digest
 
@@ -40,17 +40,20 @@ class EvaluationRequested:
 
     Attributes:
         fraction, labels: Which devices take part.
+        metrics: The metrics to measure instead of those of the run, or empty.
         watch: Whether drift detection asked. If so, the latest version is released if it is better on devices.
         statistics: The query of a statistics round, which evaluates no model.
     """
 
     fraction: float = 1.0
     labels: dict[str, str] = field(default_factory=dict)
+    metrics: tuple[Metric, ...] = ()
     watch: bool = False
     statistics: StatisticsQuery | None = None
 
     def apply(self, config: RoundConfig) -> RoundConfig:
         """Return the evaluation round's settings: the training settings without those that concern deltas."""
+        config = replace(config, metrics=self.metrics or config.metrics)
         return replace(config, fraction=self.fraction, labels=self.labels, error_feedback=False, defense=None)
 
 
@@ -66,6 +69,7 @@ class RunRequest:
         revoked: Certificates that were revoked since ``config.start_when`` was set.
         diverged: Whether rounds are paused because the model diverged.
         evaluation: The evaluation round that is open or comes next, or None.
+        best: The best score of the run so far. It is kept only for early stopping.
     """
 
     desired_state: DesiredState = DesiredState.NOTHING
@@ -75,6 +79,7 @@ class RunRequest:
     revoked: int = 0
     diverged: bool = False
     evaluation: EvaluationRequested | None = None
+    best: Best = field(default_factory=Best)
 
 
 # --- Events -----------------------------------------------------------------------------------------------------------

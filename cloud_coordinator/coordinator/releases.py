@@ -153,6 +153,17 @@ class ReleaseLog:
         best = min(known) if score.metric.lower_is_better else max(known)
         return worse_by(best, score.value, score.metric) > tolerance
 
+    def rescored(self, metric: Metric, metrics_of: Callable[[int], Mapping[str, float]]) -> ReleaseLog:
+        """Return the releases with their scores in this metric, where ``metrics_of`` their version has one."""
+
+        def rescore(record: ReleaseRecord) -> ReleaseRecord:
+            if record.outdated or record.metric in ("", metric, metric.of_holdout):
+                return record
+            score = Score.of(metrics_of(record.release.version), metric)
+            return replace(record, score=score.value, metric=_name(score)) if score and score.confirmed else record
+
+        return replace(self, records=tuple(map(rescore, self.records)))
+
     def forget_scores(self, *, held_out_only: bool = False) -> ReleaseLog:
         """Discard the baseline scores: all of them, or only those on the devices' held-out examples."""
         kept = set(Metric) if held_out_only else set()
@@ -357,7 +368,13 @@ def due(log: ReleaseLog, config: ReleaseConfig) -> int | None:
 
 
 def candidate(
-    log: ReleaseLog, config: ReleaseConfig, *, base: VersionRecord, made: VersionRecord, last: bool
+    log: ReleaseLog,
+    config: ReleaseConfig,
+    *,
+    base: VersionRecord,
+    made: VersionRecord,
+    last: bool,
+    monitor: Metric | None = None,
 ) -> VersionRecord | None:
     """Return the version to release after a round, or None.
 
@@ -367,9 +384,10 @@ def candidate(
         base: The version that the round started from, with the devices' measurements of it.
         made: The version that it made.
         last: Whether no round follows, so that no later version can be released.
+        monitor: The metric that decides, or None for the model's own.
     """
     # Devices measure a version in the round that starts from it, so without a validation set the latest is unknown.
-    validated = (score := Score.of(made.metrics)) is not None and not score.held_out
+    validated = (score := Score.of(made.metrics, monitor)) is not None and not score.held_out
     chosen = made if validated else base
     if not config.every or not log.is_due(chosen.version, 1 if last else config.every):
         return None
@@ -377,7 +395,7 @@ def candidate(
     if log.last(ReleaseStage.CANARY) is not None and not last:
         return None
     since = chosen.version - 2 * _long_time(config)
-    return None if log.is_worse(Score.of(chosen.metrics), config.tolerance, since=since) else chosen
+    return None if log.is_worse(Score.of(chosen.metrics, monitor), config.tolerance, since=since) else chosen
 
 
 def overdue(log: ReleaseLog, config: ReleaseConfig, latest: int) -> str:

@@ -61,7 +61,7 @@ from fleetfed.shared.clock import format_time
 from fleetfed.shared.control.states import State
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import Machine, TimerFired
-from fleetfed.shared.model.metric import Score
+from fleetfed.shared.model.metric import Best, Score
 from fleetfed.shared.node.attendance import Attendance
 from fleetfed.shared.system.on_demand import Workload
 
@@ -162,9 +162,10 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
 
     @property
     def _is_finished(self) -> bool:
-        """Whether the run has made its rounds or reached its target, and was not paused since."""
+        """Whether the run has made its rounds, reached its target or stopped early, and was not paused since."""
+        config = self.run.config
         return self.run.desired_state is DesiredState.ROUNDS and (
-            self.reached or 0 < self.run.config.rounds <= self.made
+            self.reached or 0 < config.rounds <= self.made or self.run.best.is_final(config.early_stopping)
         )
 
     @property
@@ -266,12 +267,8 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
                 return [SendCommit(gateway), *self._close_if_complete(now)]
             case RevealVerified():
                 return self._add_partial_sum(event, now)
-            case StepStored(score=score):
-                assert self.round is not None
-                self.made += 1
-                self._score = score
-                self._failures = 0
-                return [PublishModel(), PublishEnd(), *self._schedule_next(now)]
+            case StepStored():
+                return self._count_version(event, now)
             case EvaluationStored():
                 return [PublishEnd(), *self._end_evaluation(now)]
             case DataDrifted():
@@ -384,11 +381,12 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         # An operator who rolls back wants to inspect that version first. A finished run must not start again just
         # because the model that reached its target is no longer the latest one.
         pauses = self.run.desired_state is DesiredState.ROUNDS and (event.rollback or self._is_finished)
+        before = self.run
         if pauses:
             self.run = replace(self.run, desired_state=DesiredState.PAUSE)
-        # The score belongs to the model that was replaced.
-        self._score = None
-        return [*([StoreRun()] if pauses else []), PublishModel(), *self._idle(now)]
+        # The scores belong to the model that was replaced.
+        self._score, self.run = None, replace(self.run, best=Best())
+        return [*([StoreRun()] if self.run != before else []), PublishModel(), *self._idle(now)]
 
     def _stop_diverged(self, event: ModelDiverged, now: int) -> list[Instruction]:
         self.run = replace(
@@ -430,7 +428,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         """Let a finished run start again after the open round; a paused one waits for its operator."""
         if not self._is_finished:
             return []
-        self.run = replace(self.run, first_round=self.last_round + 1)
+        self.run = replace(self.run, first_round=self.last_round + 1, best=Best())
         self.made, self._score = 0, None
         return [StoreRun()]
 
@@ -520,6 +518,16 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
             return self._abort(f"{RejectReason.EXPIRED}: no gateway answered in time", now)
         have, need = round_.revealed, round_.minimum
         return self._abort(f"{RejectReason.BELOW_MINIMUM}: only {have} of {need} required contributors", now)
+
+    def _count_version(self, event: StepStored, now: int) -> list[Instruction]:
+        assert self.round is not None
+        self.made += 1
+        self._score = event.score
+        self._failures = 0
+        stored: list[Instruction] = []
+        if self.run.config.early_stopping:
+            self.run, stored = replace(self.run, best=self.run.best.after(event.score, event.version)), [StoreRun()]
+        return [*stored, PublishModel(), PublishEnd(), *self._schedule_next(now)]
 
     def _record_attendance(self, round_: Round, now: int) -> None:
         """Record which gateways answered and which the round waited for until it expired."""

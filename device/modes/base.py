@@ -182,6 +182,7 @@ class NoPrivacy:
             comparison=trained.comparison,
             profile=trained.profile,
             statistics=trained.statistics,
+            counts=trained.counts,
         )
         return QuantizedUpdate(
             values=quantized.values,

@@ -1,4 +1,4 @@
-"""Rules of rounds with differential privacy: updates have a bounded norm, noise and no metrics, and cost budget.
+"""Rules of rounds with differential privacy: updates have a bounded norm, noise and no exact metrics, and cost budget.
 
 Differential privacy is guaranteed for a number of participations with a number of rounds between them. Only the device
 can enforce both. Rules (docs/concepts/protocol.md, "Privacy ledger"):
@@ -30,8 +30,9 @@ from fleetfed.device.modes.ledger import MOST_SIGNERS, PrivacySpending
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.scheme import Scheme
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.privacy.clipping import clip_and_round
+from fleetfed.shared.privacy.clipping import clip_and_round, unrounded_norm
 from fleetfed.shared.privacy.cost import add_costs, is_within_budget, participation_cost
+from fleetfed.shared.privacy.counts import append_counts
 from fleetfed.shared.privacy.mechanism import add_device_noise, check_privacy
 from fleetfed.shared.trust.policy import PrivacyFloor
 from fleetfed.shared.wire.envelope import Digest
@@ -63,7 +64,7 @@ class DifferentialPrivacy(NoPrivacy):
         return min(most, floor.max_participations), max(apart, floor.min_separation)
 
     def _cost_after(self, spending: PrivacySpending) -> tuple[float, ...]:
-        return add_costs(spending.cost, participation_cost(self._privacy, self._plan.coordinates))
+        return add_costs(spending.cost, participation_cost(self._privacy, self._plan.noised_coordinates))
 
     def rejection(
         self, spending: PrivacySpending, plan_hash: Digest, floor: PrivacyFloor | None
@@ -110,11 +111,16 @@ class DifferentialPrivacy(NoPrivacy):
     def quantize(
         self, trained: Trained, scheme: Scheme, *, rng: np.random.Generator, residual: Residual | None
     ) -> QuantizedUpdate:
-        """Bound the norm of the update, add the device's share of the noise, and leave out all metrics."""
-        ring = scheme.ring
-        clipped = clip_and_round(scheme.sketch(trained.delta), scheme.grid, clip=self._privacy.clip, rng=rng)
+        """Bound the norm of the update, add the device's share of the noise, and omit all reports but the counts."""
+        ring, grid, vector, beyond = scheme.ring, scheme.grid, scheme.sketch(trained.delta), False
+        if (query := self._plan.counts) is not None:
+            norm = unrounded_norm(self._privacy.clip, grid.dimension) * grid.clips[0] / grid.limit
+            vector, beyond = append_counts(vector, query, trained.counts, norm=norm)
+        clipped = clip_and_round(vector, grid, clip=self._privacy.clip, rng=rng)
+        beyond |= clipped.beyond
         # The key comes from the operating system and not from ``rng``: anyone who guessed it could remove the noise.
-        meta = ring.meta.encode_private(beyond=clipped.beyond)
+        meta = ring.meta.encode_private(beyond=beyond)
         values, meta = add_device_noise(clipped.values, meta, ring, self._privacy, os.urandom(_NOISE_KEY))
-        beyond = float(clipped.beyond)
-        return QuantizedUpdate(values=values, meta=meta, limit=ring.own_limit, lost=None, weight=1, clipped=beyond)
+        return QuantizedUpdate(
+            values=values, meta=meta, limit=ring.own_limit, lost=None, weight=1, clipped=float(beyond)
+        )

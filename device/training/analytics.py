@@ -1,4 +1,4 @@
-"""Make the measurements that a plan's `AnalyticsQuery` asks for: compare two versions, and profile the device's data.
+"""Make the measurements that a plan's `AnalyticsQuery` asks for: comparison, counts and data profile.
 
 A measurement that fails is left out; the update counts without it.
 """
@@ -18,15 +18,19 @@ from fleetfed.device.training.trainer import (
     HeldBackError,
     InterruptedCheckError,
     MeasuringTrainer,
+    PredictingTrainer,
     Trainer,
+    TrainingCancelledError,
+    TrainingTask,
 )
 from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.counts import count_predictions
 from fleetfed.shared.model.metric import Metric, worse_by
 from fleetfed.shared.model.table import FLOAT32
-from fleetfed.shared.wire.analytics import MAX_COMPARED, AnalyticsQuery
+from fleetfed.shared.wire.analytics import MAX_COMPARED, AnalyticsQuery, CountQuery
 
 _log = logging.getLogger(__name__)
 
@@ -64,6 +68,30 @@ def compare_versions(
     newer, older = map(float, scores.mean(axis=1))
     loss = worse_by(older, newer, card.metric)
     return Comparison(examples=scores.shape[1], newer=newer, older=older, better=int(loss < 0), worse=int(loss > 0))
+
+
+def count_holdout(trainer: Trainer, task: TrainingTask, query: CountQuery) -> tuple[float, ...]:
+    """Return the counts of the initial model's predictions on the held-out examples, or nothing.
+
+    Raises:
+        TrainingCancelledError: ``task.cancelled`` returned true.
+    """
+    if not isinstance(trainer, PredictingTrainer):
+        _log.warning("the update has no counts for metrics: %s has no predict_holdout()", type(trainer).__name__)
+        return ()
+    total = np.zeros(query.size)
+    try:
+        for batch in trainer.predict_holdout(task):
+            if task.cancelled():
+                raise TrainingCancelledError
+            total += count_predictions(query, task.card, *batch)
+    except TrainingCancelledError:
+        raise
+    # The user's own trainer may raise anything.
+    except Exception:  # noqa: BLE001
+        _log.exception("counting the predictions failed. The update is sent without counts for metrics")
+        return ()
+    return tuple(total.tolist()) if total[0] else ()
 
 
 def profile_data(trainer: Trainer, card: ModelCard, analytics: AnalyticsQuery) -> tuple[float, ...]:

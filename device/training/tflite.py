@@ -32,6 +32,7 @@ from fleetfed.device.training.trainer import (
     TrainingDeclinedError,
     TrainingTask,
 )
+from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.data.dataset import Dataset, Indices
 from fleetfed.shared.errors import ConfigError, DataError, HeldBack
 from fleetfed.shared.model.card import INFERENCE, ModelCard
@@ -92,6 +93,15 @@ class TfliteTrainer:
         """Measure the model, as `EvaluatingTrainer.evaluate` specifies."""
         with self._data_for(task) as (_, holdout):
             return self._evaluate(task, holdout, None)
+
+    def predict_holdout(self, task: TrainingTask) -> Iterator[tuple[Array, Array, Array]]:
+        """Run the model, as `PredictingTrainer.predict_holdout` specifies."""
+        if (parts := self.data.at_hand(task.card)) is None:
+            return
+        holdout, model = parts[1], self._model(task)
+        for start in range(0, len(holdout), task.card.batch):
+            x, y = holdout.batch(np.arange(start, min(start + task.card.batch, len(holdout))))
+            yield model.infer(x), x, y
 
     def examples(self, card: ModelCard) -> tuple[Dataset, Dataset] | None:
         """Return the examples, as `ExampleSource.examples` specifies."""

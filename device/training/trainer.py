@@ -8,7 +8,7 @@ The default is `TfliteTrainer` (`fleetfed.device.training.tflite`). To use anoth
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, TypeVar, runtime_checkable
@@ -17,6 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.shared.aggregate.analytics import Comparison
+from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import FleetFedError, HeldBack
 from fleetfed.shared.model.card import ModelCard
@@ -121,7 +122,7 @@ class Trained:
             metric and loss on them. All are 0 without such examples.
         before_score, before_loss: The same scores before training, which the update reports to the fleet. If the
             loss is None, the update reports the trained model's scores instead.
-        comparison, profile: The answers to the plan's analytics query, filled in by the device.
+        comparison, profile, counts: The answers to the plan's analytics query, filled in by the device.
         statistics: The answer in a statistics round, filled in by the device.
         weight: The update's weight, filled in by the device. 0 uses ``examples``.
     """
@@ -140,6 +141,7 @@ class Trained:
     comparison: Comparison | None = None
     profile: tuple[float, ...] = ()
     statistics: tuple[int, ...] = ()
+    counts: tuple[float, ...] = ()
     weight: int = 0
 
     @classmethod
@@ -221,6 +223,18 @@ class EvaluatingTrainer(Protocol):
 
         Raises:
             TrainingDeclinedError, DataError, TrainingCancelledError: As in `Trainer.train`.
+        """
+
+
+@runtime_checkable
+class PredictingTrainer(Protocol):
+    """An optional trainer interface for metrics such as recall and AUC."""
+
+    def predict_holdout(self, task: TrainingTask) -> Iterator[tuple[Array, Array, Array]]:
+        """Run the task's initial model on this device's held-out examples. It is called after the training.
+
+        Yields:
+            For each batch, the model's outputs, the examples and their targets.
         """
 
 

@@ -11,7 +11,7 @@ import numpy as np
 
 from fleetfed.device.config import PersonalConfig
 from fleetfed.device.serving import anomaly
-from fleetfed.device.training.analytics import compare_versions, profile_data
+from fleetfed.device.training.analytics import compare_versions, count_holdout, profile_data
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.personal import Tuned, tune
 from fleetfed.device.training.tflite import TfliteTrainer
@@ -83,6 +83,8 @@ class Train:
                 trainer, self.card, self.compared, lambda: task.cancelled() or task.time_is_up(reserved)
             )
         trained = evaluate_model(trainer, task) if plan.evaluation else trainer.train(task)
+        if plan.counts is not None:
+            trained = replace(trained, counts=count_holdout(trainer, task, plan.counts))
         # A device without held-out examples has compared the versions on examples that they were trained on.
         if comparison is not None and trained.holdout_examples:
             trained = replace(trained, comparison=comparison)

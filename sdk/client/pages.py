@@ -10,7 +10,7 @@ from dataclasses import replace
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import RejectedError
-from fleetfed.shared.control.replies import CostPage, DevicePage, GatewayPage, RoundRow, VersionRow
+from fleetfed.shared.control.replies import CostPage, DevicePage, GatewayPage, MetricReport, RoundRow, VersionRow
 
 
 async def ask_rounds(client: ControlClient, *, limit: int, below: int | None = None) -> list[RoundRow]:
@@ -62,6 +62,16 @@ async def ask_costs(client: ControlClient, query: commands.ListCosts) -> CostPag
     while found.more:
         page = await client.ask(replace(query, last=found.last, skip=len(found.rows)))
         found = replace(page, rows=found.rows + page.rows)
+    return found
+
+
+async def ask_metrics(client: ControlClient, *, site: str = "") -> MetricReport:
+    """Return the metrics of the last round with all sites, or those of one site."""
+    found = await client.ask(commands.ShowMetrics(site=site))
+    while len(found.sites) < found.sites_total:
+        sites = found.sites | (await client.ask(commands.ShowMetrics(skip=len(found.sites)))).sites
+        # A round that ended meanwhile may have fewer sites.
+        found = replace(found, sites=sites, sites_total=found.sites_total if sites != found.sites else len(sites))
     return found
 
 

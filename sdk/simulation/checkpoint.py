@@ -17,6 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.training.step import ServerState
 from fleetfed.sdk.run import Run
 from fleetfed.sdk.simulation.data import DataSource
 from fleetfed.sdk.simulation.scaffold import ControlVariates
+from fleetfed.shared.control.replies import MetricReport
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system.files import write_atomic
@@ -74,6 +75,9 @@ class Checkpoint:
                 "clips": run.clips and codec.encode(run.clips),
                 "variates": {name: np.asarray(each, dtype="<f4").tobytes() for name, each in variates.items()},
                 "times": run.times,
+                "metrics": codec.encode(run.metrics),
+                "best_model": run.best_model,
+                "best_rounds": run.best_rounds,
             }
         )
         try:
@@ -115,5 +119,8 @@ class Checkpoint:
             clips=stored["clips"] and codec.decode(ClipState, stored["clips"], limit=len(data)),
             variates=ControlVariates(variates.pop("", 0.0), variates),
             times=stored["times"],
+            metrics=codec.decode(MetricReport, stored["metrics"], limit=len(data)),
+            best_model=stored["best_model"],
+            best_rounds=stored["best_rounds"],
         )
         return run, stored["finished"] and self.rounds == stored["rounds"]

@@ -13,16 +13,19 @@ from typing import Any
 import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
-from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator
+from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, validate
+from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
 from fleetfed.cloud_coordinator.coordinator.training.step import MeanRule, ring_of
-from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum, holdout_metrics
+from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.sdk.run import make_row
 from fleetfed.sdk.simulation.robust import defend
 from fleetfed.sdk.simulation.server import SimulatedServer
-from fleetfed.sdk.simulation.worker import RoundWork, SimulatedDevice, TaskResult, TrainerFactory, run_task
+from fleetfed.sdk.simulation.worker import SITE, RoundWork, SimulatedDevice, TaskResult, TrainerFactory, run_task
 from fleetfed.shared.aggregate.accumulator import Ring, decode_words
+from fleetfed.shared.aggregate.lanes import Words
+from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.quantize import Grid, mean_delta
 from fleetfed.shared.aggregate.robust import Robust, RobustRule
 from fleetfed.shared.control.aborts import tally
@@ -68,6 +71,7 @@ class SimulatedRounds:
         chosen, missing = self._choose(signed, only)
         results = self._train(signed, chosen)
         self._warn(results)
+        reports = {name: words for each in results for name, words in each.reports.items()}
         if signed.plan.defense is not None:
             results = [defend(results, signed.plan, ring)]
         missing.update(reason for each in results for reason in each.declined.values())
@@ -88,7 +92,8 @@ class SimulatedRounds:
             reason = "; ".join(filter(None, (shortage, tally(missing))))
             row |= {"outcome": Outcome.ABORTED.value, "reason": reason, "contributors": 0, "bytes_down": 0}
         else:
-            row |= self._step(signed, ring, results) | {"participants": tuple(sorted(seconds))}
+            sites = self._sites(ring, {name: words for name, words in reports.items() if name in seconds})
+            row |= self._step(signed, ring, results, sites) | {"participants": tuple(sorted(seconds))}
         if self.scaffold:
             # Control variates travel as float32: the fleet's to each device that trains, and a device's own back.
             row["bytes_down"] += 4 * signed.plan.dimension * len(chosen)
@@ -153,7 +158,16 @@ class SimulatedRounds:
             for future in futures:
                 future.cancel()
 
-    def _step(self, signed: SignedPlan, ring: Ring, results: Sequence[TaskResult]) -> dict[str, Any]:
+    def _sites(self, ring: Ring, reports: Mapping[str, Words]) -> dict[str, MetaSum]:
+        """Add up the devices' meta words by site."""
+        sites: defaultdict[str, list[Words]] = defaultdict(list)
+        for device in (each for each in self.devices if each.id in reports):
+            sites[device.labels[SITE]].append(reports[device.id])
+        return {site: ring.meta.decode(np.sum(words, axis=0)) for site, words in sites.items()}
+
+    def _step(
+        self, signed: SignedPlan, ring: Ring, results: Sequence[TaskResult], sites: Mapping[str, MetaSum]
+    ) -> dict[str, Any]:
         """Make and evaluate the next version; return its part of the row."""
         config, robust = self.config, self.config.robust is not Robust.NONE
         summed = RoundSum(ring, capacity=signed.plan.quorum.cohort_cap)
@@ -166,16 +180,21 @@ class SimulatedRounds:
         elif self.combine is not None:
             rule = _OwnRule(self.combine, ring, {name: body for each in results for name, body in each.bodies.items()})
         step, run = self.server.step(signed, total, rule), self.server.run
+        metrics, version, validation = RunMetrics(config, run.card), signed.plan.model_version, None
+        if self.evaluator is not None:
+            validation = validate(self.evaluator, run.model, run.card, count=bool(metrics.requested))
+            validation = replace(validation, version=version + 1)
+        self.server.run = run = replace(run, metrics=metrics.report(version, step.meta, sites, validation))
         if new := {name: variate for each in results for name, variate in each.variates.items()}:
             self.server.run = replace(run, variates=run.variates.updated(new, devices=len(self.devices)))
         return {
             "outcome": Outcome.COMMITTED.value,
+            "version": version + 1,
             "contributors": step.meta.count,
             "examples": step.meta.examples or None,
             "training_loss": step.meta.training_loss,
             "bytes_down": len(step.patched.patch) * len(self.devices),
-            **holdout_metrics(step.meta, run.card.metric),
-            **(self.evaluator.evaluate(run.model, run.card) if self.evaluator else {}),
+            **metrics.row(metrics.of_devices(step.meta) | (validation.values if validation else {})),
         }
 
 

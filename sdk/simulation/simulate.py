@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import os
 import tempfile
 import warnings
@@ -35,7 +34,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import name_columns
 from fleetfed.shared.data.sources import name_classes
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.metric import Score
+from fleetfed.shared.model.metric import Best, Score
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.files import build_policy
 from fleetfed.shared.wire.messages import Mode
@@ -43,6 +42,10 @@ from fleetfed.shared.wire.privacy import Mechanism
 
 _TASKS_PER_WORKER: Final = 4
 _MOST_ABORTS: Final = 10
+_NO_SCORE: Final = (
+    "`monitor` and `early_stopping` had no effect, because no round had a usable score. Pass a validation set, or see "
+    "docs/how-to/metrics.md"
+)
 _Plans = Iterator[tuple[SignedPlan, Collection[str] | None]]
 """The plan of each round, with its devices; None for those that the plan selects."""
 
@@ -81,11 +84,13 @@ def simulate(
             card, or a `Run` to continue.
         data: The devices' data, as a list, a dictionary keyed by device id, or a directory with one file per device.
             Each entry is an ``(x, y)`` pair, a path or a ``[data]`` table.
-        rounds: The number of rounds to complete. The run stops early if it reaches its ``target``. It stops with a
-            warning after ten aborted rounds in a row, or when the privacy budget is spent.
+        rounds: The number of rounds to complete. The run stops early if it reaches its ``target``, or after
+            ``early_stopping`` rounds without a better score. It stops with a warning after ten aborted rounds in a row,
+            or when the privacy budget is spent.
         validation: The examples on which every version is evaluated.
         holdout: The fraction of each device's examples that is held out for evaluation.
         device_labels: Each device's labels, keyed by device id. The settings ``labels`` and ``training_for`` use them.
+            The label ``site`` groups devices for the metrics per site.
         server: The server optimizer: a name, ``module:factory``, an ``[optimizer]`` table, or an object with a
             ``step(mean)`` method. It sees only the mean update, so it also works with secure aggregation.
         clips: The ``[clips]`` table of ``coordinator.toml``.
@@ -113,8 +118,9 @@ def simulate(
             result. Pass one executor per device id to train each device where its data is.
         workers: The number of workers in the executor. Defaults to the number of CPUs.
         progress: Whether to print a line for each round.
-        **settings: Any setting from ``[rounds]`` or ``[rounds.training]``. The defaults are the same, except that
-            ``minimum_cohort`` is lowered if rounds have few devices.
+        **settings: Any setting from ``[rounds]`` or ``[rounds.training]``, such as ``metrics=["recall"]`` or
+            ``monitor="auc"``. The defaults are the same, except that ``minimum_cohort`` is lowered if rounds have few
+            devices.
 
     Returns:
         The trained model and its history.
@@ -209,8 +215,7 @@ def simulate(
             pace=pace,
         )
         plans = _replayed(simulated, Path(replay)) if replay else _new(simulated, kept)
-        for row in _rows(simulated, plans, made=sum(not row["reason"] for row in run.history[len(start.history) :])):
-            simulated.server.run.history.append(row)
+        for row in _rows(simulated, plans, first=len(start.history)):
             if progress:
                 print(progress_line(row), flush=True)
             if stop is not None and stop(row):
@@ -282,15 +287,32 @@ def _check_executors(
         )
 
 
-def _rows(simulated: SimulatedRounds, plans: _Plans, *, made: int) -> Iterator[dict[str, Any]]:
-    """Run rounds until the run is over, and yield their rows. ``made`` versions come from a checkpoint."""
-    aborts = 0
+def _rows(simulated: SimulatedRounds, plans: _Plans, *, first: int) -> Iterator[dict[str, Any]]:
+    """Run rounds until the run is over, add their rows to the history, and yield them.
+
+    The history's rows from index ``first`` on belong to this run, and come from a checkpoint.
+    """
+    server, config, best, made, aborts = simulated.server, simulated.config, Best(), 0, 0
+    for count, row in enumerate(server.run.history[first:], start=first + 1):
+        best, made = best.after(Score.of(row), count), made + (not row["reason"])
     try:
-        for row in itertools.starmap(simulated.run, plans):
+        for signed, devices in plans:
+            before, row = server.run.model, simulated.run(signed, devices)
+            server.run.history.append(row)
+            score = Score.of(row)
+            best = best.after(score, len(server.run.history))
+            if score is not None and best.score is score:
+                model = before if score.held_out else server.run.model
+                server.run = replace(server.run, best_model=model, best_rounds=best.version)
             yield row
             made, aborts = (made, aborts + 1) if row["reason"] else (made + 1, 0)
-            score = Score.of(row)
-            if made == simulated.config.rounds or (score and score.reaches(simulated.config.target)):
+            if best.score is None and (config.monitor or config.early_stopping) and made == config.rounds:
+                warnings.warn(_NO_SCORE, stacklevel=3)
+            if (
+                made == config.rounds
+                or (score and score.reaches(config.target))
+                or best.is_final(config.early_stopping)
+            ):
                 return
             if aborts == _MOST_ABORTS:
                 warnings.warn(f"the run stopped after {aborts} aborted rounds in a row: {row['reason']}", stacklevel=3)

@@ -9,10 +9,11 @@ from __future__ import annotations
 import itertools
 import math
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
+from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
@@ -20,13 +21,22 @@ from fleetfed.device.events import PreparedUpdate
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.tflite import TfliteTrainer
-from fleetfed.device.training.trainer import Floats, Trained, Trainer, TrainingDeclinedError, TrainingTask
+from fleetfed.device.training.trainer import (
+    Floats,
+    PredictingTrainer,
+    Trained,
+    Trainer,
+    TrainingDeclinedError,
+    TrainingTask,
+)
 from fleetfed.device.update import TrainingJob, make_update, seed_of
 from fleetfed.sdk.simulation.data import DataSource
 from fleetfed.sdk.simulation.scaffold import own_variate
 from fleetfed.shared.aggregate.accumulator import Accumulator, encode_words
 from fleetfed.shared.aggregate.body import decode_body
+from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
+from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
@@ -34,6 +44,8 @@ from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import DeclineReason, Plan
 
+SITE: Final = "site"
+"""The label that names a device's site."""
 TrainerFactory = Callable[[str, TrainingData], Trainer]
 """Returns the trainer for one round of the device with this id and these data."""
 
@@ -84,6 +96,7 @@ class TaskResult:
         size: bytes of all updates' bodies.
         bodies: the individual bodies, if `RoundWork.single` is set.
         variates: the new control variate of each device in the sum that had a correction.
+        reports: the meta words of each device in the sum that has a `SITE` label.
         notes: a remark on the data of each device that has one.
     """
 
@@ -93,6 +106,7 @@ class TaskResult:
     size: int = 0
     bodies: dict[str, bytes] = field(default_factory=dict)
     variates: dict[str, Floats] = field(default_factory=dict)
+    reports: dict[str, Words] = field(default_factory=dict)
     notes: dict[str, str] = field(default_factory=dict)
 
 
@@ -124,6 +138,8 @@ def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
                 total.accumulate(values, meta, checked=True)
                 result.seconds[device.id] = took
                 result.size += len(body)
+                if SITE in device.labels:
+                    result.reports[device.id] = meta
                 if work.single:
                     result.bodies[device.id] = body
                 if variate is not None:
@@ -180,6 +196,9 @@ class _SimulatedTrainer:
 
     def prepare(self, card: ModelCard) -> str:
         return self.trainer.prepare(card)
+
+    def predict_holdout(self, task: TrainingTask) -> Iterator[tuple[Array, Array, Array]]:
+        return self.trainer.predict_holdout(task) if isinstance(self.trainer, PredictingTrainer) else iter(())
 
     def train(self, task: TrainingTask) -> Trained:
         done, limit = itertools.count(1), task.training.seconds or math.inf

@@ -16,6 +16,7 @@ clipped  (T words)    per tensor, clipped coordinates
 log2_rms (T words)    per tensor, log2 of the weighted delta's rms plus 24, in units of 2**-8, within 0..32
 analytics             the answers to the plan's query, if it has one (`fleetfed.shared.aggregate.analytics`)
 statistics            the answers of a statistics round (`fleetfed.shared.aggregate.statistics`)
+counts                the counts of predictions, if the query asks for them (`fleetfed.shared.aggregate.counts`)
 ====================  =========================================================================================
 
 One contribution's word is below 2**46, so that the sum over the largest cohort (100,000, below 2**17) stays below
@@ -47,11 +48,13 @@ from fleetfed.shared.aggregate.analytics import (
     decode_analytics,
     encode_analytics,
 )
+from fleetfed.shared.aggregate.counts import count_words, decode_counts, encode_counts, level_counts
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.aggregate.statistics import check_statistics, statistics_words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.model.counts import Counts
 from fleetfed.shared.model.metric import Metric
-from fleetfed.shared.wire.analytics import AnalyticsQuery, StatisticsQuery
+from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery, StatisticsQuery
 
 _FIXED: Final = 1 << 16
 _LOG_UNIT: Final = 1 << 8
@@ -81,6 +84,7 @@ class Contribution:
         log2_rms: per tensor, from `quantize.Quantized`.
         comparison, profile: answers to the plan's analytics query, as `encode_analytics` takes them.
         statistics: the words of `encode_statistics`.
+        counts: the counts of predictions, as `encode_counts` takes them.
     """
 
     weight: int
@@ -94,6 +98,7 @@ class Contribution:
     comparison: Comparison | None = None
     profile: tuple[float, ...] = ()
     statistics: tuple[int, ...] = ()
+    counts: tuple[float, ...] = ()
 
 
 class Report(Enum):
@@ -114,7 +119,7 @@ class MetaSum:
         weight: summed weights.
         examples: training examples seen in all.
         training_loss: weighted mean of the devices' training losses; None under differential privacy, like all later
-            fields except ``beyond``.
+            fields except ``beyond`` and ``counts``.
         holdout_examples: held-out examples in all.
         holdout_score: mean metric over all held-out examples; None if there are none.
         holdout_loss: mean over all held-out examples; None if there are none.
@@ -123,7 +128,7 @@ class MetaSum:
         work: geometric mean of ``examples * weight / weight_cap``.
         beyond: the noisy fraction of contributions that exceeded an adaptive DP clip. It may be below 0 or above 1.
             None without an adaptive DP clip.
-        comparison, profile: answers to the plan's analytics query; None if no device gave one.
+        comparison, profile, counts: answers to the plan's analytics query; None if no device gave one.
         statistics: the summed words of a statistics round.
         unconfirmed: the parts that come from so few masked sums that one device may have forged them.
     """
@@ -142,6 +147,7 @@ class MetaSum:
     comparison: Comparison | None = None
     profile: ProfileSum | None = None
     statistics: tuple[int, ...] = ()
+    counts: Counts | None = None
     unconfirmed: frozenset[Report] = frozenset()
 
 
@@ -191,6 +197,10 @@ class MetaLayout:
             statistics_words(self.statistics) if self.statistics else 0
         )
 
+    @property
+    def _counts(self) -> CountQuery | None:
+        return None if self.analytics is None else self.analytics.counts
+
     def encode_private(self, *, beyond: bool) -> Words:
         """Return one contribution's meta words under differential privacy: uint64 of shape (words,)."""
         assert self.private is not None
@@ -239,6 +249,7 @@ class MetaLayout:
             *(_log_word(value) for value in c.log2_rms),
             *(() if self.analytics is None else encode_analytics(self.analytics, c.comparison, c.profile)),
             *c.statistics,
+            *encode_counts(self._counts, c.counts),
         ]
         return np.array(words, dtype=np.uint64)
 
@@ -257,7 +268,8 @@ class MetaLayout:
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
         if self.private is not None:
             return self._decode_private(int(words[0]), int(words[1]), count, self.private)
-        values = [int(word) for word in words]
+        values, end = [int(word) for word in words], self.words - count_words(self._counts)
+        values, counted = values[:end], values[end:]
         n, weight, examples, training, held, score, loss, work = values[:_SCALARS]
         t = len(self.sizes)
         clipped, logs = values[_SCALARS : _SCALARS + t], values[_SCALARS + t : meta_words(t)]
@@ -291,6 +303,7 @@ class MetaLayout:
             comparison=comparison,
             profile=profile,
             statistics=statistics,
+            counts=decode_counts(self._counts, counted, count=n),
         )
 
     def level_holdout(self, total: Words, each: Sequence[Words]) -> Words:
@@ -303,6 +316,8 @@ class MetaLayout:
             total: sum of the words, uint64 of shape (words,).
             each: the words of every contribution in it.
         """
+        if size := count_words(self._counts):
+            total = np.concatenate((total[:-size], level_counts([words[-size:] for words in each])))
         held = _HOLDOUT.start
         counts = sorted(int(words[held]) for words in each if words[held])
         if len(counts) < 2:
@@ -344,7 +359,11 @@ class MetaLayout:
 
 def meta_words(tensors: int, analytics: AnalyticsQuery | None = None) -> int:
     """Return M for a model of this many tensors, in a plan with this analytics query."""
-    return _SCALARS + 2 * tensors + (0 if analytics is None else analytics_words(analytics))
+    return (
+        _SCALARS
+        + 2 * tensors
+        + (0 if analytics is None else analytics_words(analytics) + count_words(analytics.counts))
+    )
 
 
 def _fixed(value: float) -> int:

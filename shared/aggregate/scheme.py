@@ -13,6 +13,7 @@ from fleetfed.shared.aggregate.accumulator import Ring, RingNoise
 from fleetfed.shared.aggregate.quantize import Floats, Grid
 from fleetfed.shared.aggregate.sketch import CountSketch
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import Mode, Plan
 
 _LEAST_CLIP_SHARE: Final = 0.5
@@ -30,15 +31,17 @@ class Scheme:
         grid: the quantization grid of the coordinates that are sent.
         sketches: the sketch of each tensor, or empty if every value is sent.
         gains: the factor by which each tensor's sketch is multiplied before it is quantized.
+        counts: the number of coordinates after those of the delta, which hold the counts of a DP round.
     """
 
     ring: Ring
     grid: Grid
     sketches: tuple[CountSketch, ...] = ()
     gains: tuple[float, ...] = ()
+    counts: int = 0
 
     def sketch(self, delta: Floats) -> Floats:
-        """Return the values to send, of shape (grid.dimension,), for a delta of shape (parameters,)."""
+        """Return the values to send, without any counts, for a delta of shape (parameters,)."""
         if not self.sketches:
             return delta
         parts = np.split(delta, np.cumsum([each.size for each in self.sketches])[:-1])
@@ -46,9 +49,10 @@ class Scheme:
 
     def lift(self, mean: NDArray[np.float64]) -> NDArray[np.float64]:
         """Return the unbiased estimate of the mean delta, of shape (parameters,), from the mean of the sent values."""
+        mean = mean[: len(mean) - self.counts]
         if not self.sketches:
             return mean
-        parts = np.split(mean, np.cumsum(self.grid.sizes)[:-1])
+        parts = np.split(mean, np.cumsum([each.slots for each in self.sketches])[:-1])
         return np.concatenate([each.lift(y / g) for each, y, g in zip(self.sketches, parts, self.gains, strict=True)])
 
 
@@ -83,6 +87,8 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
         if plan.statistics and (plan.analytics or not plan.evaluation):
             raise ValueError("a statistics round must be an evaluation round without an analytics query")
         traveling = (1,) * len(sizes) if plan.evaluation else plan.sketch or sizes
+        if counts := 0 if noise is None or plan.counts is None else plan.counts.size:
+            traveling += (counts,)
         sketches = _sketches(plan, sizes)
         # The clips follow each tensor's rms, which this gain keeps. Differential privacy bounds the norm instead, which
         # the sketch itself keeps.
@@ -103,10 +109,10 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
             raise ValueError(f"cohort_cap {plan.quorum.cohort_cap} exceeds the ring's capacity of {ring.capacity}")
         shares = [max(gain, _LEAST_CLIP_SHARE) for gain in gains] or [1.0] * len(sizes)
         clips = tuple(clip * share for clip, share in zip(quantization.clips, shares, strict=True))
-        grid = Grid(traveling, clips, quantization.bits, quantization.weight_cap)
+        grid = Grid(traveling, clips + clips[:1] * bool(counts), quantization.bits, quantization.weight_cap)
     except ValueError as error:
         raise RemoteProtocolError(RejectReason.WRONG_SHAPE, str(error)) from error
-    return Scheme(ring=ring, grid=grid, sketches=sketches, gains=gains)
+    return Scheme(ring=ring, grid=grid, sketches=sketches, gains=gains, counts=counts)
 
 
 def _sketches(plan: Plan, sizes: tuple[int, ...]) -> tuple[CountSketch, ...]:
@@ -135,9 +141,10 @@ def _checked_noise(plan: Plan) -> RingNoise | None:
     """
     if plan.privacy is None:
         return None
-    if plan.analytics is not None or plan.evaluation:
+    if plan.analytics not in (None, AnalyticsQuery(counts=plan.counts)) or plan.evaluation:
         raise ValueError(
-            "a differentially private round cannot include analytics or evaluation, because no noise is added to them"
+            "a differentially private round cannot include evaluation, or analytics other than counts, because "
+            "no noise is added to them"
         )
     # Imported late, so that devices in rounds without differential privacy do not load it.
     from fleetfed.shared.privacy.mechanism import check_privacy, ring_noise

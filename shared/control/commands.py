@@ -17,6 +17,7 @@ from fleetfed.shared.control import replies
 from fleetfed.shared.control.errors import CommandError, CommandFailedError
 from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.schema import Length, Range, SchemaError
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.analytics import StatisticsQuery
@@ -111,6 +112,7 @@ class Evaluate(Change[replies.EvaluationStarted]):
     command = Command.ROUND_EVALUATE
     fraction: Annotated[float, Range(0, 1)] = 1.0
     labels: Labels = field(default_factory=dict)
+    metrics: Annotated[tuple[Metric, ...], Length(0, 16)] = ()
 
     def __post_init__(self) -> None:
         if not self.fraction:
@@ -271,6 +273,15 @@ class ShowVersion(Query[replies.VersionDetails]):
 
     command = Command.MODEL_SHOW
     version: Count | None = None
+
+
+@dataclass(frozen=True, kw_only=True)
+class ShowMetrics(Query[replies.MetricReport]):
+    """Return the last round's metrics with a page of sites. With ``site``, the held-out metrics are that site's."""
+
+    command = Command.MODEL_METRICS
+    site: Text = ""
+    skip: Count = 0
 
 
 # --- Releases ---------------------------------------------------------------------------------------------------------

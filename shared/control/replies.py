@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from fleetfed.shared import schema
 from fleetfed.shared.control.tables import Reply, Table
+from fleetfed.shared.model.measurement import Measurement
 from fleetfed.shared.model.metric import Metric, Score
 from fleetfed.shared.wire.devices import DeviceSummary
 from fleetfed.shared.wire.messages import MemberState, ShortSite, Status
@@ -111,7 +112,12 @@ class RoundRow(Reply):
     @property
     def score(self) -> Score | None:
         """The score on the validation set, or else on held-out examples."""
-        return Score.of(self.metrics)
+        return Score.of(self.scores)
+
+    @property
+    def scores(self) -> Table:
+        """The ``metrics`` together with the held-out loss, which may be the score."""
+        return self.metrics | {Metric.LOSS.of_holdout: self.holdout_loss}
 
 
 def history_of(status: Status) -> tuple[RoundRow, ...]:
@@ -330,6 +336,30 @@ class VersionPage(Reply):
     """Model versions, latest first."""
 
     versions: tuple[VersionRow, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class MetricReport(Reply):
+    """The metrics of the last round.
+
+    Attributes:
+        class_names: The model's class names, or none.
+        validation: The latest version on the validation set.
+        holdout: The version that the round started from, on all devices' held-out examples.
+        sites: The same for each site with at least ``minimum_cohort`` devices. A reply has only their ``values``.
+        sites_total: The number of these sites on all pages.
+    """
+
+    class_names: tuple[str, ...] = ()
+    validation: Measurement | None = None
+    holdout: Measurement | None = None
+    sites: dict[str, Measurement] = field(default_factory=dict)
+    sites_total: int = 0
+
+    @property
+    def main(self) -> Measurement | None:
+        """The measurement with metrics per class, or None. The validation set's comes first."""
+        return next((each for each in (self.validation, self.holdout) if each and each.per_class), None)
 
 
 @dataclass(frozen=True, kw_only=True)

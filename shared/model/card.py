@@ -256,6 +256,7 @@ class ModelCard:
         file_bytes: length of the file.
         inputs: at least one where there are signatures.
         outputs: what the model returns and learns.
+        metrics: those that the model was compiled with, except its own. Rounds report them by default.
         batch: number of examples in one training step, fixed in the file.
         batchwise: whether the loss has a term of the batch as a whole, so that ``evaluate`` cannot skip padding.
         tensors: the weight table.
@@ -273,6 +274,7 @@ class ModelCard:
     file_bytes: Annotated[int, Range(1, limits.MAX_BLOB)]
     inputs: Annotated[tuple[Input, ...], Length(0, 16)]
     outputs: Annotated[tuple[Output, ...], Length(1, 16)]
+    metrics: Annotated[tuple[Metric, ...], Length(0, 16)] = field(default=(), metadata=codec.SPARSE)
     batch: Annotated[int, Range(1, 65_536)]
     batchwise: bool = field(default=False, metadata=codec.SPARSE)
     tensors: Annotated[tuple[TensorSlot, ...], Length(1, limits.MAX_TENSORS)]

@@ -1,20 +1,25 @@
-"""A model's evaluation metric: its name, direction and format."""
+"""The metrics of models: their names, directions and formats, and the best score of a run."""
 
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Final, Self
 
 _HOLDOUT: Final = "holdout_"
 UNCONFIRMED: Final = "holdout_unconfirmed"
 """Name of a number that is 1 beside a held-out score which one device may have made up, and else missing."""
+NOISE: Final = "holdout_noise"
+"""Name of the `Measurement.noise` of the held-out metrics in a DP round."""
+MONITOR: Final = "monitor"
+"""The key under which a row of the history names the metric that decides, if its round reports several."""
 
 
 class Metric(StrEnum):
-    """A mean over the examples. Its value is its name wherever numbers have names, such as a version's metrics."""
+    """A measure of a model. Its value is its name wherever numbers have names, such as a version's metrics."""
 
     ACCURACY = "accuracy"
     """Part of the classes that are right, 0 to 1; higher is better."""
@@ -22,6 +27,18 @@ class Metric(StrEnum):
     """Mean absolute difference between output and target, in the target's unit; lower is better."""
     LOSS = "loss"
     """The loss that training lowers. It judges a model that has a custom loss or several outputs."""
+    PRECISION = "precision"
+    """The fraction of a class's predictions that are right."""
+    RECALL = "recall"
+    """The fraction of a class's targets that are found."""
+    F1 = "f1"
+    """The harmonic mean of precision and recall."""
+    IOU = "iou"
+    """Intersection over union of a class's targets and predictions (Jaccard index)."""
+    AUC = "auc"
+    """The area under the ROC curve of a class against all others."""
+    PERPLEXITY = "perplexity"
+    """The exponential of the mean cross-entropy of all targets; lower is better."""
 
     @classmethod
     def for_classes(cls, classes: int) -> Metric:
@@ -31,12 +48,18 @@ class Metric(StrEnum):
     @property
     def lower_is_better(self) -> bool:
         """Whether a better model has a lower value."""
-        return self is not Metric.ACCURACY
+        return self in (Metric.ERROR, Metric.LOSS, Metric.PERPLEXITY)
 
     @property
     def of_holdout(self) -> str:
         """Its name where devices measured it on their held-out examples."""
         return f"{_HOLDOUT}{self}"
+
+
+PER_CLASS: Final = (Metric.PRECISION, Metric.RECALL, Metric.F1, Metric.IOU, Metric.AUC)
+"""The metrics that each class has."""
+COUNTED: Final = (*PER_CLASS, Metric.PERPLEXITY)
+"""The metrics that no model file computes. They follow from counts of predictions."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,12 +79,14 @@ class Score:
     confirmed: bool = True
 
     @classmethod
-    def of(cls, metrics: Mapping[str, object]) -> Self | None:
+    def of(cls, metrics: Mapping[str, object], monitor: Metric | None = None) -> Self | None:
         """Find the score among named numbers; the validation set's comes first, and there may be none.
 
-        Every model reports a loss, so that is the score only if there is no other.
+        The metric is ``monitor``, or else the one that `MONITOR` names. Without either, it is the model's own: every
+        model reports a loss, so that is the score only if there is no other.
         """
-        for kinds in ((Metric.ACCURACY, Metric.ERROR), (Metric.LOSS,)):
+        named = [each for each in Metric if each == (monitor or metrics.get(MONITOR))]
+        for kinds in [named] if named else [[Metric.ACCURACY, Metric.ERROR], [Metric.LOSS]]:
             for held_out, metric in itertools.product((False, True), kinds):
                 value = metrics.get(metric.of_holdout if held_out else metric)
                 if isinstance(value, float | int):
@@ -69,12 +94,12 @@ class Score:
         return None
 
     @classmethod
-    def series(cls, rows: Iterable[Mapping[str, object]]) -> list[Self | None]:
+    def series(cls, rows: Iterable[Mapping[str, object]], monitor: Metric | None = None) -> list[Self | None]:
         """Return each row's score where it can be compared with the others, else None.
 
         These are the scores in the last metric: on the validation set if any row has one, else on held-out examples.
         """
-        scores = [cls.of(row) for row in rows]
+        scores = [cls.of(row, monitor) for row in rows]
         metric = next((each.metric for each in reversed(scores) if each), None)
         held_out = all(each.held_out for each in scores if each and each.metric is metric)
         return [each if each and (each.metric, each.held_out) == (metric, held_out) else None for each in scores]
@@ -86,11 +111,42 @@ class Score:
         return self.value <= target if self.metric.lower_is_better else self.value >= target
 
     def __str__(self) -> str:
-        return f"{self.value:.4f}" if self.metric is Metric.ACCURACY else f"{self.value:.4g}"
+        return f"{self.value:.4g}" if self.metric.lower_is_better else f"{self.value:.4f}"
+
+
+@dataclass(frozen=True, slots=True)
+class Best:
+    """The best score of a run so far.
+
+    Attributes:
+        score: The score, or None before the first.
+        version: The version that has it.
+        stale: The number of scores since then.
+    """
+
+    score: Score | None = None
+    version: int = 0
+    stale: int = 0
+
+    def after(self, score: Score | None, made: int) -> Best:
+        """Add the score of the round that made version ``made``. A held-out score is that of the version before."""
+        if score is None or not score.confirmed or not math.isfinite(score.value):
+            return self
+        best = self.score
+        if best is not None and best.held_out == score.held_out:
+            better = best.metric is not score.metric or worse_by(best.value, score.value, score.metric) < 0
+        else:
+            # A validation set that fails for a round must not be replaced by the devices' examples.
+            better = best is None or best.held_out
+        return Best(score, made - score.held_out) if better else replace(self, stale=self.stale + 1)
+
+    def is_final(self, patience: int) -> bool:
+        """Return whether a run stops early, after ``patience`` scores that were no better; 0 never stops."""
+        return 0 < patience <= self.stale
 
 
 def worse_by(before: float, after: float, metric: Metric) -> float:
-    """Return how much worse a mean became: in points of accuracy, or relative to the error or loss before."""
+    """Return how much worse a mean became: relative to its value before if lower is better, else in points."""
     if metric.lower_is_better:
         return (after - before) / max(abs(before), 1e-9)
     return before - after

@@ -68,6 +68,12 @@ def coordinator_sigma(privacy: Privacy) -> tuple[float, float]:
     return privacy.noise_multiplier * privacy.clip, flag_sigma(privacy)
 
 
+def total_sigma(privacy: Privacy, count: int) -> float:
+    """Estimate the deviation of all noise on a value in the total of ``count`` contributions, for reports."""
+    devices, gateways = math.sqrt(count) * device_sigma(privacy)[0], math.sqrt(privacy.sums) * gateway_sigma(privacy)[0]
+    return math.hypot(devices, gateways, coordinator_sigma(privacy)[0])
+
+
 def ring_noise(privacy: Privacy | None) -> RingNoise | None:
     """Return the noise that a plan's lanes and meta words have room for; None without differential privacy."""
     if privacy is None:
@@ -111,7 +117,7 @@ def check_privacy(plan: Plan) -> None:
             "the norm bound is below the clipping norm, so devices would be excluded based on their data, and the "
             "noise does not hide such exclusions"
         )
-    unrounded_norm(privacy.clip, plan.coordinates)
+    unrounded_norm(privacy.clip, plan.noised_coordinates)
     secure = plan.secure if plan.mode is Mode.SECURE else None
     if privacy.mechanism in (Mechanism.SKELLAM, Mechanism.SECURE_CENTRAL) and secure is None:
         # In plain mode gateway and brokers read each update, and its compressed size depends on the data.
@@ -148,7 +154,7 @@ def check_privacy(plan: Plan) -> None:
         )
     if 0 < device_sigma(privacy)[1] < noise.LEAST_SIGMA:
         raise ValueError(f"flag_noise {privacy.flag_noise:g} is too small to split into {privacy.honest} shares")
-    check_promise(privacy, plan.coordinates)
+    check_promise(privacy, plan.noised_coordinates)
 
 
 def key_for(secret: bytes, *content: bytes | memoryview) -> bytes:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import operator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated, Final
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Length, Range
+from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.fields import Bytes32, Positive
 
 MAX_CLASSES: Final = 100
@@ -17,6 +18,11 @@ MAX_COMPARED: Final = 100
 MAX_FEATURES: Final = 1024
 MAX_LABELS: Final = 256
 MAX_BINS: Final = 64
+MAX_COUNTED: Final = 256
+"""Most classes whose predictions are counted."""
+MAX_MATRIX: Final = 32
+"""Most classes in a confusion matrix. Its counts then take 8 KB of a masked update."""
+MAX_SCORE_BINS: Final = 256
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,6 +57,48 @@ class StatisticsQuery:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class CountQuery:
+    """The counts of a classifier's predictions from which its metrics follow (`fleetfed.shared.model.counts`).
+
+    Attributes:
+        classes: The number of classes whose correct and wrong predictions are counted, or 0 for none.
+        multi_label: Whether an example can have several classes.
+        bins: The number of bins in each histogram of scores, or 0 for no histograms.
+        log_loss: Whether the cross-entropy of the targets is summed.
+    """
+
+    classes: Annotated[int, Range(0, MAX_COUNTED)] = 0
+    multi_label: bool = False
+    bins: Annotated[int, Range(0, MAX_SCORE_BINS)] = 0
+    log_loss: bool = False
+
+    @property
+    def is_binary(self) -> bool:
+        """Whether there are two classes, of which class 1 is the positive one."""
+        return self.classes == 2 and not self.multi_label
+
+    @property
+    def has_matrix(self) -> bool:
+        """Whether all classes share one confusion matrix. Otherwise, each class has its own against all others."""
+        return 0 < self.classes <= MAX_MATRIX and not self.multi_label
+
+    @property
+    def curves(self) -> int:
+        """The number of ROC curves."""
+        return 0 if not self.bins else 1 if self.is_binary else self.classes
+
+    @property
+    def cells(self) -> int:
+        """The number of cells in the confusion matrices."""
+        return self.classes * (self.classes if self.has_matrix else 4)
+
+    @property
+    def size(self) -> int:
+        """The length of the vector of counts."""
+        return 2 + self.cells + 2 * self.curves * self.bins
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class AnalyticsQuery:
     """The measurements that a plan requests. A device that cannot provide one still counts as a contributor.
 
@@ -59,11 +107,13 @@ class AnalyticsQuery:
         channels: input channels whose mean and standard deviation are wanted: the first ones along the last axes of
             the model's float inputs.
         compare: a newer and an older version to score on the same held-out examples; empty for none.
+        counts: the predictions to count on the held-out examples, for the plan's model; None for none.
     """
 
     classes: Annotated[int, Range(0, MAX_CLASSES)] = 0
     channels: Annotated[int, Range(0, MAX_CHANNELS)] = 0
     compare: Annotated[tuple[VersionRef, ...], Length(0, 2)] = ()
+    counts: CountQuery | None = field(default=None, metadata=SPARSE)
 
     @property
     def features(self) -> int:

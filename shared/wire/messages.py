@@ -16,7 +16,7 @@ from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.version import FORMAT
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.analytics import AnalyticsQuery, StatisticsQuery
+from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery, StatisticsQuery
 from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.defense import Defense
 from fleetfed.shared.wire.fields import (
@@ -381,6 +381,16 @@ class Plan:
     def coordinates(self) -> int:
         """The number of values in a training update: the slots of its sketch, or else the model's parameters."""
         return sum(self.sketch) or self.dimension
+
+    @property
+    def counts(self) -> CountQuery | None:
+        """The predictions that devices count, or None."""
+        return None if self.analytics is None else self.analytics.counts
+
+    @property
+    def noised_coordinates(self) -> int:
+        """The number of values in an update with differential privacy, which end with the counts."""
+        return self.coordinates + (0 if self.counts is None else self.counts.size)
 
     def weight_of(self, examples: int) -> int:
         """Return the weight of an update that was trained on this many distinct examples."""
@@ -751,6 +761,7 @@ class Command(StrEnum):
     MODEL_PUBLISH = "model.publish"
     MODEL_LIST = "model.list"
     MODEL_SHOW = "model.show"
+    MODEL_METRICS = "model.metrics"
     MODEL_ROLLBACK = "model.rollback"
     RELEASE_LIST = "release.list"
     RELEASE_PROMOTE = "release.promote"

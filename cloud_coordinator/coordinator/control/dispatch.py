@@ -50,6 +50,8 @@ class Dispatcher:
                 return self.models.page(command)
             case commands.ShowVersion():
                 return self.models.show(command)
+            case commands.ShowMetrics():
+                return self.models.metrics(command)
             case commands.DownloadPart():
                 return await self.models.download(command)
             case commands.UploadPart():

@@ -8,9 +8,9 @@ import logging
 import os
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TypeVar
+from typing import Final, TypeVar
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.control import report
@@ -24,11 +24,12 @@ from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMach
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard
+from fleetfed.cloud_coordinator.coordinator.training.metrics import stored_report
 from fleetfed.cloud_coordinator.coordinator.training.step import scaled_down
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, read_model
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandError
-from fleetfed.shared.control.replies import Empty, FilePart, PublishedVersion, VersionDetails, VersionPage
+from fleetfed.shared.control.replies import Empty, FilePart, MetricReport, PublishedVersion, VersionDetails, VersionPage
 from fleetfed.shared.errors import RemoteProtocolError, StorageError
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.wire import limits
@@ -36,6 +37,8 @@ from fleetfed.shared.wire import limits
 _log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+_MAX_SITES: Final = 40
+"""The number of sites whose metrics fit into one response."""
 
 
 @dataclass(kw_only=True)
@@ -64,6 +67,20 @@ class ModelCommands:
         scale = self.versions.recent[0].metrics.get("step_scale") if self.versions.recent else None
         lost = self._lost_names.get(self.versions.latest_number, "")
         return [each for each in (self._unused_file(), scaled_down(scale) if scale else "", lost) if each]
+
+    def metrics(self, command: commands.ShowMetrics) -> MetricReport:
+        """Return the metrics of the last round."""
+        found = stored_report(self.store)
+        if not command.site:
+            page = list(found.sites.items())[command.skip : command.skip + _MAX_SITES]
+            return replace(found, sites={name: replace(each, per_class={}, matrix=()) for name, each in page})
+        if command.site not in found.sites:
+            raise CommandError(
+                "no_such_site",
+                f"the last round has no metrics for site {command.site!r}. A site needs at least minimum_cohort "
+                "contributors, and DP rounds have no metrics per site. `fleetfed model metrics` lists the sites.",
+            )
+        return MetricReport(class_names=found.class_names, holdout=found.sites[command.site])
 
     async def publish(self, command: commands.PublishModel, operator: str) -> Callable[[], PublishedVersion]:
         """Make an uploaded model, or a file on this machine, the next version."""

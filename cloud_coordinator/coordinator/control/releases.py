@@ -13,11 +13,12 @@ from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, ReleaseRecord, ReleaseStage, Verdict, overdue
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
+from fleetfed.cloud_coordinator.coordinator.training.metrics import MOST_NOISE
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import ComparisonRow, ReleaseList, ReleaseRow
-from fleetfed.shared.model.metric import Score
+from fleetfed.shared.model.metric import NOISE, Score
 
 
 @dataclass(kw_only=True)
@@ -48,9 +49,11 @@ class ReleaseCommands:
         found = [overdue(self.registry.releases, self.config, self.versions.latest_number)]
         last = next((each for each in reversed(self.history) if each.version), None)
         if last is not None and (score := Score.of(last.report)) is not None and not score.confirmed:
+            why = unconfirmed_reports.WHY
+            if last.report.get(NOISE, 0) > MOST_NOISE:
+                why = "Their DP noise is too large. Use more devices in each round, or a larger epsilon"
             found.append(
-                f"held-out scores are not used for releases, the target or divergence checks. "
-                f"{unconfirmed_reports.WHY}. "
+                f"held-out scores are not used for releases, the target, early stopping or divergence checks. {why}. "
                 "Alternatively, configure a [validation] set"
             )
         return [each for each in found if each]

@@ -93,8 +93,8 @@ class RoundCommands:
         """Make the next round an evaluation round."""
         if not self.versions.recent:
             raise CommandError("no_such_version", "there is no model to evaluate. Run `fleetfed model publish` first.")
-        event = events.EvaluationRequested(fraction=command.fraction, labels=command.labels)
-        return await self._request(event, "evaluation on devices. Use a validation set instead")
+        event = events.EvaluationRequested(fraction=command.fraction, labels=command.labels, metrics=command.metrics)
+        return await self._request(event, "evaluation rounds. Set `metrics` for the training, or use a validation set")
 
     async def query(self, command: commands.QueryStatistics) -> Callable[[], EvaluationStarted]:
         """Make the next round a statistics round."""

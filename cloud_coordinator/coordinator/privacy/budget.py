@@ -32,6 +32,7 @@ from fleetfed.shared.secure.kdf import Label, derive
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.system.files import add_checksum, strip_checksum
 from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import Plan
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
@@ -101,9 +102,10 @@ class PrivacyBudget:
         """
         config = rounds.privacy
         assert config is not None
-        # The noise would be larger than the statistics of layers, which would also use up the norm of a delta. The
-        # budget does not cover the answers to an analytics query either.
-        plan = replace(plan, training=replace(plan.training, live_statistics=False), analytics=None)
+        # The noise would be larger than the statistics of layers, which would also use up the norm of a delta. Of
+        # an analytics query, the budget covers only the counts.
+        analytics = None if plan.counts is None else AnalyticsQuery(counts=plan.counts)
+        plan = replace(plan, training=replace(plan.training, live_statistics=False), analytics=analytics)
         # The clips are not used here: they depend on reports of the devices that the privacy budget does not cover.
         norm = (clips.norm if config.quantile else 0.0) or config.clip
         plan = self._with_noise(plan, config, norm)
@@ -117,14 +119,15 @@ class PrivacyBudget:
         return plan
 
     def _with_noise(self, plan: Plan, config: PrivacyConfig, norm: float) -> Plan:
-        privacy = self._privacy_of(config, plan.coordinates)
+        privacy = self._privacy_of(config, plan.noised_coordinates)
         quantization = quantization_of(
             config,
             privacy,
-            dimension=plan.coordinates,
+            dimension=plan.noised_coordinates,
             tensors=len(plan.quantization.clips),
             cohort_cap=plan.quorum.cohort_cap,
             norm=norm,
+            counts=plan.counts is not None,
         )
         return replace(plan, privacy=privacy, quantization=quantization)
 
@@ -162,7 +165,7 @@ class PrivacyBudget:
             dimension: The number of model parameters, or 0 if there is no model.
         """
         if plan is not None and plan.privacy is not None:
-            privacy, dimension = plan.privacy, plan.coordinates
+            privacy, dimension = plan.privacy, plan.noised_coordinates
         elif config is not None and dimension:
             privacy = self._privacy_of(config, dimension)
         else:
@@ -212,7 +215,7 @@ class PrivacyBudget:
         return PrivateSums(config.privacy, noise)
 
     def _segment(self, plan: Plan, privacy: Privacy) -> Segment:
-        return Segment.of(privacy, plan.coordinates, signer=self._signer)
+        return Segment.of(privacy, plan.noised_coordinates, signer=self._signer)
 
     def keep(self, state: bytes | None) -> None:
         """Store the name of the object with the next noise state, in the transaction that stores the version."""

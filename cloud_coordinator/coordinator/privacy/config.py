@@ -17,6 +17,7 @@ from fleetfed.shared.aggregate.lanes import MAX_BITS, choose_lane_bits, levels
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.privacy.clipping import rounded_norm, unrounded_norm
+from fleetfed.shared.privacy.counts import COUNTS_NORM
 from fleetfed.shared.privacy.mechanism import ring_noise
 from fleetfed.shared.schema import Range
 from fleetfed.shared.wire import limits
@@ -143,7 +144,14 @@ def privacy_of(config: PrivacyConfig, dimension: int) -> Privacy:
 
 
 def quantization_of(
-    config: PrivacyConfig, privacy: Privacy, *, dimension: int, tensors: int, cohort_cap: int, norm: float
+    config: PrivacyConfig,
+    privacy: Privacy,
+    *,
+    dimension: int,
+    tensors: int,
+    cohort_cap: int,
+    norm: float,
+    counts: bool = False,
 ) -> Quantization:
     """Return the grid of a round: one scale for all tensors, from public numbers only.
 
@@ -153,9 +161,10 @@ def quantization_of(
         dimension, tensors: The model's number of parameters and of tensors.
         cohort_cap: The maximum number of contributors.
         norm: The clip, in weight units.
+        counts: Whether updates end with counts, of which a single one may have their whole norm.
     """
     long = norm_levels(config, dimension)
-    needed = min(long, _PEAK * config.resolution)
+    needed = min(long, max(_PEAK * config.resolution, COUNTS_NORM * long * counts))
     bits = next((bits for bits in range(2, MAX_BITS) if levels(bits) >= needed), MAX_BITS)
     noise = ring_noise(privacy)
     assert noise is not None
@@ -168,7 +177,7 @@ def norm_of(plan: Plan) -> float:
     """Return the clip of a DP plan in units of the weights."""
     assert plan.privacy is not None
     limit = levels(plan.quantization.bits)
-    return plan.quantization.clips[0] / limit * unrounded_norm(plan.privacy.clip, plan.coordinates)
+    return plan.quantization.clips[0] / limit * unrounded_norm(plan.privacy.clip, plan.noised_coordinates)
 
 
 def next_norm(plan: Plan, meta: MetaSum, config: PrivacyConfig) -> float:

@@ -15,6 +15,7 @@ from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, Usab
 from fleetfed.shared.aggregate.accumulator import PartialSum, check_partial
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.counts import Counts
 from fleetfed.shared.privacy import mechanism
 from fleetfed.shared.privacy.mechanism import coordinator_sigma
 from fleetfed.shared.secure.kdf import Label, derive
@@ -55,7 +56,12 @@ class PrivateSums(ExactSums):
     def read(self, total: PartialSum, plan: Plan) -> UsableSum:
         """Return a round's sum with the coordinator's noise."""
         assert plan.privacy is not None
-        return add_coordinator_noise(total, plan.privacy, self.noise)
+        usable = add_coordinator_noise(total, plan.privacy, self.noise)
+        if plan.counts is None:
+            return usable
+        values = usable.values[-plan.counts.size :].astype(np.float64)
+        counts = Counts(plan.counts, values, total.count, mechanism.total_sigma(plan.privacy, total.count))
+        return replace(usable, meta=replace(usable.meta, counts=counts))
 
     def next_clips(self, clips: ClipState, meta: MetaSum, plan: Plan, config: ClipConfig, card: ModelCard) -> ClipState:
         """Return the clips with the norm that replaces them, because clips would leak more than the budget covers."""

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+from dataclasses import replace
+from typing import Final
 
 import numpy as np
 
@@ -13,11 +15,17 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import DataError
 from fleetfed.shared.model.card import INFERENCE, ModelCard, Task
+from fleetfed.shared.model.counts import Counts, count_predictions, count_query, countable
 from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.measurement import Measurement, measure
 from fleetfed.shared.model.scores import score_examples
 from fleetfed.shared.model.table import read_weights
+from fleetfed.shared.wire.analytics import MAX_SCORE_BINS
 
 _log = logging.getLogger(__name__)
+
+_CHUNK: Final = 256
+"""Examples whose predictions are counted at once."""
 
 
 class Evaluator:
@@ -57,6 +65,26 @@ class Evaluator:
         result = self._model.evaluate(x, y)
         return {card.metric.value: result.score_sum / result.examples, "loss": result.loss_sum / result.examples}
 
+    def count(self, file: bytes, card: ModelCard) -> Counts | None:
+        """Count a classifier's predictions for all of its metrics; None for other models and for outputs like NaN.
+
+        Raises:
+            ConfigError: As `evaluate`.
+        """
+        query = count_query(card, countable(card), bins=MAX_SCORE_BINS)
+        if query is None:
+            return None
+        data, total = self._data if card == self._card else self._load(card), np.zeros(query.size)
+        with Model(file, card) as model:
+            # The outputs of a segmentation or a language model would not fit into the memory together.
+            for start in range(0, len(data), _CHUNK):
+                x, y = data.batch(np.arange(start, min(start + _CHUNK, len(data))))
+                try:
+                    total += count_predictions(query, card, model.infer(x), x, y)
+                except ValueError:
+                    return None
+        return Counts(query, total)
+
     @property
     def examples(self) -> int:
         """Number of examples in the validation set."""
@@ -85,6 +113,18 @@ class Evaluator:
 
 AnyEvaluator = Evaluator | CustomEvaluator
 """Any of the two ways to evaluate versions."""
+
+
+def validate(evaluator: AnyEvaluator, file: bytes, card: ModelCard, *, count: bool = True) -> Measurement:
+    """Return a model file's metrics on the validation set. Without ``count``, these are only its own and its loss.
+
+    Raises:
+        ConfigError: As `Evaluator.evaluate`.
+    """
+    own = {str(name): value for name, value in evaluator.evaluate(file, card).items()}
+    counts = evaluator.count(file, card) if count and isinstance(evaluator, Evaluator) else None
+    counted = Measurement() if counts is None else measure(counts)
+    return replace(counted, values=own | {name: value for name, value in counted.values.items() if name not in own})
 
 
 def make_evaluator(config: CoordinatorConfig) -> AnyEvaluator | None:

@@ -41,7 +41,10 @@ STANDING: Final = "standing"
 _SCHEDULE: Final = frozenset(
     (
         "rounds",
+        "metrics",
+        "monitor",
         "target",
+        "early_stopping",
         "interval",
         "start_when",
         "quorum_fraction",
@@ -219,6 +222,8 @@ class DivergenceGuard:
 
     def _validated(self, record: VersionRecord) -> Quality | None:
         accuracy, loss = record.metrics.get(Metric.ACCURACY), record.metrics.get("loss")
+        # A model that is judged by its loss may give up accuracy in one output for another.
+        accuracy = None if self._versions.card(record).metric is Metric.LOSS else accuracy
         if self._versions.evaluator is None or (accuracy is None and loss is None):
             return None
         return Quality(

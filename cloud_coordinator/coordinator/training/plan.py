@@ -12,6 +12,7 @@ from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.drift import profile_analytics
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History
 from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
+from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
 from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
 from fleetfed.shared.aggregate.analytics import COMPARISON_WORDS
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
@@ -19,7 +20,6 @@ from fleetfed.shared.aggregate.meta import meta_words
 from fleetfed.shared.aggregate.scheme import NO_TENSORS
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE, ModelCard
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.wire.analytics import AnalyticsQuery, StatisticsQuery
 from fleetfed.shared.wire.messages import (
     TRAINING_MARGIN,
@@ -89,7 +89,7 @@ def make_plan(
 
     Raises:
         ConfigError: An update cannot be as small as the settings ask for, the model cannot be trained like this, or it
-            can never reach the target.
+            lacks a metric or can never reach the target.
         ValueError: No lane is wide enough for the sum of this many contributions at this bit width.
     """
     if card.signatures == INFERENCE:
@@ -101,10 +101,8 @@ def make_plan(
             f"training.clip_norm: model {card.name} was built without gradient clipping. Rebuild the model with "
             "`fleetfed model build --clip`, or set training.clip_norm = 0."
         )
-    if card.metric is Metric.ACCURACY and config.target > 1:
-        raise ConfigError(
-            f"target = {config.target:g} is too high, because accuracy cannot exceed 1. Write 0.95 for 95 %."
-        )
+    if (counts := RunMetrics(config, card).query()) is not None:
+        analytics = replace(analytics or AnalyticsQuery(), counts=counts)
     live = config.training.live_statistics and history.rounds < config.statistics_rounds
     quantization = _quantization(config, base, card, live=live)
     sketch: tuple[int, ...] = ()

@@ -29,6 +29,7 @@ from fleetfed.cloud_coordinator.coordinator.training.clips import (
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import CustomOptimizer, StoredOptimizer, Strategy
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import ServerOptimizer, Vector
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, check_partial
+from fleetfed.shared.aggregate.counts import count_words
 from fleetfed.shared.aggregate.lanes import Values
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.quantize import Grid, mean_delta
@@ -217,7 +218,9 @@ def take_step(
         StorageError: The stored state is corrupt.
     """
     scheme = scheme_for(plan, card)
-    budget = body_size(scheme.ring.layout.n_words) if plan.coordinates < plan.dimension else 0
+    # The words of the counts are left out, so that asking for metrics does not change the model.
+    words = scheme.ring.layout.n_words - (0 if plan.privacy else count_words(plan.counts))
+    budget = body_size(words) if plan.coordinates < plan.dimension else 0
     try:
         usable = sums.read(total, plan)
         meta = usable.meta

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
+import numpy as np
+
 from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum, Ring
 from fleetfed.shared.aggregate.meta import MetaSum, Report
 from fleetfed.shared.model.metric import UNCONFIRMED, Metric
@@ -18,6 +22,7 @@ class RoundSum:
     def __init__(self, ring: Ring, *, capacity: int) -> None:
         self._total = Accumulator(ring, capacity=capacity)
         self._metas: dict[str, list[MetaSum]] = {}
+        self._gateways: dict[str, MetaSum] = {}
         self._parts: dict[str, tuple[PartialSum, ...]] = {}
 
     def add(self, gateway: str, parts: tuple[PartialSum, ...], *, apart: bool = False) -> None:
@@ -29,12 +34,19 @@ class RoundSum:
                 self._total = Accumulator(wide, capacity=wide.capacity, words=before.words, count=before.count)
             self._total.merge(part.in_ring(self._total.ring))
         self._metas[gateway] = [part.meta() for part in parts if part.ring.meta.private is None]
+        if self._metas[gateway]:
+            words = np.sum([part.words[part.ring.layout.value_words :] for part in parts], axis=0)
+            self._gateways[gateway] = parts[0].ring.meta.decode(words)
         if apart:
             self._parts[gateway] = parts
 
     def metas(self) -> tuple[MetaSum, ...]:
         """Return the meta words of each sum, ordered by gateway; none in a DP round, where they lack noise."""
         return tuple(meta for _, metas in sorted(self._metas.items()) for meta in metas)
+
+    def by_gateway(self) -> Mapping[str, MetaSum]:
+        """Return the meta words of each gateway's sums together; none in a DP round."""
+        return self._gateways
 
     def report(self) -> tuple[PartialSum, tuple[PartialSum, ...]]:
         """Return the total and, if they are kept, its parts ordered by gateway, whatever order they arrived in."""

@@ -14,7 +14,7 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.clips import first_clips
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import StoredOptimizer
-from fleetfed.cloud_coordinator.coordinator.training.evaluate import AnyEvaluator
+from fleetfed.cloud_coordinator.coordinator.training.evaluate import AnyEvaluator, validate
 from fleetfed.cloud_coordinator.coordinator.training.probe import check_runs
 from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, ServerState, take_step
 from fleetfed.shared.aggregate.accumulator import PartialSum
@@ -23,6 +23,8 @@ from fleetfed.shared.aggregate.robust import RobustRule
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.file_patch import make_file_patch
+from fleetfed.shared.model.measurement import Measurement
+from fleetfed.shared.model.metric import COUNTED
 from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.model.step import step_bound, step_rms
 from fleetfed.shared.model.table import WeightTable, read_weights
@@ -73,11 +75,13 @@ class RoundVersion:
         record: The record of the version, without the fields about the round.
         meta: The devices' summed reports.
         noise: Name of the object with the noise state for the next round, or None unless its noise is correlated.
+        validation: Its metrics on the validation set, or None.
     """
 
     record: VersionRecord
     meta: MetaSum
     noise: bytes | None = None
+    validation: Measurement | None = None
 
 
 class Versions:
@@ -190,7 +194,7 @@ class Versions:
             check_runs(source.file, source.card, scratch=self._config.state)
         except OSError as error:
             raise StorageError(f"model {source.card.name} cannot be tested before it is published: {error}") from error
-        metrics = {} if self.evaluator is None else self.evaluator.evaluate(source.file, source.card)
+        metrics = {} if self.evaluator is None else validate(self.evaluator, source.file, source.card).values
         if not all(math.isfinite(value) for value in metrics.values()):
             raise ConfigError(
                 f"model {source.card.name} was not published, because its loss on the validation set is not finite"
@@ -340,13 +344,14 @@ class Versions:
             sums=sums,
             largest=self._policy().largest_step,
         )
-        metrics: dict[str, float] = {}
+        validation = None
         if self.evaluator is not None:
             try:
-                metrics = self.evaluator.evaluate(step.patched.file, card)
+                validation = replace(validate(self.evaluator, step.patched.file, card), version=number)
             except ConfigError as error:
                 # A problem with the validation set must not discard the fleet's training.
                 _log.error("version %d was not evaluated: %s", number, error)
+        metrics = {} if validation is None else dict(validation.values)
         metrics["step"] = step.moved
         if step.scale < 1:
             metrics["step_scale"] = step.scale
@@ -382,7 +387,7 @@ class Versions:
             clips=step.clips,
         )
         noise = None if step.noise is None else blobs.put(step.noise.encode())[0]
-        return RoundVersion(record=record, meta=step.meta, noise=noise)
+        return RoundVersion(record=record, meta=step.meta, noise=noise, validation=validation)
 
     def _whole_is_due(self, patch: BlobRef) -> bool:
         """Return whether to publish a version whole too: new devices fetch every patch since the last whole file."""
@@ -485,5 +490,6 @@ def manifest_of(
         patches=tuple(reversed(patches)),
         releases=releases,
         created=latest.created,
-        metrics=latest.metrics,
+        # Every device downloads the manifest, and none needs these.
+        metrics={name: value for name, value in latest.metrics.items() if name.removeprefix("holdout_") not in COUNTED},
     )

@@ -38,7 +38,7 @@ def consensus(total: MetaSum, votes: Sequence[MetaSum], *, minimum: int) -> Meta
     counts = zip(Report, map(len, (votes, held, comparisons, profiles)), strict=True)
     return replace(
         _holdout(total, held) if held else total,
-        training_loss=_trim(total.training_loss, [each.training_loss or 0.0 for each in votes]),
+        training_loss=trim(total.training_loss, [each.training_loss or 0.0 for each in votes]),
         comparison=total.comparison and _comparison(total.comparison, comparisons),
         profile=total.profile and _profile(total.profile, profiles),
         unconfirmed=frozenset(report for report, count in counts if 0 < count < minimum),
@@ -65,7 +65,7 @@ def follow(total: float, votes: Sequence[float], before: float) -> tuple[float, 
     return min(max(total, middle - _OCTAVES), middle + _OCTAVES), False
 
 
-def _trim(total: float, votes: Sequence[float]) -> float:
+def trim(total: float, votes: Sequence[float]) -> float:
     """Limit a mean to the range of the votes without their lowest and highest third: for three, to their median."""
     if len(votes) < 3:
         return total
@@ -79,7 +79,7 @@ def _holdout(total: MetaSum, votes: Sequence[MetaSum]) -> MetaSum:
 
     def mean(whole: float | None, values: Sequence[float]) -> float:
         capped = whole is None or sum(weights) < total.holdout_examples
-        return _trim(statistics.fmean(values, weights) if capped else whole or 0.0, values)
+        return trim(statistics.fmean(values, weights) if capped else whole or 0.0, values)
 
     return replace(
         total,
@@ -90,19 +90,19 @@ def _holdout(total: MetaSum, votes: Sequence[MetaSum]) -> MetaSum:
 
 
 def _comparison(total: Comparison, votes: Sequence[Comparison]) -> Comparison:
-    older = _trim(total.older, [each.older for each in votes])
-    gain = _trim(total.newer - total.older, [each.newer - each.older for each in votes])
-    better = _trim(total.better / total.devices, [each.better / each.devices for each in votes])
-    worse = _trim(total.worse / total.devices, [each.worse / each.devices for each in votes])
+    older = trim(total.older, [each.older for each in votes])
+    gain = trim(total.newer - total.older, [each.newer - each.older for each in votes])
+    better = trim(total.better / total.devices, [each.better / each.devices for each in votes])
+    worse = trim(total.worse / total.devices, [each.worse / each.devices for each in votes])
     return replace(
         total, older=older, newer=older + gain, better=round(better * total.devices), worse=round(worse * total.devices)
     )
 
 
 def _profile(total: ProfileSum, votes: Sequence[ProfileSum]) -> ProfileSum:
-    means = [_trim(mean, [each.means[i] for each in votes]) for i, mean in enumerate(total.means)]
+    means = [trim(mean, [each.means[i] for each in votes]) for i, mean in enumerate(total.means)]
     variances = [
-        _trim(variance, [each.variances[i] + (each.means[i] - means[i]) ** 2 for each in votes])
+        trim(variance, [each.variances[i] + (each.means[i] - means[i]) ** 2 for each in votes])
         for i, variance in enumerate(total.variances)
     ]
     return replace(total, means=tuple(means), variances=tuple(variances))

@@ -46,6 +46,7 @@ class Feed:
     def __init__(self, client: ControlClient) -> None:
         self.view = View(fleet=client.topics.fleet, operator=client.id)
         self._client = client
+        self._measured = 0
         self._changed = asyncio.Event()
         self._wanted = asyncio.Event()
 
@@ -113,6 +114,9 @@ class Feed:
             parameters = (await client.ask(commands.ShowVersion())).parameters
             rounds = await _if_known(ask_rounds(client, limit=_ROUNDS)) or ()
             self._show(replace(self.view, rounds=self._merged(rounds, latest=status.round)))
+        metrics, last = self.view.metrics, status.history[-1].round if status.history else 0
+        if last != self._measured:
+            metrics, self._measured = await _if_known(client.ask(commands.ShowMetrics())) or metrics, last
         if self.view.status is None:
             self._take(await anext(client.watch()))
         trust_warnings = status.trust.warnings if isinstance(status.trust, TrustStatus) else ()
@@ -128,6 +132,7 @@ class Feed:
             quarantined=fleet.quarantined,
             versions=versions,
             parameters=parameters,
+            metrics=metrics,
             releases=releases or NO_RELEASES,
         )
 

@@ -28,6 +28,7 @@ _SCRIPTS: Final = (
     "now.js",
     "figures.js",
     "rounds.js",
+    "classes.js",
     "fleet.js",
     "releases.js",
     "versions.js",

@@ -9,6 +9,7 @@ from fleetfed.shared.control.replies import (
     DeviceRow,
     Empty,
     GatewayRow,
+    MetricReport,
     PrivacyStatement,
     QuarantineRow,
     ReleaseList,
@@ -52,6 +53,7 @@ class View:
         quarantined: devices that later plans leave out.
         versions: the model versions, latest first (`fleetfed model list`).
         parameters: the number of parameters of the latest version.
+        metrics: the last round's metrics per class, and those of the first sites (`fleetfed model metrics`).
         releases: the releases, latest first, and whether they are automatic (`fleetfed release list`).
     """
 
@@ -69,4 +71,5 @@ class View:
     quarantined: tuple[QuarantineRow, ...] = ()
     versions: tuple[VersionRow, ...] = ()
     parameters: int = 0
+    metrics: MetricReport = field(default_factory=MetricReport)
     releases: ReleaseList = NO_RELEASES

@@ -21,8 +21,8 @@ function scoreFigure() {
     return figure(name, scoreText(latest), "of the latest version");
   }
   const step = latest.value - before.value;
-  const better = latest.metric === "accuracy" ? step >= 0 : step <= 0;
-  const change = latest.metric === "accuracy"
+  const better = isFraction(latest.metric) ? step >= 0 : step <= 0;
+  const change = isFraction(latest.metric)
     ? `${Math.abs(100 * step).toFixed(1)} points`
     : Math.abs(step).toPrecision(2);
   const arrow = element("span", { class: better ? "better" : "worse" }, `${step >= 0 ? "▲" : "▼"} ${change}`);

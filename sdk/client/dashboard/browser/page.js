@@ -11,10 +11,11 @@ const PARTS = [
   [drawTrouble, "trouble"],
   [drawFigures, "versions", "rounds", "sites", "devices_total", "parameters", "privacy", "settings"],
   [drawRounds, "rounds"],
+  [drawClasses, "metrics"],
   [drawFleet, "sites", "devices"],
   [markAwaited, "status"],
   [drawReleases, "releases"],
-  [drawVersions, "versions", "releases"],
+  [drawVersions, "versions", "releases", "settings"],
 ];
 let lastAnswer = 0;
 let clockOffset = 0;

@@ -45,9 +45,9 @@ function measured(rows) {
     values: rows.map((row) => row[heldOut ? `holdout_${metric}` : metric] ?? null),
   })).filter(({ values }) => values.some((value) => value !== null));
   const known = curves.flatMap(({ values }) => values).filter((value) => value !== null);
-  const isAccuracy = metric === "accuracy";
-  const least = Math.min(...known, isAccuracy ? 0.9 : 0);
-  const greatest = isAccuracy ? 1 : Math.max(...known, 0);
+  const isPercent = isFraction(metric);
+  const least = Math.min(...known, isPercent ? 0.9 : 0);
+  const greatest = isPercent ? 1 : Math.max(...known, 0);
   const step = roundStep((greatest - least) / 5 || 0.1);
   const low = Math.floor(least / step + 1e-9) * step;
   const high = Math.ceil(greatest / step - 1e-9) * step || step;
@@ -80,7 +80,7 @@ function roundStep(least) {
 function scoreLines({ metric, step, low, high, width, y }) {
   const lines = [];
   for (let value = low; value <= high + step / 100; value += step) {
-    const name = metric === "accuracy" ? `${Math.round(100 * value)}%` : `${+value.toPrecision(3)}`;
+    const name = isFraction(metric) ? `${Math.round(100 * value)}%` : `${+value.toPrecision(3)}`;
     lines.push(
       shape("line", { class: "grid", x1: CHART.left, x2: width - CHART.right, y1: y(value), y2: y(value) }),
     );

@@ -7,7 +7,7 @@ function drawVersions() {
   const scores = versions.map((version) => scoreOf(version.metrics));
   const metric = scores[0]?.metric ?? "accuracy";
   const values = scores.filter((score) => isComparable(score, scores[0])).map((score) => score.value);
-  const best = metric === "accuracy" ? Math.max(...values) : Math.min(...values);
+  const best = isFraction(metric) ? Math.max(...values) : Math.min(...values);
   const latestBest = scores.findIndex((score) => isComparable(score, scores[0]) && score.value === best);
   byId("versions-count").textContent = versions.length
     ? `${plural(versions.length, "version")}, latest first`

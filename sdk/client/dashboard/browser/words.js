@@ -38,7 +38,11 @@ function updateAges() {
   }
 }
 
-// --- Scores: accuracy, or the error of a model of numbers ------------------------------------------------------------
+// --- Scores ----------------------------------------------------------------------------------------------------------
+
+/** The metrics that lie between 0 and 1, of which higher is better. Of the others, lower is better. */
+const FRACTIONS = ["accuracy", "precision", "recall", "f1", "iou", "auc"];
+const isFraction = (metric) => FRACTIONS.includes(metric);
 
 /** The score among named numbers: of the coordinator's validation set, else of the devices' held-out examples. */
 const scoreOf = (named) => {
@@ -47,7 +51,8 @@ const scoreOf = (named) => {
 };
 
 function scoreOn(named, heldOut) {
-  for (const metric of ["accuracy", "error", "loss"]) {
+  const monitor = named.monitor ?? shown.settings?.monitor;
+  for (const metric of [monitor, "accuracy", "error", "loss"].filter(Boolean)) {
     const value = named[heldOut ? `holdout_${metric}` : metric];
     if (typeof value === "number") return { metric, value, heldOut };
   }
@@ -59,7 +64,7 @@ const isComparable = (one, other) => one && one.metric === other?.metric && one.
 
 const scoreText = (score, digits = 1) => {
   if (!score) return "–";
-  return score.metric === "accuracy"
+  return isFraction(score.metric)
     ? `${(100 * score.value).toFixed(digits)} %`
     : `${+score.value.toPrecision(4)}`;
 };

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import numpy as np
 import pytest
 import pytest_asyncio
 from fleetfed_testing.chromium import DESKTOP, PHONE, chromium, complaints, is_too_wide
@@ -19,7 +20,10 @@ from fleetfed.sdk.client.dashboard.page import saved_copy
 from fleetfed.sdk.client.dashboard.server import Dashboard
 from fleetfed.sdk.client.dashboard.view import View
 from fleetfed.sdk.local import layout
-from fleetfed.shared.control.replies import RoundRow
+from fleetfed.shared.control.replies import MetricReport, RoundRow
+from fleetfed.shared.model.counts import Counts
+from fleetfed.shared.model.measurement import measure
+from fleetfed.shared.wire.analytics import CountQuery
 from fleetfed.shared.wire.messages import Command
 
 if TYPE_CHECKING:
@@ -184,3 +188,24 @@ async def test_validation_and_held_out_scores_are_two_lines(shown: Shown, tmp_pa
     for line in ("score", "held-out"):
         points = await page.locator(f"#plot polyline.{line}").get_attribute("points")
         assert len((points or "").split()) == 2
+
+
+async def test_the_confusion_matrix_and_the_monitored_metric_are_shown(shown: Shown, tmp_path: Path) -> None:
+    counts = Counts(CountQuery(classes=2), np.array([100.0, 0, 88, 2, 6, 4]), devices=5)
+    found = replace(measure(counts), version=7)
+    metrics = MetricReport(class_names=("walk", MARKUP), holdout=found, sites={"a": found, "b": found}, sites_total=3)
+    scores = {"monitor": "recall", "holdout_accuracy": 0.92, "holdout_recall": 0.4}
+    rounds = (reply(RoundRow, round=1, outcome="committed", **scores),)
+    copy = tmp_path / "copy.html"
+    copy.write_text(saved_copy(View(fleet="demo", operator="alice", rounds=rounds, metrics=metrics), now=1))
+    page = await shown.browser.new_page(viewport=PHONE)
+    said = complaints(page)
+    await page.goto(copy.as_uri())
+    assert await page.locator(".matrix tbody :is(th, td)").all_inner_texts() == ["walk", "88", "2", MARKUP, "6", "4"]
+    text = " ".join((await page.locator("#classes").inner_text()).split())
+    assert "version 7, held-out examples of 5 devices" in text
+    assert f"{MARKUP} 10 66.7 % 40.0 %" in text
+    assert "Per site, on held-out examples (2 of 3)" in text
+    assert await page.locator("#metric").inner_text() == "held-out recall"
+    assert (said, await is_too_wide(page)) == ([], False)
+    await page.close()

@@ -1,0 +1,71 @@
+"""`fleetfed model metrics`: show the last round's metrics per class and per site."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from pathlib import Path
+
+import click
+
+from fleetfed.cli import output
+from fleetfed.cli.control import connected, control_options
+from fleetfed.sdk.client.pages import ask_metrics
+from fleetfed.shared.model.measurement import Measurement
+from fleetfed.shared.model.metric import Metric
+from fleetfed.shared.system import console
+
+metric_option = partial(click.option, type=click.Choice([each.value for each in Metric]))
+"""Add an option whose value is the name of a metric."""
+
+
+@click.command(epilog=output.example("fleetfed model metrics", "fleetfed model metrics --site north --matrix"))
+@click.option("--site", default="", help="Show the held-out metrics of this site only.")
+@click.option("--matrix", is_flag=True, help="Also show the confusion matrix.")
+@control_options
+@output.json_option
+def metrics(site: str, matrix: bool, config: Path, timeout: float, as_json: bool) -> None:
+    """Show the last round's metrics per class and per site.
+
+    A validation set always has metrics per class. Devices report them if the rounds have the setting `metrics`, and
+    after `fleetfed round evaluate --metric recall`. A site is shown if it has at least minimum_cohort contributors.
+    """
+    report = connected(config, lambda client: ask_metrics(client, site=site), timeout=timeout)
+    if as_json:
+        output.print_json(report)
+        return
+    if report.validation is not None:
+        _show(report.validation, "the validation set", report.class_names, matrix=matrix)
+    if (holdout := report.holdout) is not None:
+        _show(holdout, f"the held-out examples of {holdout.devices} devices", report.class_names, matrix=matrix)
+    if report.sites:
+        _table("site", {name: {"devices": each.devices, **each.values} for name, each in report.sites.items()})
+    if report.main is None:
+        console.print_lines("no metrics per class yet. For a classifier, run `fleetfed round evaluate --metric recall`")
+
+
+def _show(found: Measurement, source: str, names: Sequence[str], *, matrix: bool) -> None:
+    values = ", ".join(f"{name} {value:.4g}" for name, value in found.values.items())
+    noise = f" (DP noise: {found.noise:.1%} of all counts)" if found.noise else ""
+    console.print_lines(f"version {found.version} on {source}: {values}{noise}")
+    if classes := found.by_class(names):
+        _table("class", classes)
+    if matrix and found.matrix:
+        rows = zip(classes, found.matrix, strict=True)
+        _table("true \\ predicted", {name: dict(zip(classes, row, strict=True)) for name, row in rows}, counts=True)
+    elif matrix and classes:
+        console.print_lines("there is no confusion matrix, because the model is multi-label or has too many classes")
+    print()
+
+
+def _table(kind: str, rows: Mapping[str, Mapping[str, float | None]], *, counts: bool = False) -> None:
+    def cell(column: str, value: float | None) -> str:
+        if value is None:
+            return "-"
+        return f"{value:.0f}" if (counts or column in ("support", "devices")) and value % 1 == 0 else f"{value:.3f}"
+
+    columns = list(dict.fromkeys(column for row in rows.values() for column in row))
+    if not counts:
+        columns.sort(key=lambda name: list(Metric).index(Metric(name)) if name in set(Metric) else -1)
+    cells = ((name, *(cell(column, row.get(column)) for column in columns)) for name, row in rows.items())
+    output.table((kind, *(f"{column}>" for column in columns)), cells)

@@ -1,0 +1,139 @@
+"""Choose the metrics of a run, and compute them from the sums of a round."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.cloud_coordinator.coordinator.training.sums import holdout_metrics
+from fleetfed.cloud_coordinator.coordinator.training.votes import trim
+from fleetfed.shared.aggregate.meta import MetaSum
+from fleetfed.shared.control.replies import MetricReport
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.counts import check_metrics, count_query, countable
+from fleetfed.shared.model.measurement import Measurement, measure
+from fleetfed.shared.model.metric import MONITOR, NOISE, UNCONFIRMED, Metric
+from fleetfed.shared.wire.analytics import CountQuery
+from fleetfed.shared.wire.messages import Mode
+
+METRICS: Final = "metrics"
+"""Name of the stored document with the latest `MetricReport`."""
+MOST_NOISE: Final = 0.02
+"""The largest `Measurement.noise` with which a score still decides."""
+_NAME: Final = 40
+"""Most characters of a class name in a report, so that all names fit into one reply."""
+
+
+@dataclass(frozen=True, slots=True)
+class RunMetrics:
+    """The metrics that rounds with these settings report for this model."""
+
+    config: RoundConfig
+    card: ModelCard
+
+    @property
+    def monitor(self) -> Metric:
+        """The metric that decides the target, releases and early stopping."""
+        return self.config.monitor or self.card.metric
+
+    @property
+    def requested(self) -> tuple[Metric, ...]:
+        """The metrics that the settings name, or else those that the model was compiled with; and ``monitor``."""
+        named = self.card.metrics if self.config.metrics is None else self.config.metrics
+        return tuple(dict.fromkeys((*named, *filter(None, [self.config.monitor]))))
+
+    def query(self) -> CountQuery | None:
+        """Return what devices must count, or None.
+
+        Raises:
+            ConfigError: The model lacks a metric, or can never reach the target.
+        """
+        check_metrics(self.card, self.requested)
+        if not self.monitor.lower_is_better and self.config.target > 1:
+            raise ConfigError(
+                f"target = {self.config.target:g} is too high, because {self.monitor} cannot exceed 1. "
+                "Write 0.95 for 95 %."
+            )
+        # Every update reports the model's own metric, except in a DP round.
+        return count_query(
+            self.card, [each for each in self.requested if each != self.card.metric or self.config.privacy]
+        )
+
+    def of_devices(self, meta: MetaSum, votes: Sequence[MetaSum] | None = None) -> dict[str, float]:
+        """Return the metrics of a round's first version on the devices' held-out examples, by their names in a row.
+
+        Args:
+            meta: The reports of all devices together.
+            votes: Those of each masked sum, which limit each metric as in `consensus`. None if no sum was masked.
+        """
+        found, total = holdout_metrics(meta, self.card.metric), self._measure(meta, self._fewest)
+        each = [measure(vote.counts).values for vote in votes or () if vote.counts is not None]
+        for metric in self.requested:
+            if metric in total.values and metric.of_holdout not in found:
+                said = [values[metric] for values in each if metric in values]
+                found[metric.of_holdout] = trim(total.values[metric], said)
+                # The parts of a DP round's sum have no noise yet, so none of them can be a vote.
+                few = votes is not None and max(len(said), 1) < self.config.minimum_sums
+                if metric is self.monitor and (few or total.noise > MOST_NOISE):
+                    found[UNCONFIRMED] = 1.0
+        return found | ({NOISE: total.noise} if total.noise else {})
+
+    def row(self, metrics: Mapping[str, float]) -> dict[str, object]:
+        """Return a round's metrics for its row of the history, without the counted ones that nobody asked for."""
+        # A model without signatures has a custom evaluator, whose metrics are all wanted.
+        unasked = set(countable(self.card) if self.card.signatures else ()) - {self.card.metric, *self.requested}
+        row: dict[str, object] = {name: value for name, value in metrics.items() if name not in unasked}
+        return row | ({MONITOR: self.monitor.value} if self.requested else {})
+
+    def report(
+        self, version: int, meta: MetaSum, sites: Mapping[str, MetaSum], validation: Measurement | None
+    ) -> MetricReport:
+        """Return everything that a round measured.
+
+        Args:
+            version: The version that the devices measured.
+            meta: The reports of all devices together.
+            sites: Those of each site. A site with fewer than ``minimum_cohort`` devices is left out.
+            validation: The latest version's metrics on the validation set, if there is one.
+        """
+        cohort = self.config.minimum_cohort
+        holdout = self._holdout(version, meta, self._fewest)
+        by_site = {name: self._holdout(version, each, cohort) for name, each in sites.items() if each.count >= cohort}
+        measured = {name: each for name, each in sorted(by_site.items()) if each.values}
+        detailed = any(each and each.per_class for each in (validation, holdout))
+        return MetricReport(
+            class_names=tuple(name[:_NAME] for name in self.card.class_names) if detailed else (),
+            validation=validation,
+            holdout=holdout if holdout.values else None,
+            sites=measured,
+            sites_total=len(measured),
+        )
+
+    @property
+    def _fewest(self) -> int:
+        return self.config.minimum_cohort if self.config.mode is Mode.SECURE else 1
+
+    def _measure(self, meta: MetaSum, fewest: int) -> Measurement:
+        """Return the counted metrics, unless so few devices have counted that the sum would expose them."""
+        enough = meta.counts is not None and meta.counts.devices >= fewest
+        return measure(meta.counts) if meta.counts is not None and enough else Measurement(devices=meta.count)
+
+    def _holdout(self, version: int, meta: MetaSum, fewest: int) -> Measurement:
+        counted = self._measure(meta, fewest)
+        means = {self.card.metric.value: meta.holdout_score, Metric.LOSS.value: meta.holdout_loss}
+        known = {name: value for name, value in means.items() if value is not None}
+        return replace(counted, version=version, values=known | counted.values)
+
+
+def stored_report(store: CoordinatorStore) -> MetricReport:
+    """Return the metrics of the last round, or an empty report before the first."""
+    return store.decoded_document(METRICS, MetricReport, what="metric report") or MetricReport()
+
+
+def site_label(sites: Sequence[str]) -> str:
+    """Return the name of a sum over these sites: ``north``, or ``north+2`` for north and two more."""
+    return sites[0] if len(sites) == 1 else f"{sites[0]}+{len(sites) - 1}"

@@ -1,0 +1,52 @@
+"""Draw the metrics of a `Run` with Matplotlib."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.shared.system import extras
+
+_MOST_LABELED: Final = 16
+"""Most classes for which the cells of a confusion matrix have room for their numbers."""
+
+
+def new_axes() -> Any:
+    """Return the axes of a new figure.
+
+    Raises:
+        ConfigError: Matplotlib is not installed.
+    """
+    extras.require("notebook", "matplotlib", purpose="plotting")
+    from matplotlib import pyplot
+
+    return pyplot.subplots(layout="constrained")[1]
+
+
+def draw_matrix(axes: Any, matrix: NDArray[Any], names: Sequence[str]) -> None:
+    """Draw a confusion matrix. The color is a cell's share of its row, so that rare classes stand out too."""
+    shares = matrix / np.maximum(matrix.sum(axis=1, keepdims=True), 1e-12)
+    axes.imshow(shares, cmap="Blues", vmin=0, vmax=1)
+    axes.set(xlabel="predicted class", ylabel="true class")
+    axes.set_xticks(range(len(names)), names, rotation=45, ha="right")
+    axes.set_yticks(range(len(names)), names)
+    if len(names) <= _MOST_LABELED:
+        for (row, column), value in np.ndenumerate(matrix):
+            text = f"{value:.2f}" if isinstance(value, float) else str(value)
+            color = "white" if shares[row, column] > 0.5 else "black"
+            axes.text(column, row, text, ha="center", va="center", color=color, fontsize="small")
+
+
+def draw_bars(axes: Any, rows: Mapping[str, Mapping[str, float | None]]) -> None:
+    """Draw a group of bars for each row, with one bar for each of its metrics."""
+    metrics = [name for name in next(iter(rows.values())) if name != "support"]
+    places, width = np.arange(len(rows)), 0.8 / len(metrics)
+    for index, metric in enumerate(metrics):
+        heights = np.array([row[metric] for row in rows.values()], dtype=np.float64)
+        axes.bar(places - 0.4 + (index + 0.5) * width, heights, width, label=metric)
+    axes.set_xticks(places, list(rows), rotation=45, ha="right")
+    axes.set_ylim(0, 1)
+    axes.legend(loc="lower center", bbox_to_anchor=(0.5, 1), ncols=len(metrics), frameon=False)

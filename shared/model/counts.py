@@ -1,0 +1,187 @@
+"""Count a classifier's predictions. Counts of different examples add up, so a fleet can sum them under masks.
+
+A `CountQuery` fixes the layout of the vector. In order:
+
+==========================  ===================================================================================
+targets                     targets that count: examples, or their pixels or tokens without the padding
+log_loss                    sum of the targets' cross-entropy, in nats
+cells (classes, classes)    the confusion matrix, with a row for each true class; or else
+cells (classes, 2, 2)       each class's confusion matrix against all others, ``[[tn, fp], [fn, tp]]``
+scores (curves, 2, bins)    each class's histogram of scores, for its negative and for its positive targets
+==========================  ===================================================================================
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from typing import Any, Final
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.shared.data.arrays import Array
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.metric import PER_CLASS, Metric
+from fleetfed.shared.model.scores import compared
+from fleetfed.shared.wire.analytics import MAX_COUNTED, MAX_MATRIX, MAX_SCORE_BINS, CountQuery
+
+Numbers = NDArray[np.float64]
+
+_EPSILON: Final = 1e-7
+"""The distance that probabilities keep from 0 and 1, as in Keras's losses."""
+MOST_LOG_LOSS: Final = -math.log(_EPSILON)
+"""The largest cross-entropy of one target, and the largest logit."""
+_ALL_BINS: Final = 512
+"""The bins that the curves of a model share. They take 8 KB of a masked update."""
+_FEWEST_BINS: Final = 48
+_LINEAR: Final = 0.3
+"""The distance from a guess, as a logit, up to which bins are about equally wide."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Counts:
+    """The counts of one device or of many.
+
+    Attributes:
+        query: Their layout.
+        values: The counts, of shape (query.size,).
+        devices: The number of devices that counted, or 0 for a validation set.
+        noise: The standard deviation of the DP noise on each value, or 0. Values with noise have no unit, and may be
+            negative.
+    """
+
+    query: CountQuery
+    values: Numbers
+    devices: int = 0
+    noise: float = 0.0
+
+    @property
+    def cells(self) -> Numbers:
+        """The confusion matrix, or one for each class."""
+        classes = self.query.classes
+        return self.values[2 : 2 + self.query.cells].reshape(
+            classes, *((classes,) if self.query.has_matrix else (2, 2))
+        )
+
+    @property
+    def histograms(self) -> Numbers:
+        """The histograms of scores, of shape (curves, 2, bins)."""
+        return self.values[2 + self.query.cells :].reshape(self.query.curves, 2, self.query.bins)
+
+
+def countable(card: ModelCard) -> tuple[Metric, ...]:
+    """Return the metrics that follow from the counts of a model's main output."""
+    classes, single = card.classes, card.task is Task.CLASSIFICATION
+    return (
+        *((Metric.ACCURACY,) if single and classes <= MAX_MATRIX else ()),
+        *(PER_CLASS if 0 < classes <= MAX_COUNTED else ()),
+        *((Metric.PERPLEXITY,) if single else ()),
+    )
+
+
+def check_metrics(card: ModelCard, metrics: Iterable[Metric]) -> None:
+    """Reject metrics that a model does not have.
+
+    Raises:
+        ConfigError: It lacks one of them.
+    """
+    known = dict.fromkeys((card.metric, Metric.LOSS, *countable(card)))
+    for metric in metrics:
+        if metric not in known:
+            classes = f", {card.classes} classes" if card.classes else ""
+            raise ConfigError(
+                f"model {card.name} ({card.task}{classes}) has no metric {metric}. Use one of: {', '.join(known)}"
+            )
+
+
+def count_query(card: ModelCard, metrics: Collection[Metric], *, bins: int = 0) -> CountQuery | None:
+    """Return the smallest query from which these metrics follow, or None if none of them is `countable`.
+
+    Args:
+        card: The model card.
+        metrics: The metrics.
+        bins: The number of bins of each histogram. By default, models with more classes get fewer.
+    """
+    wanted = set(metrics) & set(countable(card))
+    if not wanted:
+        return None
+    multi_label = card.task is Task.MULTI_LABEL
+    curves = 1 if card.classes == 2 and not multi_label else card.classes
+    bins = bins or min(max(_ALL_BINS // curves, _FEWEST_BINS), MAX_SCORE_BINS)
+    return CountQuery(
+        classes=card.classes if wanted - {Metric.PERPLEXITY} else 0,
+        multi_label=multi_label,
+        bins=bins if Metric.AUC in wanted else 0,
+        log_loss=Metric.PERPLEXITY in wanted,
+    )
+
+
+def count_predictions(query: CountQuery, card: ModelCard, outputs: Array, x: Array, y: Array) -> Numbers:
+    """Count one batch of predictions of a model's main output, and return a vector of shape (query.size,).
+
+    Args:
+        query: What to count.
+        card: The model card.
+        outputs: The model's outputs, as `Model.infer` returns them.
+        x, y: The examples and their targets, as `Dataset.batch` returns them.
+
+    Raises:
+        ValueError: The query does not fit the model, or an output is not finite.
+    """
+    if not card.classes or query.classes not in (0, card.classes):
+        raise ValueError(f"the query is for {query.classes} classes, but the model has {card.classes}")
+    main = next(each for each in compared(card, outputs, x, y) if each.output == card.output)
+    scores, target = main.predicted[main.counted].astype(np.float64), main.target[main.counted]
+    if not np.isfinite(scores).all():
+        raise ValueError("the model's output is not finite")
+    probabilities = _probabilities(scores, card)
+    if query.multi_label:
+        actual, predicted = target > 0.5, probabilities > 0.5
+    else:
+        classes = np.arange(card.classes)
+        actual, predicted = target[:, None] == classes, probabilities.argmax(axis=1)[:, None] == classes
+    counts = Counts(query, np.zeros(query.size))
+    counts.values[0] = len(actual)
+    probabilities = probabilities.clip(_EPSILON, 1 - _EPSILON)
+    if query.log_loss:
+        counts.values[1] = -np.log(probabilities[actual]).sum()
+    if query.has_matrix:
+        np.add.at(counts.cells, (target, predicted.argmax(axis=1)), 1)
+    elif query.classes:
+        counts.cells[:] = _histograms(actual, predicted, 2)
+    if curves := query.curves:
+        counts.histograms[:] = _histograms(actual[:, -curves:], _bins(probabilities[:, -curves:], query), query.bins)
+    return counts.values
+
+
+def _probabilities(scores: Numbers, card: ModelCard) -> Numbers:
+    """Return the probability of each class, of shape (n, classes)."""
+    if card.task is Task.MULTI_LABEL or scores.shape[1] == 1:
+        each = scores if card.output.probabilities else (1 + np.tanh(scores / 2)) / 2
+        return each if card.task is Task.MULTI_LABEL else np.hstack([1 - each, each])
+    if card.output.probabilities:
+        return scores
+    powers: Numbers = np.exp(scores - scores.max(axis=1, keepdims=True))
+    powers /= powers.sum(axis=1, keepdims=True)
+    return powers
+
+
+def _bins(probabilities: Numbers, query: CountQuery) -> NDArray[np.intp]:
+    """Return the bin of each probability.
+
+    Evenly spaced bins would put all scores of a confident model into two. These are evenly spaced in the inverse
+    hyperbolic sine of the logit, so they are narrow around a guess and still tell 0.999 from 0.9999.
+    """
+    odds = probabilities / (1 - probabilities) * (1 if query.multi_label else query.classes - 1)
+    place: Numbers = np.arcsinh(np.log(odds) / _LINEAR) / math.asinh(MOST_LOG_LOSS / _LINEAR)
+    return ((place + 1) / 2 * query.bins).astype(np.intp).clip(0, query.bins - 1)
+
+
+def _histograms(actual: NDArray[np.bool_], found: NDArray[Any], bins: int) -> NDArray[np.intp]:
+    """Count the values of ``found`` by column and by ``actual``, both of shape (n, k); return shape (k, 2, bins)."""
+    columns = actual.shape[1]
+    places = (2 * np.arange(columns) + actual) * bins + found
+    return np.bincount(places.ravel(), minlength=2 * columns * bins).reshape(columns, 2, bins)

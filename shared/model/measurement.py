@@ -1,0 +1,98 @@
+"""Compute metrics from `Counts`, with the definitions of scikit-learn."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+
+from fleetfed.shared.model.counts import MOST_LOG_LOSS, Counts, Numbers
+from fleetfed.shared.model.metric import Metric
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Measurement:
+    """The metrics of one model version on one set of examples.
+
+    Attributes:
+        version: The version.
+        devices: The number of devices whose held-out examples were used, or 0 for a validation set.
+        values: The metrics by name. For two classes, they are those of class 1. For more, they are the unweighted mean
+            over the classes that occur or are predicted (macro average). An undefined metric is missing.
+        per_class: For each metric and for ``support``, one value per class, or None where it is undefined.
+        matrix: The confusion matrix, with a row for each true class. It is empty for a multi-label model and for more
+            than 32 classes.
+        noise: Under differential privacy, the standard deviation of the noise on the total of the counts, as a
+            fraction of that total; else 0. The matrix and ``support`` then hold fractions instead of counts.
+    """
+
+    version: int = 0
+    devices: int = 0
+    values: dict[str, float] = field(default_factory=dict)
+    per_class: dict[str, tuple[float | None, ...]] = field(default_factory=dict)
+    matrix: tuple[tuple[float, ...], ...] = ()
+    noise: float = 0.0
+
+    def by_class(self, names: Sequence[str]) -> dict[str, dict[str, float | None]]:
+        """Return `per_class` as a row for each class, under its name, or its index if there are no names."""
+        rows = [dict(zip(self.per_class, row, strict=True)) for row in zip(*self.per_class.values(), strict=True)]
+        distinct = len(set(names)) == len(rows)
+        return {names[index] if distinct else str(index): row for index, row in enumerate(rows)}
+
+
+def measure(counts: Counts) -> Measurement:
+    """Return all metrics that follow from counts."""
+    query, (targets, log_loss) = counts.query, counts.values[:2]
+    found = _measure_classes(counts) if query.classes else Measurement()
+    if query.log_loss and targets > 0:
+        found.values[Metric.PERPLEXITY.value] = math.exp(min(max(log_loss / targets, 0.0), MOST_LOG_LOSS))
+    total, terms = (counts.cells.sum(), query.cells) if query.classes else (targets, 1)
+    noise = counts.noise * math.sqrt(terms)
+    return replace(found, devices=counts.devices, noise=float(noise and noise / max(total, noise)))
+
+
+def _measure_classes(counts: Counts) -> Measurement:
+    query, cells = counts.query, counts.cells
+    # Noisy counts are added before they are limited to 0. Otherwise, the noise in empty cells would not cancel out.
+    if query.has_matrix:
+        sums = cells.diagonal(), cells.sum(axis=1), cells.sum(axis=0)
+    else:
+        sums = cells[:, 1, 1], cells[:, 1].sum(axis=1), cells[:, :, 1].sum(axis=1)
+    right, actual, predicted = np.maximum(sums, 0)
+    columns: dict[str, Numbers] = {
+        Metric.PRECISION: _ratio(right, predicted),
+        Metric.RECALL: _ratio(right, actual),
+        Metric.F1: _ratio(2 * right, actual + predicted),
+        Metric.IOU: _ratio(right, actual + predicted - right),
+    }
+    averaged = (np.arange(2) == 1) & (actual > 0) if query.is_binary else actual + predicted > 0
+    values = {name: np.nan_to_num(column[averaged]).mean() for name, column in columns.items() if averaged.any()}
+    if query.curves:
+        areas = columns[Metric.AUC] = np.resize(_areas(counts.histograms), query.classes)
+        if not np.isnan(areas).all():
+            values[Metric.AUC] = np.nanmean(areas)
+    if query.has_matrix and actual.any():
+        values[Metric.ACCURACY] = min(right.sum() / actual.sum(), 1.0)
+    unit = max(actual.sum(), counts.noise) if counts.noise else 1.0
+    return Measurement(
+        values={str(name): float(value) for name, value in values.items()},
+        per_class={
+            str(name): tuple(None if math.isnan(value) else value for value in column.tolist())
+            for name, column in {"support": actual / unit, **columns}.items()
+        },
+        matrix=tuple(map(tuple, (np.maximum(cells, 0) / unit).tolist())) if query.has_matrix else (),
+    )
+
+
+def _areas(histograms: Numbers) -> Numbers:
+    """Return the area under each ROC curve. A negative and a positive target in the same bin count as a tie."""
+    negative, positive = histograms[:, 0], histograms[:, 1]
+    below = negative.cumsum(axis=1) - negative / 2
+    return _ratio((positive * below).sum(axis=1), histograms.sum(axis=2).clip(0).prod(axis=1))
+
+
+def _ratio(part: Numbers, whole: Numbers) -> Numbers:
+    """Divide, and limit the result to 0 to 1. It is NaN where the whole is not positive."""
+    return (part / np.where(whole > 0, whole, np.nan)).clip(0, 1)

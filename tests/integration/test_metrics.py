@@ -1,0 +1,48 @@
+"""Covers the metrics of a fleet of real processes, under masks and with differential privacy."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+from fleetfed_testing.local_fleet import prepared
+from fleetfed_testing.pooled_metrics import assert_equal_to_sklearn, held_out
+from fleetfed_testing.simulated_digits import DIGITS
+
+from fleetfed import Fleet, partition
+from fleetfed.sdk.local import layout
+
+
+@pytest.mark.slow
+async def test_the_metrics_of_a_fleet_are_those_of_its_pooled_data(tmp_path: Path) -> None:
+    parts = partition(DIGITS.x, DIGITS.y, devices=4)
+    rounds = {"mode": "secure", "minimum_cohort": 2, "minimum_sums": 1, "quorum_fraction": 1.0}
+    async with prepared(tmp_path, devices=4, gateways=2, helper=True, rounds=rounds | {"seed_holders": 2}) as local:
+        local.learn_digits()
+        for name, (x, y) in parts.items():
+            np.savez(tmp_path / f"{name}.npz", x=x, y=y)
+        await local.start()
+        config, identity = tmp_path / "watcher.toml", local.directory.keys / "identities" / layout.WATCHER
+        config.write_text(layout.toml({"identity": str(identity), "broker": {"host": layout.HOST, "port": local.port}}))
+        fleet = Fleet(config, timeout=60)
+
+        before = fleet.fit(2, epochs=3)
+        run = fleet.fit(1, metrics=["auc", "perplexity"], monitor="f1")
+        x, y = held_out(parts.values(), 0.2)
+        assert_equal_to_sklearn(run.metrics.holdout, y, before.predict(x))
+        assert run.history[0]["holdout_f1"] == pytest.approx(before.evaluate(x, y)["f1"])
+        assert run.best.sha256 == before.sha256
+        assert len(run.metrics.sites) == 2
+        for site in run.metrics.sites:
+            x, y = held_out((parts[each.id] for each in local.tree.devices if each.site == site), 0.2)
+            assert_equal_to_sklearn(fleet.metrics(site).holdout, y, before.predict(x))
+
+        exact = np.mean([run.evaluate(*held_out([each], 0.2))["accuracy"] for each in parts.values()])
+        privacy = {"mechanism": "skellam", "honest": 2, "epsilon": 1000, "participations": 1}
+        private = fleet.fit(1, metrics=["accuracy"], privacy=privacy, update_bytes=3000)
+        (row,) = private.history
+        assert row["epsilon"]
+        assert 0 < abs(row["holdout_accuracy"] - exact) < 6 * row["holdout_noise"]
+        assert row["holdout_noise"] < 0.2
+        assert not private.metrics.sites
