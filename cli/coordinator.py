@@ -51,8 +51,8 @@ minimum_cohort = {cohort:<13} # minimum devices per site in a secure sum; not be
 
 [rounds.training]
 epochs = 1
-optimizer = "sgd"              # or "adam", "adamw", "nadam"
-learning_rate = 0.05
+# optimizer = "sgd"            # or "adam", "adamw", "nadam"; the default is the model's compiled optimizer, or SGD
+# learning_rate = 0.05         # or a schedule by round: {{ 1 = 0.05, 80 = 0.01 }}
 # momentum = 0.9
 # proximal = 0.0               # FedProx
 # keep_state = true            # devices keep their optimizer's state; needs same_work = false in the policy

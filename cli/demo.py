@@ -2,13 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 import click
 
 from fleetfed.cli import local_fleet, output
 from fleetfed.cli.options import directory_option
 from fleetfed.shared.system.output import command_name
+
+_RECIPES: Final = {
+    "digits": ("digits", "adam", 0.003, 5),
+    "fedkeeper_cnn": ("mnist.npz", "adam", 0.001, 1),
+    "fedkeeper_dense": ("mnist.npz", "adam", 0.001, 1),
+    "wrist": ("hmp.npz", "adam", 0.001, 3),
+}
+"""The data, optimizer, learning rate and epochs with which the demo trains each built-in model."""
 
 
 @click.command(
@@ -47,6 +55,10 @@ def demo(**options: Any) -> int:
     broker uses TLS, client certificates and an ACL. By default, the devices train on non-IID data. The demo ends with a
     report and a plot.
     """
+    if recipe := _RECIPES.get(options["model"]):
+        for name, value in zip(("data", "optimizer", "learning_rate", "epochs"), recipe, strict=True):
+            options[name] = options[name] or value
+    options["data"] = options["data"] or "digits"
     program = command_name()
     next_steps = (
         (f"{program} demo --open", "watch and control the fleet in the dashboard"),

@@ -87,19 +87,19 @@ def fleet_options(*, gateways: int) -> Callable[[output.F], output.F]:
             "--epochs",
             type=click.IntRange(0, 1000),
             default=0,
-            help="Local epochs per round. 0 uses the model's default.",
+            help="Local epochs per round. 0 uses 1, or the demo's choice for a built-in model.",
         ),
         click.option(
             "--lr",
             "learning_rate",
             type=click.FloatRange(0),
             default=0.0,
-            help="Learning rate. 0 uses the model's default.",
+            help="Learning rate. 0 uses the one that the model was compiled with, or the optimizer's default.",
         ),
         click.option(
             "--optimizer",
             type=click.Choice(["sgd", "adam", "adamw", "nadam"]),
-            help="Optimizer that the devices use.  [default: depends on the model]",
+            help="Optimizer that the devices use.  [default: the one that the model was compiled with, or sgd]",
         ),
         click.option("--seed", type=click.IntRange(0, 2**31 - 1), default=1, show_default=True, help="Random seed."),
         click.option(

@@ -7,15 +7,17 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from fleetfed.sdk.fleet import Fleet
     from fleetfed.sdk.flox import federated_learning
+    from fleetfed.sdk.models import build
     from fleetfed.sdk.run import Run
     from fleetfed.sdk.simulation.data import partition
     from fleetfed.sdk.simulation.simulate import simulate
     from fleetfed.sdk.statistics import statistics
 
-__all__ = ["Fleet", "Run", "federated_learning", "partition", "simulate", "statistics"]
+__all__ = ["Fleet", "Run", "build", "federated_learning", "partition", "simulate", "statistics"]
 _MODULES = {
     "Fleet": "fleet",
     "Run": "run",
+    "build": "models",
     "partition": "simulation.data",
     "federated_learning": "flox",
     "simulate": "simulation.simulate",

@@ -2,13 +2,64 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 from fleetfed.models import keras_source, zoo
+from fleetfed.models.formats import reject_other_formats
 from fleetfed.sdk.run import Run
 from fleetfed.shared.errors import ConfigError
+
+
+def build(
+    model: Any,
+    *,
+    batch: int = 16,
+    name: str = "",
+    class_names: Sequence[str] = (),
+    loss: Any = None,
+    task: str = "",
+    frozen: str = "float32",
+    clip: bool = False,
+    input_range: tuple[float, float] | None = None,
+    input_unit: str = "",
+    columns: Sequence[str] = (),
+) -> Run:
+    """Build a trainable .tflite from a Keras model, with the options of `fleetfed model build`.
+
+    Pass the result to `simulate` or `Fleet.publish`, or write it with `Run.save`.
+
+    Args:
+        model: A Keras model, the path of a .keras or .h5 file, or ``"file.py:function"``.
+        batch: The batch size for training. It is fixed in the file.
+        name: The name of the model. Defaults to the Keras model's name.
+        class_names: The name of each class, in order.
+        loss: A Keras loss or its name. Defaults to the loss that the model was compiled with.
+        task: ``classification``, ``multi_label``, ``regression`` or ``reconstruction``, if the loss does not tell.
+        frozen: The data type of frozen weights: ``float32``, ``float16`` or ``int8``.
+        clip: Whether to support gradient clipping. This is automatic if the optimizer has a ``clipnorm``.
+        input_range: The expected range of the inputs. Devices use it to reject wrongly scaled data.
+        input_unit: The unit of the inputs, for display.
+        columns: The names of the table columns that hold the input, in order.
+
+    Returns:
+        The model with its current weights and an empty history.
+
+    Raises:
+        ConfigError: The model cannot be built. The message lists every reason.
+    """
+    options = {key: value for key, value in locals().items() if key != "model"}
+    # Imported late, since it needs TensorFlow.
+    from fleetfed.models import builder
+
+    built = (
+        builder.build_from_source(str(model), **options)
+        if isinstance(model, str | Path)
+        else builder.build(model, **options)
+    )
+    return Run(model=built.data, card=built.card)
 
 
 def as_run(model: Any, *, seed: int = 1) -> Run:
@@ -25,6 +76,7 @@ def as_run(model: Any, *, seed: int = 1) -> Run:
         return model
     if isinstance(model, str | Path):
         source, path = str(model), Path(model)
+        reject_other_formats(source)
         if path.suffix in (".tflite", ".safetensors"):
             read = read_model(path, path.with_suffix(".card"))
             return Run(model=read.file, card=read.card)
@@ -32,8 +84,4 @@ def as_run(model: Any, *, seed: int = 1) -> Run:
         return Run(model=ready.data, card=ready.card)
     if not hasattr(model, "layers"):
         raise ConfigError(f"model: expected a Keras model, a name, a path or a Run, got {type(model).__name__}")
-    # Imported late, since it needs TensorFlow.
-    from fleetfed.models import builder
-
-    built = builder.build(model)
-    return Run(model=built.data, card=built.card)
+    return build(model)

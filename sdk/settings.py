@@ -9,16 +9,16 @@ from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.config import RoundConfig, TrainingConfig
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.wire.messages import Training
+from fleetfed.shared.model.compiled import as_schedule
 
-_TRAINING: Final = frozenset(each.name for each in fields(Training))
+_TRAINING: Final = frozenset(each.name for each in fields(TrainingConfig))
 _KNOWN: Final = sorted(_TRAINING | {each.name for each in fields(RoundConfig)})
-_BUILT_IN: Final = "It is part of the model. Compile a Keras model with its loss, or see `fleetfed model build --help`"
+_BUILT_IN: Final = "It is part of the model. Pass it to fleetfed.build(model, …), and use the result as the model"
 _ELSEWHERE: Final = {
     "epsilon": "Pass privacy={'epsilon': …} for differential privacy, or training={'epsilon': …} for Adam",
-    **dict.fromkeys(("loss", "batch", "batch_size", "class_names"), _BUILT_IN),
+    **dict.fromkeys(("loss", "batch", "batch_size", "class_names", "task", "frozen", "input_range"), _BUILT_IN),
     **dict.fromkeys(("combine", "scaffold"), "It needs individual updates, which are available only in a simulation"),
     "checkpoint": "A running fleet resumes automatically after a crash",
     **dict.fromkeys(("validation", "server", "clips", "patch"), "For a running fleet, set it in coordinator.toml"),
@@ -44,13 +44,16 @@ def rounds_table(rounds: int, settings: Mapping[str, Any]) -> dict[str, Any]:
         raise ConfigError(f"`defense` must be a dictionary. Pass defense={{'rule': {rule!r}}}")
     table: dict[str, Any] = as_toml({"rounds": rounds, **settings})
     training = {name: table.pop(name) for name in _TRAINING & table.keys()}
-    return table | {"training": table.get("training", {}) | training}
+    training = table.get("training", {}) | training
+    if callable(training.get("learning_rate")):
+        training["learning_rate"] = as_schedule(training["learning_rate"])
+    return table | {"training": training}
 
 
 def as_toml(value: Any) -> Any:
     """Return a value in the types that a TOML file has: lists for tuples, and Python's numbers for NumPy's."""
     if isinstance(value, Mapping):
-        return {name: as_toml(each) for name, each in value.items() if each is not None}
+        return {str(name): as_toml(each) for name, each in value.items() if each is not None}
     if isinstance(value, list | tuple):
         return [as_toml(each) for each in value]
     return value.item() if isinstance(value, np.generic) else value

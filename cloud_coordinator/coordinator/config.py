@@ -45,6 +45,7 @@ from fleetfed.shared import config
 from fleetfed.shared.aggregate.robust import Robust
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.compiled import OptimizerSettings
 from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.model.patch import DEFAULT_CLIP
 from fleetfed.shared.monitoring.config import MonitoringConfig
@@ -56,7 +57,7 @@ from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.defense import Defense
 from fleetfed.shared.wire.fields import Fraction, Id
 from fleetfed.shared.wire.masking import KEY_SIZES, SEALED_BOX
-from fleetfed.shared.wire.messages import TRAINING_MARGIN, Mode, Training, TrainingFor, Weighting
+from fleetfed.shared.wire.messages import TRAINING_MARGIN, LocalWork, Mode, TrainingFor, Weighting
 from fleetfed.shared.wire.privacy import Mechanism
 
 Amount = Annotated[float, Range(0.0, 1e9)]
@@ -95,6 +96,11 @@ class DriftConfig:
     rounds: Annotated[int, Range(1, 1000)] = 3
     interval: Seconds = 6 * 3600.0
     retrain: bool = False
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrainingConfig(OptimizerSettings, LocalWork):
+    """The ``[rounds.training]`` table."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -190,7 +196,7 @@ class RoundConfig:
     weighting: Weighting = Weighting.EXAMPLES
     weight_cap: Annotated[int, Range(1, 2**31 - 1)] = 1000
     error_feedback: bool = False
-    training: Training = field(default_factory=Training)
+    training: TrainingConfig = field(default_factory=TrainingConfig)
     training_for: Annotated[tuple[TrainingFor, ...], Length(0, 32)] = ()
     statistics_rounds: Annotated[int, Range(0, 1000)] = 2
     mode: Mode = Mode.SECURE

@@ -57,6 +57,9 @@ def build(
     task: str = "",
     clip: bool = False,
     frozen: str = "float32",
+    input_range: tuple[float, float] | None = None,
+    input_unit: str = "",
+    columns: Sequence[str] = (),
     tell: Callable[[str], object] = lambda _: None,
 ) -> BuiltModel:
     """Build a trainable .tflite from a Keras model, with the model's current weights.
@@ -70,6 +73,9 @@ def build(
         task: what the model learns (`Task`), if the loss does not determine it.
         clip: whether plans may clip gradients. It costs a little at each step.
         frozen: how weights that are not trained are stored: float32, float16 or int8.
+        input_range: smallest and largest value that the model is made for; devices reject data in another unit.
+        input_unit: what the values are, for people.
+        columns: names of the table columns that hold the input, in the model's order; devices find them by name.
         tell: called with a progress message at the start of each stage that may take minutes.
 
     Raises:
@@ -80,6 +86,7 @@ def build(
     from fleetfed.models.builder.convert import convert
     from fleetfed.models.builder.frozen import KINDS, store
     from fleetfed.models.builder.layout import cut
+    from fleetfed.models.builder.optimizer import read_optimizer
     from fleetfed.models.builder.precision import computing_in
     from fleetfed.models.builder.programs import trace_model
     from fleetfed.models.builder.statistics import steady
@@ -89,9 +96,15 @@ def build(
         raise ConfigError(f"`batch` must be between 1 and 4096, not {batch}")
     if frozen not in KINDS:
         raise ConfigError(f"`frozen` must be one of {', '.join(KINDS)}, not {frozen!r}")
+    if input_range is not None and not input_range[0] < input_range[1]:
+        raise ConfigError(
+            f"input range {input_range[0]:g} to {input_range[1]:g} is invalid: the minimum must be below the maximum"
+        )
+    optimizer = read_optimizer(model)[0]
+    clip = clip or bool(optimizer and optimizer.clip_norm)
     with quiet(), uncollected(), computing_in(model, "float32"), steady(model):
         programs = trace_model(model, batch=batch, loss=loss, task=task)
-        name = name or str(model.name)
+        name = name or sources.valid_name(model.name)
         _check_names(name, class_names, programs.objective.classes)
         operations = len(programs.train.operations)
         tell(f"Converting {name}: {operations:,} operations and their gradients …")
@@ -100,6 +113,7 @@ def build(
         card = _card(programs, name, class_names, clip, file_fields(data, slots), builder)
         tell("Comparing the file with Keras …")
         verify(programs, data, card)
+        card = _describe_input(replace(card, optimizer=optimizer), input_range, input_unit, columns)
         values = [np.asarray(variable) for variable in model.weights]
     flat = np.concatenate([cut(values, piece).astype(np.float32).reshape(-1) for piece in programs.pieces])
     built = _with_weights(data, card, flat)
@@ -109,6 +123,21 @@ def build(
     smaller = _with_weights(data, replace(card, **file_fields(data, slots)), flat)
     verify_equal(built.data, built.card, smaller.data, smaller.card, what=f"storing frozen weights as {frozen}")
     return smaller
+
+
+def _describe_input(
+    card: ModelCard, input_range: tuple[float, float] | None, input_unit: str, columns: Sequence[str]
+) -> ModelCard:
+    first = replace(
+        card.inputs[0], range=tuple(map(float, input_range or ())), unit=input_unit[:100], columns=tuple(columns)
+    )
+    if columns and (len(card.inputs) > 1 or not first.takes_columns(columns)):
+        raise ConfigError(
+            f"--columns (length {len(columns)}) does not match the model's input shapes: "
+            f"{', '.join(str(each.shape) for each in card.inputs)}. The model must have a single input, with "
+            "one distinct name per value"
+        )
+    return replace(card, inputs=(first, *card.inputs[1:]))
 
 
 def _with_weights(data: bytes, card: ModelCard, flat: NDArray[np.float32]) -> BuiltModel:
@@ -190,42 +219,10 @@ def build_from_source(source: str, *, name: str = "", loss: Any = None, **option
     return build(model, name=name, loss=loss, **options)
 
 
-def build_to_directory(
-    source: str,
-    directory: Path,
-    *,
-    input_range: tuple[float, float] | None = None,
-    input_unit: str = "",
-    columns: Sequence[str] = (),
-    **options: Any,
-) -> BuiltPaths:
-    """Build from a source (see `build_from_source`) and write ``NAME.tflite`` and ``NAME.card``.
-
-    Args:
-        source: as in `build_from_source`.
-        directory: where the files go.
-        input_range: smallest and largest value that the model is made for; devices reject data in another unit.
-        input_unit: what the values are, for people.
-        columns: names of the table columns that hold the input, in the model's order; devices find them by name.
-        options: as in `build`.
-
-    Raises:
-        ConfigError: as `build_from_source`, the range is empty, or the columns do not fit.
-    """
-    if input_range is not None and not input_range[0] < input_range[1]:
-        raise ConfigError(
-            f"input range {input_range[0]:g} to {input_range[1]:g} is invalid: the minimum must be below the maximum"
-        )
+def build_to_directory(source: str, directory: Path, **options: Any) -> BuiltPaths:
+    """Build like `build_from_source`, and write ``NAME.tflite`` and ``NAME.card`` to a directory."""
     built = build_from_source(source, **options)
-    first = replace(built.card.inputs[0], range=input_range or (), unit=input_unit[:100], columns=tuple(columns))
-    if columns and (len(built.card.inputs) > 1 or not first.takes_columns(columns)):
-        raise ConfigError(
-            f"--columns (length {len(columns)}) does not match the model's input shapes: "
-            f"{', '.join(str(each.shape) for each in built.card.inputs)}. The model must have a single input, with "
-            "one distinct name per value"
-        )
-    card = replace(built.card, inputs=(first, *built.card.inputs[1:]))
     paths = BuiltPaths(model=directory / f"{built.card.name}.tflite", card=directory / f"{built.card.name}.card")
     write_atomic(paths.model, built.data)
-    write_atomic(paths.card, card.encode())
+    write_atomic(paths.card, built.card.encode())
     return paths

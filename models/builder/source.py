@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
+import json
 import re
 import sys
 import traceback
@@ -12,6 +14,7 @@ from typing import Any
 
 from fleetfed.models.builder.environment import quiet, require_tensorflow
 from fleetfed.models.builder.problems import reason_of
+from fleetfed.models.formats import reject_other_formats
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import plugins
 from fleetfed.shared.wire import limits
@@ -26,11 +29,12 @@ def load(source: str, *, compiled: bool = True) -> Any:
     Args:
         source: ``path/to/model.keras`` (or ``.h5``), ``module:function``, or ``path/to/file.py:function``; a function
             takes nothing and returns the model.
-        compiled: whether to restore the loss that a saved model was compiled with.
+        compiled: whether a saved model needs the loss that it was compiled with.
 
     Raises:
         ConfigError: there is nothing of that name, or it fails.
     """
+    reject_other_formats(source)
     require_tensorflow()
     if source.endswith((".keras", ".h5", ".hdf5")):
         return _load_file(Path(source), compiled)
@@ -57,9 +61,13 @@ def name_of(source: str, model: Any) -> str:
     """Name the model after its file or function, unless its author gave it a name."""
     own = str(model.name)
     if _KERAS_DEFAULT.fullmatch(own) is None:
-        return own
-    stem = source.rpartition(":")[2] if ":" in source else Path(source).stem
-    return re.sub(r"[^a-z0-9_-]+", "_", stem.lower())[: limits.MAX_ID]
+        return valid_name(own)
+    return valid_name(source.rpartition(":")[2] if ":" in source else Path(source).stem)
+
+
+def valid_name(name: str) -> str:
+    """Return a name in the form that cards and topics allow: ``MobileNet_0.25`` becomes ``mobilenet_0_25``."""
+    return re.sub(r"[^a-z0-9_-]+", "_", name.lower())[: limits.MAX_ID]
 
 
 def _load_file(path: Path, compiled: bool) -> Any:
@@ -71,14 +79,38 @@ def _load_file(path: Path, compiled: bool) -> Any:
         raise ConfigError(f"model file {path} is corrupt or is not a Keras file; save or copy it again")
     try:
         with quiet():
+            if not compiled:
+                # The optimizer and the metrics still apply, unless the loss keeps them from loading.
+                with contextlib.suppress(Exception):
+                    return keras.models.load_model(path)
             return keras.models.load_model(path, compile=compiled)
     # Keras documents no set of errors for a file that it cannot read.
     except Exception as error:
+        if (version := _keras_version(path)).startswith(("1.", "2.")):
+            raise ConfigError(
+                f"{path} was saved by Keras {version}. Keras 3 can load its weights, but not its architecture. "
+                f"Write a function that creates the same layers, calls model.load_weights({str(path)!r}) and compiles "
+                "the model. Then pass that function as file.py:function"
+            ) from error
         raise ConfigError(
             f"Keras cannot load {path} ({reason_of(error)}). If the model has custom layers, lambdas or losses, write "
             "a function that builds or loads it (see custom_objects and safe_mode in keras.models.load_model). Then "
             "pass that function as file.py:function"
         ) from error
+
+
+def _keras_version(path: Path) -> str:
+    """Return the version of Keras that saved a file, or an empty string."""
+    with contextlib.suppress(OSError, KeyError, ValueError, ImportError, zipfile.BadZipFile):
+        if path.suffix == ".keras":
+            with zipfile.ZipFile(path) as archive:
+                return str(json.loads(archive.read("metadata.json"))["keras_version"])
+        import h5py
+
+        with h5py.File(path) as file:
+            version = file.attrs["keras_version"]
+        return version.decode() if isinstance(version, bytes) else str(version)
+    return ""
 
 
 def _function_of_file(path: Path, name: str) -> Any:

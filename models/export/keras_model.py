@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Iterable
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Final
 
@@ -15,6 +17,7 @@ from fleetfed.shared.model.table import read_weights, split_weights
 
 _PART: Final = re.compile(r"(.+)\[(\d+):(\d+)\]")
 """A large kernel stands in the file in parts of whole rows, see `builder.layout`."""
+_STATISTICS: Final = ("moving_mean", "moving_variance")
 
 
 def save_keras(source: str, data: bytes, card: ModelCard, out: Path) -> None:
@@ -48,14 +51,33 @@ def fill(model: Any, data: bytes, card: ModelCard) -> None:
     for slot, value in zip(card.tensors, values, strict=True):
         part = _PART.fullmatch(slot.name)
         found.setdefault(part[1] if part else slot.name, []).append(value)
-    for name, parts in found.items():
-        whole = parts[0] if len(parts) == 1 else np.concatenate(parts)
-        if name not in variables or whole.size != int(np.prod(variables[name].shape)):
+    wholes = {name: np.concatenate(parts) for name, parts in found.items()}
+    # Keras numbers the layers of a second instance anew, so names may differ although the architecture is the same.
+    matches = [variables[name] for name in wholes] if wholes.keys() <= variables.keys() else _in_order(model, wholes)
+    pairs = list(zip_longest(wholes.items(), matches))
+    for (name, whole), variable in pairs:
+        if variable is None or whole.shape != (tuple(variable.shape) or (1,)):
             raise ConfigError(
                 f"the file has a weight {name} of shape {whole.shape}, but the Keras model has no matching weight; "
                 "use the source that the file was built from"
             )
-        variables[name].assign(whole.reshape(variables[name].shape))
+    for (_, whole), variable in pairs:
+        variable.assign(whole.reshape(variable.shape))
+
+
+def _in_order(model: Any, names: Iterable[str]) -> list[Any]:
+    """Return the variables that correspond to these weights by position; fewer if the architectures differ."""
+    left = [each for each in model.weights if each.trainable or each.name in _STATISTICS]
+    matches: list[Any] = []
+    for name in names:
+        kind = name.rpartition("/")[2].partition("~")[0]
+        # Frozen batch normalization has statistics that are not in the file.
+        while left and left[0].name != kind and not left[0].trainable:
+            del left[0]
+        if not left or left[0].name != kind:
+            return matches
+        matches.append(left.pop(0))
+    return matches[:-1] if any(each.trainable for each in left) else matches
 
 
 def _names(model: Any) -> list[str]:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fleetfed.models import keras_source, zoo
+from fleetfed.models.formats import reject_other_formats
 from fleetfed.models.zoo import ZooModel
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.dashboard import page
@@ -61,7 +62,7 @@ class Options:
     target: float = 0.0
     model: str = "digits"
     build: tuple[str, ...] = ()
-    data: str = ""
+    data: str = "digits"
     reading: DataConfig | None = None
     partition: str = "dirichlet"
     alpha: float = 0.5
@@ -78,25 +79,6 @@ class Options:
     open_page: bool = False
     directory: Path = Path("runs/demo")
     host: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class _Recipe:
-    """Default training settings of a built-in model."""
-
-    data: str
-    optimizer: str
-    learning_rate: float
-    epochs: int
-
-
-_RECIPES: Final = {
-    "digits": _Recipe("digits", "adam", 0.003, 5),
-    "fedkeeper_cnn": _Recipe("mnist.npz", "adam", 0.001, 1),
-    "fedkeeper_dense": _Recipe("mnist.npz", "adam", 0.001, 1),
-    "wrist": _Recipe("hmp.npz", "adam", 0.001, 3),
-}
-_OTHER: Final = _Recipe("digits", "adam", 0.001, 3)
 
 
 async def run_fleet(options: Options, screen: Screen, show: Callable[[Report], None], *, keep: bool = False) -> None:
@@ -118,9 +100,9 @@ async def run_fleet(options: Options, screen: Screen, show: Callable[[Report], N
     tree = topology.plan(devices=options.devices, gateways=options.gateways, tiers=options.tiers, names=options.names)
     private = privacy.choose(options.privacy, tree, fraction=options.fraction)
     if keras_source.is_keras_model(options.model):
-        datasets.require(options.data or _OTHER.data)
+        datasets.require(options.data)
         screen.say(f"Building {options.model}. This takes ten seconds to a few minutes, depending on its depth")
-    recipe, model = _RECIPES.get(options.model, _OTHER), await asyncio.to_thread(read_model, options)
+    model = await asyncio.to_thread(read_model, options)
     partitioning = datasets.PartitionConfig(
         devices=options.devices,
         scheme=options.partition,
@@ -128,8 +110,8 @@ async def run_fleet(options: Options, screen: Screen, show: Callable[[Report], N
         seed=options.seed,
         per_device=options.per_device,
     )
-    model = replace(model, card=datasets.name_columns(model.card, options.data or recipe.data, options.reading))
-    partition = datasets.load(options.data or recipe.data, partitioning, model.card, options.reading)
+    model = replace(model, card=datasets.name_columns(model.card, options.data, options.reading))
+    partition = datasets.load(options.data, partitioning, model.card, options.reading)
     for note in partition.notes[:_MOST_NOTES]:
         screen.say(f"Warning: {note}")
     directory = FleetDirectory(options.directory)
@@ -148,7 +130,7 @@ async def run_fleet(options: Options, screen: Screen, show: Callable[[Report], N
                 f"Setting up keys, ACL and configuration for {options.devices} devices, {len(tree.gateways)} "
                 f"gateway{'s' * (len(tree.gateways) > 1)} and the coordinator in {_relative(directory.path)}"
             )
-            card, port = model.card, await _set_up(fleet, options, recipe, model, partition, private, screen)
+            card, port = model.card, await _set_up(fleet, options, model, partition, private, screen)
             await fleet.start_roles()
             count = 2 + len(tree.gateways) + len(tree.devices) + private.helper
             screen.say(
@@ -212,7 +194,6 @@ async def _save_page(client: ControlClient, directory: FleetDirectory) -> None:
 async def _set_up(
     fleet: FleetProcesses,
     options: Options,
-    recipe: _Recipe,
     model: ZooModel,
     partition: datasets.Partition,
     private: DemoPrivacy,
@@ -241,7 +222,7 @@ async def _set_up(
     finally:
         # The fleet cannot stop a broker that is still being started.
         port = await starting
-    settings = replace(_settings(options, recipe, directory, tree, private), listens=fleet.listens)
+    settings = replace(_settings(options, directory, tree, private), listens=fleet.listens)
     layout.write_roles(directory, tree, settings, port=port, host=options.host or layout.HOST, helper=private.helper)
     if private.note:
         screen.say(private.note)
@@ -284,6 +265,7 @@ def read_model(options: Options) -> ZooModel:
     if keras_source.is_keras_model(options.model):
         return keras_source.build(options.model, *options.build)
     source = Path(options.model)
+    reject_other_formats(options.model)
     try:
         return ZooModel(data=source.read_bytes(), card=ModelCard.decode(source.with_suffix(".card").read_bytes()))
     except OSError as error:
@@ -302,9 +284,8 @@ def write_data(partition: datasets.Partition, directory: FleetDirectory, tree: T
     return [len(examples) for examples in partition.devices]
 
 
-def _settings(
-    options: Options, recipe: _Recipe, directory: FleetDirectory, tree: Topology, private: DemoPrivacy
-) -> Settings:
+def _settings(options: Options, directory: FleetDirectory, tree: Topology, private: DemoPrivacy) -> Settings:
+    training = {"epochs": options.epochs, "optimizer": options.optimizer, "learning_rate": options.learning_rate}
     return Settings(
         model=directory.role(COORDINATOR) / "model.tflite",
         validation=directory.role(COORDINATOR) / "validation.npz",
@@ -317,11 +298,7 @@ def _settings(
             "quorum_minimum": max(1, math.floor(options.fraction * len(tree.devices) / 2)),
             "deadline": 240.0,
             "expires": 300.0,
-            "training": {
-                "epochs": options.epochs or recipe.epochs,
-                "optimizer": options.optimizer or recipe.optimizer,
-                "learning_rate": options.learning_rate or recipe.learning_rate,
-            },
+            "training": {name: value for name, value in training.items() if value},
             **private.rounds(tree),
         },
         tables={

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.messages import Optimizer
 
 if TYPE_CHECKING:
@@ -52,13 +53,14 @@ def own_variate(task: TrainingTask, trained: Trained) -> Floats | None:
     return trained.delta / np.float32(-max(trained.steps, 1) * task.training.learning_rate) - task.correction
 
 
-def check_scaffold(config: RoundConfig) -> None:
+def check_scaffold(config: RoundConfig, card: ModelCard) -> None:
     """Check that SCAFFOLD is compatible with the settings.
 
     Raises:
         ConfigError: it is not.
     """
-    if config.training.optimizer is not Optimizer.SGD or config.training.momentum:
+    training = config.training.for_round(1, card.optimizer)
+    if training.optimizer is not Optimizer.SGD or training.momentum:
         raise ConfigError("`scaffold` requires plain SGD. Pass optimizer='sgd', momentum=0")
     if config.privacy or config.defense:
         raise ConfigError("`scaffold` sends full control variates, so it cannot be used with `privacy` or `defense`")

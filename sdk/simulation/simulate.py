@@ -165,7 +165,7 @@ def simulate(
     start = replace(start, card=name_classes(card, (source.config.path for source in sources)))
     _check_possible(configured.rounds, start, combines=combine is not None)
     if scaffold:
-        check_scaffold(configured.rounds)
+        check_scaffold(configured.rounds, start.card)
     _check_enough(configured.rounds, len(devices))
     _check_executors(executor, devices, configured.rounds)
     lowered = "minimum_cohort" not in table and configured.rounds.mode is Mode.SECURE

@@ -16,6 +16,7 @@ from functools import lru_cache
 from typing import Annotated, TypedDict
 
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
+from fleetfed.shared.model.compiled import OptimizerSettings
 from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.model.table import FLOAT32, INT32, TensorSlot, WeightTable
 from fleetfed.shared.schema import Length, Range
@@ -262,6 +263,7 @@ class ModelCard:
         tensors: the weight table.
         kinds: how each tensor changes; empty where all are trained.
         clips: whether its training signatures can clip gradients (`optimizers`).
+        optimizer: what the model was compiled with, or None.
         signatures: names of the .tflite's signatures, sorted: `SIGNATURES` and any more, or `INFERENCE` alone; empty
             for a ``.safetensors``.
         layout: `WeightTable.layout_hash` of the tensors.
@@ -280,6 +282,7 @@ class ModelCard:
     tensors: Annotated[tuple[TensorSlot, ...], Length(1, limits.MAX_TENSORS)]
     kinds: Annotated[tuple[TensorKind, ...], Length(0, limits.MAX_TENSORS)] = ()
     clips: bool = False
+    optimizer: OptimizerSettings | None = field(default=None, metadata=codec.SPARSE)
     signatures: Annotated[tuple[_Text, ...], Length(0, 64)] = SIGNATURES
     layout: Annotated[bytes, Length(32, 32)]
     graph: Annotated[bytes, Length(32, 32)]

@@ -170,23 +170,12 @@ TRAINING_MARGIN: Final = 1.2
 """Times the plan's training time for which a quorum waits for slow devices, which have sent their updates by then."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Training:
-    """The settings for training on a device.
+@dataclass(frozen=True, kw_only=True)
+class LocalWork:
+    """The settings for training on a device, without those of the optimizer.
 
     Attributes:
         epochs: The number of passes over the local data per round.
-        optimizer: The devices' optimizer. The update rules are the same as in Keras.
-        learning_rate: The learning rate for local training.
-        momentum: The momentum for SGD. Other optimizers ignore it.
-        beta1: The decay rate of the first moment. SGD ignores it.
-        beta2: The decay rate of the second moment. SGD ignores it.
-        epsilon: A small constant for numerical stability. SGD ignores it.
-        nesterov: Whether SGD uses Nesterov momentum.
-        weight_decay: The weight decay. Each step shrinks the weights by this value times the learning rate. With
-            ``adamw``, 0 selects the default of 0.004.
-        clip_norm: The norm to which each tensor's gradient is clipped. The model must have been built with support for
-            clipping. 0 disables clipping.
         proximal: FedProx's mu (Li et al. 2020, "Federated Optimization in Heterogeneous Networks", eq. 2).
         samples: The maximum number of examples to train on. They are resampled in each round. 0 uses all examples.
         max_steps: The maximum number of batches per round. 0 means no limit.
@@ -202,6 +191,19 @@ class Training:
     """
 
     epochs: Annotated[int, Range(1, 1000)] = 1
+    proximal: Annotated[float, Range(0.0, 1e3)] = 0.0
+    samples: Annotated[int, Range(0, 1e12)] = 0
+    max_steps: Annotated[int, Range(0, 10_000_000)] = 0
+    seconds: Annotated[float, Range(0.0, 30 * 86400.0)] = 0.0
+    effective_steps: Annotated[int, Range(0, 1_000_000)] = 0
+    keep_state: bool = False
+    live_statistics: bool = True
+
+
+@dataclass(frozen=True, kw_only=True)
+class Training(LocalWork):
+    """The settings for training on a device in one round. docs/reference/settings.md describes them."""
+
     optimizer: Optimizer = Optimizer.SGD
     learning_rate: Annotated[float, Range(1e-9, 1e3)] = 0.05
     momentum: Annotated[float, Range(0.0, 0.9999)] = 0.9
@@ -211,13 +213,6 @@ class Training:
     nesterov: bool = False
     weight_decay: Annotated[float, Range(0.0, 1e3)] = 0.0
     clip_norm: Annotated[float, Range(0.0, 1e6)] = 0.0
-    proximal: Annotated[float, Range(0.0, 1e3)] = 0.0
-    samples: Annotated[int, Range(0, 1e12)] = 0
-    max_steps: Annotated[int, Range(0, 10_000_000)] = 0
-    seconds: Annotated[float, Range(0.0, 30 * 86400.0)] = 0.0
-    effective_steps: Annotated[int, Range(0, 1_000_000)] = 0
-    keep_state: bool = False
-    live_statistics: bool = True
 
     @property
     def decay(self) -> float:

@@ -1,4 +1,4 @@
-"""A real fleet without a model computes statistics under secure aggregation."""
+"""Covers federated statistics in a real fleet: without a model, and under secure aggregation."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ async def test_statistics_equal_those_of_the_pooled_data_before_a_model_exists(t
     rounds = {"mode": "secure", "seed_holders": 2, "quorum_fraction": 1.0}
     async with prepared(tmp_path, devices=5, tiers=2, helper=True, rounds=rounds, policy=Policy()) as local:
         for name, x, y in zip(local.devices, [*parts, np.ones((9, 3))], [*labels, np.ones(9)], strict=True):
-            np.savez(tmp_path / f"{name}.npz", x=x, y=y)
+            np.savez(tmp_path / f"{name}.npz", x=np.asarray(x), y=np.asarray(y))
         data = {name: {"path": str(tmp_path / f"{name}.npz")} for name in local.devices}
         local.settings = replace(local.settings, data=data, device={})
         local.lay_out()
@@ -72,7 +72,16 @@ async def test_statistics_equal_those_of_the_pooled_data_before_a_model_exists(t
         await local.kill(COORDINATOR)
         await local.start_again(COORDINATOR)
         await all_ready(local)
-        command = [sys.executable, "-P", "-m", "fleetfed.cli", "data", "describe", "--config", local.directory.operator]
+        command = [
+            sys.executable,
+            "-P",
+            "-m",
+            "fleetfed.cli",
+            "data",
+            "describe",
+            "--config",
+            str(local.directory.operator),
+        ]
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=3 * PATIENCE)
         assert f"{len(pooled)} examples on 4 devices" in done.stdout, done.stderr
 

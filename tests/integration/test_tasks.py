@@ -13,7 +13,7 @@ import pytest
 from fleetfed_testing.learning import Examples, learn
 from fleetfed_testing.waiting import PATIENCE
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.config import RoundConfig, TrainingConfig
 from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
@@ -21,7 +21,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.metric import Metric, Score
 from fleetfed.shared.wire import compression
-from fleetfed.shared.wire.messages import Optimizer, Training
+from fleetfed.shared.wire.messages import Optimizer
 
 pytest.importorskip("ai_edge_litert", reason="devices train in LiteRT")
 VECTORS = Path(__file__).parents[1] / "vectors"
@@ -63,7 +63,7 @@ def test_a_fleet_learns_each_task(name: str, metric: Metric, target: float, tmp_
     source = model(name)
     x, y = load(DataConfig(path=data(name, tmp_path / "all.npz")), source.card).batch(np.arange(600))
     fleet = [Examples(x[part : part + 180], y[part : part + 180], x[540:], y[540:]) for part in (0, 180, 360)]
-    training = Training(epochs=3, optimizer=Optimizer.ADAM, learning_rate=0.01)
+    training = TrainingConfig(epochs=3, optimizer=Optimizer.ADAM, learning_rate=0.01)
     versions = learn(source, fleet, tmp_path, settings=RoundConfig(training=training), rounds=8)
     assert source.card.metric is metric
     assert Score(metric, versions[-1].mean).reaches(target), versions

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+import fleetfed
+from fleetfed.cli import model as model_commands
 from fleetfed.sdk.models import as_run
 from fleetfed.shared.errors import ConfigError
 
@@ -30,3 +33,16 @@ def test_a_run_or_a_file_keeps_its_weights_whatever_the_seed(tmp_path: Path) -> 
 def test_what_is_not_a_model_is_named(model: Any, words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         as_run(model)
+
+
+def test_build_has_every_option_of_the_command() -> None:
+    # The seed is for built-in models, which need no building.
+    options = {each.name for each in model_commands.build.params} - {"source", "out", "seed", "as_json"}
+    assert options <= set(inspect.signature(fleetfed.build).parameters)
+
+
+@pytest.mark.parametrize(("name", "page"), [("a.onnx", "trainers"), ("a.pt", "pytorch"), ("a.tflite", "models")])
+def test_files_of_other_frameworks_are_pointed_to_their_page(name: str, page: str, tmp_path: Path) -> None:
+    (tmp_path / name).touch()
+    with pytest.raises(ConfigError, match=f"docs/how-to/{page}.md"):
+        as_run(tmp_path / name)

@@ -35,7 +35,7 @@ def test_moments_and_histograms_equal_those_of_the_pooled_data(mean: float, std:
 
 def test_bytes_are_scaled_as_for_a_model() -> None:
     found = statistics([(np.full((4, 2, 2, 1), 51, np.uint8), np.zeros(4, int))] * 2)
-    assert (found.mean, found.variance, found.histogram.sum()) == (pytest.approx([0.2]), pytest.approx([0]), 32)
+    assert [*found.mean, *found.variance, found.histogram.sum()] == pytest.approx([0.2, 0, 32])
 
 
 def test_class_names_count_alike_in_whichever_order_devices_meet_them() -> None:

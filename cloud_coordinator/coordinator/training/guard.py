@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, Final
 
-from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, RoundConfig
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, RoundConfig, TrainingConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.divergence import (
@@ -238,7 +238,14 @@ class DivergenceGuard:
 
     def _harmful(self, config: RoundConfig) -> dict[str, str]:
         """Return the settings that can harm a model, by name."""
-        return {name: value for name, value in _flat(config).items() if name not in _SCHEDULE} | self._optimizer
+        base = self._versions.recent[0]
+        used = config.training.for_round(
+            self._store.history(base.version).rounds + 1, self._versions.card(base).optimizer
+        )
+        settings = _flat(replace(config, training=TrainingConfig())) | {
+            f"training.{name}": value for name, value in _flat(used).items()
+        }
+        return {name: value for name, value in settings.items() if name not in _SCHEDULE} | self._optimizer
 
     # --- Restoring ----------------------------------------------------------------------------------------------------
 

@@ -96,7 +96,8 @@ def make_plan(
         raise ConfigError(
             f"the model file for {card.name} supports only inference. To train, publish the original model."
         )
-    if config.training.clip_norm and card.signatures and not card.clips:
+    training = config.training.for_round(history.rounds + 1, card.optimizer)
+    if training.clip_norm and card.signatures and not card.clips:
         raise ConfigError(
             f"training.clip_norm: model {card.name} was built without gradient clipping. Rebuild the model with "
             "`fleetfed model build --clip`, or set training.clip_norm = 0."
@@ -120,7 +121,7 @@ def make_plan(
         dimension=card.parameters,
         metric=card.metric,
         quantization=quantization,
-        training=replace(config.training, live_statistics=live, seconds=seconds or config.training.seconds),
+        training=replace(training, live_statistics=live, seconds=seconds or config.training.seconds),
         training_for=config.training_for,
         sketch=sketch,
         defense=config.defense,

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 from fleetfed_testing.keras_models import small
 
 from fleetfed.models.builder import build_from_source
-from fleetfed.models.builder.source import name_of
+from fleetfed.models.builder.source import load, name_of
 from fleetfed.shared.errors import ConfigError
 
 
@@ -49,3 +50,20 @@ def test_wrong_sources_are_explained(tmp_path):
 )
 def test_a_model_with_a_default_name_is_named_after_its_source(source, own, expected):
     assert name_of(source, SimpleNamespace(name=own)) == expected
+
+
+@pytest.mark.tensorflow
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("name", ["keras2.h5", "keras2.keras"])
+def test_the_advice_for_a_keras_2_file_works(name):
+    import keras
+
+    # tf_keras 2.22 saved these files.
+    path = str(Path(__file__).parents[2] / "vectors" / name)
+    with pytest.raises(ConfigError, match=r"saved by Keras 2\.22.*load_weights"):
+        load(path)
+    series = keras.Input((5, 2))
+    x = keras.layers.Bidirectional(keras.layers.LSTM(2))(series)
+    model = keras.Model(series, keras.layers.Dense(1)(keras.layers.Add()([x, x])))
+    model.load_weights(path)
+    assert float(model(keras.ops.ones((1, 5, 2)))[0, 0]) == pytest.approx(-0.251509, abs=1e-5)

@@ -1,6 +1,7 @@
 import numpy as np
 import pytest
 
+import fleetfed
 from fleetfed.models import zoo
 from fleetfed.models.export.compare import predict
 from fleetfed.models.export.keras_model import save_keras
@@ -25,3 +26,20 @@ def test_another_model_is_rejected(tmp_path):
     with pytest.raises(ConfigError, match="the Keras model has no matching weight"):
         save_keras("fleetfed.models.zoo.models:wrist", ready.data, ready.card, tmp_path / "trained.keras")
     assert not list(tmp_path.iterdir())
+
+
+def test_a_second_instance_is_filled_by_order_and_its_frozen_layers_stay():
+    import keras
+
+    def make(layers=1):
+        frozen = [keras.layers.Dense(3, trainable=False), keras.layers.BatchNormalization(trainable=False)]
+        trained = [keras.layers.BatchNormalization(), *(keras.layers.Dense(3) for _ in range(layers))]
+        return keras.Sequential([keras.Input((3,)), *frozen, *trained])
+
+    first, second = make(), make()
+    first.set_weights([each + 1 for each in first.get_weights()])
+    run, before = fleetfed.build(first, loss="mse"), second.get_weights()
+    expected = [*before[:6], *first.get_weights()[6:]]
+    assert all(map(np.array_equal, run.to_keras(second).get_weights(), expected))
+    with pytest.raises(ConfigError, match="no matching weight"):
+        run.to_keras(make(layers=2))

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.models import zoo
 from fleetfed.sdk.settings import rounds_table
 from fleetfed.sdk.simulation.scaffold import ControlVariates, Floats, check_scaffold
 from fleetfed.shared import config
@@ -42,4 +43,4 @@ def test_the_fleets_variate_stays_the_mean_over_all_devices_when_only_some_train
 def test_settings_that_would_break_the_variates_are_rejected(settings: dict[str, Any], words: str) -> None:
     table = rounds_table(1, {"momentum": 0} | settings)
     with pytest.raises(ConfigError, match=words):
-        check_scaffold(config.build(RoundConfig, table, where="test"))
+        check_scaffold(config.build(RoundConfig, table, where="test"), zoo.load_card("digits"))

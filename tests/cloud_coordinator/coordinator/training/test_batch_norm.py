@@ -8,9 +8,8 @@ import numpy as np
 import pytest
 from fleetfed_testing.learning import Examples, learn
 
-from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.config import RoundConfig, TrainingConfig
 from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel
-from fleetfed.shared.wire.messages import Training
 
 
 def sensors(count: int) -> list[Examples]:
@@ -42,7 +41,7 @@ def test_a_fleet_of_sensors_that_differ_learns_where_statistics_are_frozen(tmp_p
     source = SourceModel(file=built.data, card=built.card, encoded_card=built.card.encode())
 
     def accuracy(statistics_rounds: int) -> list[float]:
-        training = Training(epochs=2, learning_rate=0.02)
+        training = TrainingConfig(epochs=2, learning_rate=0.02)
         settings = RoundConfig(statistics_rounds=statistics_rounds, training=training)
         directory = tmp_path / str(statistics_rounds)
         directory.mkdir()

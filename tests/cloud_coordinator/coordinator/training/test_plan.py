@@ -9,6 +9,7 @@ import pytest
 from fleetfed_testing.coordinator_harness import plain_rounds
 from fleetfed_testing.small_models import small_model
 
+from fleetfed.cloud_coordinator.coordinator.config import TrainingConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History, Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan
@@ -16,7 +17,7 @@ from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import INFERENCE, SIGNATURES, TensorKind
 from fleetfed.shared.wire.blobs import make_publishable
-from fleetfed.shared.wire.messages import Mode, Plan, Training
+from fleetfed.shared.wire.messages import Mode, Plan
 
 FILE, CARD = small_model()
 BASE = VersionRecord(
@@ -52,7 +53,7 @@ def plan_of(rounds: int = 0, *, card: Any = CARD, devices: int = 0, last_sum: in
 def test_statistics_are_learned_in_a_models_first_rounds_and_then_frozen() -> None:
     assert [plan_of(rounds).training.live_statistics for rounds in range(4)] == [True, True, False, False]
     assert [plan_of(rounds, statistics_rounds=1).training.live_statistics for rounds in range(2)] == [True, False]
-    assert not plan_of(training=Training(live_statistics=False)).training.live_statistics
+    assert not plan_of(training=TrainingConfig(live_statistics=False)).training.live_statistics
 
 
 def test_a_plan_says_which_tensors_are_statistics_and_since_when_the_model_is_trained() -> None:
@@ -62,10 +63,10 @@ def test_a_plan_says_which_tensors_are_statistics_and_since_when_the_model_is_tr
 
 
 def test_clipping_is_rejected_where_the_models_file_cannot_clip() -> None:
-    clipping = Training(clip_norm=1.0)
+    clipping = TrainingConfig(clip_norm=1.0)
     with pytest.raises(ConfigError, match=r"without gradient clipping\. Rebuild .* with `fleetfed model build --clip`"):
         plan_of(card=replace(CARD, signatures=SIGNATURES), training=clipping)
-    assert plan_of(card=replace(CARD, signatures=SIGNATURES, clips=True), training=clipping).training == clipping
+    assert plan_of(card=replace(CARD, signatures=SIGNATURES, clips=True), training=clipping).training.clip_norm == 1
 
 
 @pytest.mark.parametrize(

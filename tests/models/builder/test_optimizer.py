@@ -1,0 +1,72 @@
+"""What `compile()` says about the optimizer holds in a fleet, or is named."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+import pytest
+
+import fleetfed
+from fleetfed.shared.wire.messages import Optimizer
+
+keras = pytest.importorskip("keras")
+pytestmark = pytest.mark.tensorflow
+
+EXACT: dict[str, Any] = {
+    "mode": "plain",
+    "weighting": "uniform",
+    "clips": {"bits": 16, "first_bits": 16},
+    "patch": {"bits": 16},
+}
+X = np.random.default_rng(0).normal(size=(16, 4)).astype(np.float32)
+Y = (X[:, 0] > 0).astype(np.int32)
+
+
+def compiled(optimizer: Any) -> Any:
+    keras.utils.set_random_seed(1)
+    model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(2, "softmax", bias_initializer="ones")])
+    model.compile(optimizer, "sparse_categorical_crossentropy")
+    return model
+
+
+def read(optimizer: Any) -> tuple[Any, str]:
+    from fleetfed.models.builder.optimizer import read_optimizer
+
+    settings, notes = read_optimizer(compiled(optimizer))
+    assert settings is not None
+    return settings.for_round(1, None), " ".join(notes)
+
+
+@pytest.mark.parametrize(
+    ("make", "rounds", "epochs"),
+    [
+        (lambda: keras.optimizers.SGD(0.03, momentum=0.5, nesterov=True, clipnorm=0.2), 1, 3),
+        (lambda: keras.optimizers.AdamW(0.004, weight_decay=0.3, beta_1=0.7), 1, 3),
+        (lambda: keras.optimizers.SGD(keras.optimizers.schedules.ExponentialDecay(0.05, 1, 0.5)), 3, 1),
+    ],
+)
+def test_one_device_follows_keras_without_any_setting(make: Any, rounds: int, epochs: int) -> None:
+    model = compiled(make())
+    run = fleetfed.simulate(model, [(X, Y)], rounds, epochs=epochs, holdout=0, progress=False, **EXACT)
+    before = model.get_weights()
+    model.fit(X, Y, batch_size=len(X), epochs=rounds * epochs, verbose=0)
+    # A second instance has other layer names.
+    found = run.to_keras(compiled("sgd")).get_weights()
+    for ours, theirs, first in zip(found, model.get_weights(), before, strict=True):
+        np.testing.assert_allclose(ours, theirs, atol=0.01 * np.abs(theirs - first).max())
+
+
+def test_unsupported_optimizers_and_options_are_named() -> None:
+    assert read("adam")[1] == ""
+    training, notes = read(keras.optimizers.RMSprop(0.02))
+    assert (training.optimizer, training.learning_rate, "RMSprop" in notes) == (Optimizer.ADAM, 0.02, True)
+    training, notes = read(keras.optimizers.Adadelta(1.0))
+    assert (training.learning_rate, "Adadelta" in notes) == (0.001, True)
+    _, notes = read(keras.optimizers.Adam(amsgrad=True, clipvalue=1.0, use_ema=True, gradient_accumulation_steps=2))
+    assert all(name in notes for name in ("amsgrad", "clipvalue", "use_ema", "gradient_accumulation_steps"))
+
+
+def test_adamw_without_decay_and_loss_scaling_keep_their_meaning() -> None:
+    assert read(keras.optimizers.AdamW(weight_decay=0.0))[0].decay == 0
+    assert read(keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.3)))[0].learning_rate == 0.3
