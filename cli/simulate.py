@@ -93,7 +93,7 @@ def simulate(
     start = replace(start, card=datasets.name_columns(start.card, data, None))
     partition = datasets.load(data, datasets.PartitionConfig(devices=devices, scheme=scheme, seed=seed), start.card)
     validation, *parts = (
-        (each.x, each.y if each.y.size else None) for each in (partition.validation, *partition.devices)
+        (each.x, each.y if each.y.size else None, each.w) for each in (partition.validation, *partition.devices)
     )
     arguments: dict[str, Any] = {
         "rounds": rounds,

@@ -47,6 +47,9 @@ def rounds_table(rounds: int, settings: Mapping[str, Any]) -> dict[str, Any]:
     training = table.get("training", {}) | training
     if callable(training.get("learning_rate")):
         training["learning_rate"] = as_schedule(training["learning_rate"])
+    if isinstance(weights := training.get("class_weight"), dict):
+        # Keras's keys are class indices, but those of a table are strings.
+        training["class_weight"] = {str(label): weight for label, weight in weights.items()}
     return table | {"training": training}
 
 

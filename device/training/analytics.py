@@ -24,7 +24,7 @@ from fleetfed.device.training.trainer import (
     TrainingTask,
 )
 from fleetfed.shared.aggregate.analytics import Comparison
-from fleetfed.shared.data.arrays import Array
+from fleetfed.shared.data.arrays import Array, part_of
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.counts import count_predictions
@@ -119,7 +119,8 @@ def _profile(data: Dataset, card: ModelCard, analytics: AnalyticsQuery) -> NDArr
 
 
 def _class_shares(y: Array, card: ModelCard, bins: int) -> NDArray[np.float64]:
-    labels = np.nonzero(y)[-1] if card.task is Task.MULTI_LABEL else y.ravel()
+    y = part_of(y, card.output.name)
+    labels = np.nonzero(y)[-1] if card.task is Task.MULTI_LABEL else y[y != card.output.ignore_class]
     return np.bincount(labels % bins, minlength=bins) / max(labels.size, 1)
 
 

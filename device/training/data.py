@@ -12,13 +12,13 @@ from typing import Final
 import numpy as np
 
 from fleetfed.shared.data import dataset, sources
-from fleetfed.shared.data.arrays import blocks
+from fleetfed.shared.data.arrays import blocks, part_of
 from fleetfed.shared.data.columns import note_unnamed
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
-from fleetfed.shared.model.card import Input, ModelCard, Task
+from fleetfed.shared.model.card import Input, ModelCard, Output, Task
 from fleetfed.shared.system.console import printable
 
 _log = logging.getLogger(__name__)
@@ -118,7 +118,10 @@ class TrainingData:
             for name, part in parts.items()
         )
         lines = [f"{len(training)} training and {len(holdout)} holdout examples of {sizes}"]
-        lines += _describe_labels(training, card)
+        for name in training.all_targets.dtype.names or ("",):
+            lines += _describe_labels(training, card, name)
+        if training.all_weights is not None:
+            lines.append(f"weights    {first_names(training.all_weights.dtype.names or (self._config.sample_weight,))}")
         for index, (name, part) in enumerate(parts.items()):
             scale = training.scales[index] or 1
             values = f"{float(part.min()) * scale:.4g} to {float(part.max()) * scale:.4g}"
@@ -129,25 +132,29 @@ class TrainingData:
         return "\n".join([*lines, *(f"note       {note}" for note in self._notes)])
 
 
-def _describe_labels(data: Dataset, card: ModelCard | None) -> list[str]:
-    """Return a line that describes the labels of the whole data set; none if there are no labels."""
-    y, several = data.all_targets, card is not None and card.task is Task.MULTI_LABEL
-    if not y.size:
+def _describe_labels(data: Dataset, card: ModelCard | None, name: str) -> list[str]:
+    """Return a line that describes one output's labels in the whole data set; none if there are no labels."""
+    output = next((each for each in card.outputs if each.name == name), card.output) if card else None
+    y, several = part_of(data.all_targets, name), output is not None and output.task is Task.MULTI_LABEL
+    which = f"{name}: " if name else ""
+    if not y.size or y.dtype.kind in "US":
         return []
-    if not several and data.batch(np.arange(1))[1].dtype.kind != "i":
-        return [f"targets    {float(y.min()):.4g} to {float(y.max()):.4g}, {y[0].size} for each example"]
+    if not several and part_of(data.batch(np.arange(1))[1], name).dtype.kind != "i":
+        return [f"targets    {which}{float(y.min()):.4g} to {float(y.max()):.4g}, {y[0].size} for each example"]
     counts: Counter[int] = Counter()
     for block in blocks(y):
         labels, numbers = np.unique(np.nonzero(block)[-1] if several else block.astype(np.int32), return_counts=True)
         counts.update(dict(zip(labels.tolist(), numbers.tolist(), strict=True)))
-    return [f"classes    {_describe_classes(counts, data.names, card)}"]
+    if output and output.ignore_class is not None:
+        del counts[output.ignore_class]
+    return [f"classes    {which}{_describe_classes(counts, output.class_names if output else data.names, output)}"]
 
 
-def _describe_classes(found: Counter[int], names: tuple[str, ...], card: ModelCard | None) -> str:
+def _describe_classes(found: Counter[int], names: tuple[str, ...], output: Output | None) -> str:
     shown = [f"{printable(names[label]) if names else label}: {found[label]}" for label in sorted(found)]
     more = len(shown) - _MOST_CLASSES
     text = ", ".join(shown[:_MOST_CLASSES]) + (f" and {more} more" if more > 0 else "")
-    return f"{text} (examples of {len(found)} of {card.classes} classes)" if card else text
+    return f"{text} (examples of {len(found)} of {output.classes} classes)" if output else text
 
 
 def _describe_range(expected: Input) -> str:

@@ -21,7 +21,7 @@ from fleetfed.device.training.trainer import Evaluated, Floats, InterruptedCheck
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE, ModelCard
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.interpreter import Evaluation, Model
 from fleetfed.shared.model.metric import worse_by
 from fleetfed.shared.model.optimizers import Sgd
 from fleetfed.shared.model.table import write_weights
@@ -113,7 +113,8 @@ def _descend(
         if interrupted():
             raise InterruptedCheckError
         rule = Sgd(live_statistics=False, noise=step)
-        _, gradient = model.gradients(*data.batch(indices), np.ones(len(indices), dtype=np.float32), optimizer=rule)
+        w = data.weights(indices)
+        _, gradient = model.gradients(*data.batch(indices), np.ones(len(indices)) if w is None else w, optimizer=rule)
         # A rate that is too high overflows here, and the result is not kept.
         with np.errstate(over="ignore", invalid="ignore"):
             velocity[:] = _MOMENTUM * velocity - config.learning_rate * gradient[chosen]
@@ -124,10 +125,11 @@ def _descend(
 
 def _evaluate(model: Model, data: Dataset, interrupted: Callable[[], bool]) -> Evaluated:
     chosen = np.linspace(0, len(data) - 1, min(len(data), _MOST_HELD_OUT)).astype(np.intp)
-    loss = score = 0.0
+    parts = []
     for start in range(0, len(chosen), model.card.batch):
         if interrupted():
             raise InterruptedCheckError
-        part = model.evaluate(*data.batch(chosen[start : start + model.card.batch]))
-        loss, score = loss + part.loss_sum, score + part.score_sum
-    return Evaluated(loss / len(chosen), score / len(chosen), len(chosen))
+        indices = chosen[start : start + model.card.batch]
+        parts.append(model.evaluate(*data.batch(indices), w=data.weights(indices)))
+    total = Evaluation.total(parts)
+    return Evaluated(total.loss_sum / len(chosen), total.score_sum / len(chosen), len(chosen))

@@ -32,11 +32,12 @@ from fleetfed.device.training.trainer import (
     TrainingDeclinedError,
     TrainingTask,
 )
-from fleetfed.shared.data.arrays import Array
+from fleetfed.shared.data.arrays import Array, part_of
 from fleetfed.shared.data.dataset import Dataset, Indices
 from fleetfed.shared.errors import ConfigError, DataError, HeldBack
 from fleetfed.shared.model.card import INFERENCE, ModelCard
-from fleetfed.shared.model.interpreter import Model
+from fleetfed.shared.model.class_weights import class_weights, weighted
+from fleetfed.shared.model.interpreter import Evaluation, Model
 from fleetfed.shared.model.optimizers import NOISE_PERIOD, Sgd, estimate_statistic
 from fleetfed.shared.model.probe import random_examples
 from fleetfed.shared.model.scores import score_examples
@@ -192,6 +193,7 @@ class TfliteTrainer:
             kept.restore(model, optimizer, since=task.since, counted=task.counted)
         batch = task.card.batch
         within = np.arange(batch)
+        by_class = class_weights(task.training.class_weight, task.card, training)
         for _ in range(task.training.epochs):
             order = task.rng.permutation(chosen)
             for start in range(0, len(order), batch):
@@ -199,8 +201,9 @@ class TfliteTrainer:
                     break
                 if task.cancelled():
                     raise TrainingCancelledError
-                x, y = training.batch(order[start : start + batch])
-                loss = model.train_epoch(x, y, optimizer=optimizer, order=within[: len(y)])
+                x, y = training.batch(indices := order[start : start + batch])
+                w = weighted(task.card, y, training.weights(indices), by_class)
+                loss = model.train_epoch(x, y, optimizer=optimizer, order=within[: len(y)], w=w)
                 if not np.isfinite(loss):
                     kept.delete()
                     raise TrainingDeclinedError(DeclineReason.DIVERGED, f"the loss is {loss} after {steps.count} steps")
@@ -225,15 +228,14 @@ class TfliteTrainer:
         model = self._model(task)
         if weights is not None:
             model.set_weights(weights)
-        loss = score = 0.0
+        parts = []
         for start in range(0, len(data), task.card.batch):
             if task.cancelled():
                 raise TrainingCancelledError
-            x, y = data.batch(np.arange(start, min(start + task.card.batch, len(data))))
-            part = model.evaluate(x, y)
-            loss += part.loss_sum / len(data)
-            score += part.score_sum / len(data)
-        return Evaluated(_bounded(loss), _bounded(score), len(data))
+            indices = np.arange(start, min(start + task.card.batch, len(data)))
+            parts.append(model.evaluate(*data.batch(indices), w=data.weights(indices)))
+        total = Evaluation.total(parts)
+        return Evaluated(_bounded(total.loss_sum / len(data)), _bounded(total.score_sum / len(data)), len(data))
 
 
 def _draw(examples: int, task: TrainingTask) -> Indices:
@@ -313,7 +315,7 @@ def measure(
         with Model(model, card, num_threads=threads) as runtime:
             memory.release_clean_pages(card.parameters)
             output: NDArray[Any] = runtime.infer(random_examples(card, _RANDOM_EXAMPLES), chunk=1)
-        if examples is not None and len(examples):
+        if examples is not None and len(examples) and card.measurable:
             with Model(model, card, num_threads=threads) as runtime:
                 memory.release_clean_pages(card.parameters)
                 output = _evaluate(runtime, examples, interrupted)
@@ -321,7 +323,7 @@ def measure(
     # The runtimes raise ValueError and RuntimeError for a graph that they can load but not run.
     except (ConfigError, ValueError, RuntimeError) as error:
         raise HeldBackError(HeldBack.UNUSABLE, str(error)[:300]) from error
-    if not np.isfinite(output).all():
+    if not all(np.isfinite(part_of(output, each.name)).all() for each in card.outputs):
         raise HeldBackError(HeldBack.NOT_FINITE, "its output is not finite")
     return scores
 
@@ -336,7 +338,10 @@ def _evaluate(runtime: Model, examples: Dataset, interrupted: Callable[[], bool]
         x, y = examples.batch(np.array([example]))
         if runtime.card.signatures == INFERENCE:
             output = runtime.infer(x, chunk=1)
-            found[index] = output.sum(), score_examples(runtime.card, output, x, y)[0]
+            found[index] = (
+                part_of(output, runtime.card.output.name).sum(),
+                score_examples(runtime.card, output, x, y)[0],
+            )
         else:
-            found[index] = runtime.evaluate(x, y, chunk=1)[:2]
+            found[index] = runtime.evaluate(x, y, chunk=1, w=examples.weights(np.array([example])))[:2]
     return found

@@ -14,12 +14,12 @@ from numpy.typing import ArrayLike
 from fleetfed.sdk.settings import as_toml
 from fleetfed.sdk.simulation import datasets, schemes
 from fleetfed.shared.config import build
-from fleetfed.shared.data.arrays import Array
+from fleetfed.shared.data.arrays import Array, join
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 
-Data = tuple[Any, Any] | Array | str | Path | Mapping[str, Any]
-"""Examples: arrays ``(x, y)``, ``x`` alone for an autoencoder, the path of a file, or a ``[data]`` table."""
+Data = tuple[Any, ...] | Array | str | Path | Mapping[str, Any]
+"""Examples: ``(x, y)``, ``(x, y, sample_weight)``, ``x`` alone for an autoencoder, a path, or a ``[data]`` table."""
 FleetData = Sequence[Data] | Mapping[str, Data] | str | Path
 """The data of all devices: a list, a dictionary by device id, or a directory with a file for each."""
 
@@ -78,18 +78,20 @@ def _ids(devices: int) -> list[str]:
 
 def partition(
     x: ArrayLike,
-    y: ArrayLike,
+    y: ArrayLike | Mapping[str, ArrayLike],
+    sample_weight: ArrayLike | Mapping[str, ArrayLike] | None = None,
     *,
     devices: int = 0,
     by: str | ArrayLike = "dirichlet",
     alpha: float = 0.5,
     seed: int = 1,
-) -> dict[str, tuple[Array, Array]]:
+) -> dict[str, tuple[Array, ...]]:
     """Partition a dataset across devices, so that each example goes to exactly one device.
 
     Args:
         x: The examples, with shape (n, ...).
-        y: The labels or regression targets, with shape (n, ...).
+        y: The labels or regression targets, with shape (n, ...). For several outputs, a dictionary of such arrays.
+        sample_weight: The sample weights, in the same form as ``y``.
         devices: The number of devices. Omit it if ``by`` is a column.
         by: The partitioning scheme. ``dirichlet`` gives each device a skewed mix of classes (Hsu et al. 2019).
             ``shards`` gives each device about two classes (McMahan et al. 2017). ``iid`` gives all devices the same
@@ -99,14 +101,15 @@ def partition(
         seed: The random seed. The same seed gives the same partition.
 
     Returns:
-        A dictionary that maps each device id to its ``(x, y)``.
+        A dictionary that maps each device id to its ``(x, y)`` or ``(x, y, sample_weight)``. A dictionary of arrays
+        becomes a structured array with the same names.
 
     Raises:
         ConfigError: The lengths differ, ``by`` is invalid, or there are too few examples.
     """
-    xs, ys, rng = np.asarray(x), np.asarray(y), np.random.default_rng(seed)
-    if len(xs) != len(ys):
-        raise ConfigError(f"x has {len(xs)} examples, but y has {len(ys)}")
+    xs, rng = np.asarray(x), np.random.default_rng(seed)
+    ys = _for_each(xs, y, "y")
+    arrays = (xs, ys) if sample_weight is None else (xs, ys, _for_each(xs, sample_weight, "sample_weight"))
     if not isinstance(by, str):
         column = np.asarray(by)
         if column.shape != (len(xs),):
@@ -118,9 +121,8 @@ def partition(
             raise ConfigError(
                 f"the number of distinct values in `by` is {len(names)}, but `devices` is {devices}. Omit `devices`"
             )
-        return {str(name): (xs[column == name], ys[column == name]) for name in names}
-    kinds = np.unique(ys, return_inverse=True)[1] if ys.dtype.kind in "OUSb" else ys
-    classes = datasets.Examples(xs, kinds.reshape(ys.shape)).kinds
+        return {str(name): tuple(each[column == name] for each in arrays) for name in names}
+    classes = datasets.Examples(xs, ys).kinds
     match by:
         case "dirichlet":
             parts = schemes.dirichlet(classes, devices, rng, alpha=alpha)
@@ -130,4 +132,14 @@ def partition(
             parts = schemes.iid(classes, devices, rng)
         case _:
             raise ConfigError(f"by = {by!r}: expected 'dirichlet', 'shards', 'iid', or the values of a column")
-    return {name: (xs[part], ys[part]) for name, part in zip(_ids(devices), parts, strict=True)}
+    return {name: tuple(each[part] for each in arrays) for name, part in zip(_ids(devices), parts, strict=True)}
+
+
+def _for_each(x: Array, values: ArrayLike | Mapping[str, ArrayLike], what: str) -> Array:
+    """Return targets or sample weights as one array with an entry for each example."""
+    given = values.items() if isinstance(values, Mapping) else [("", values)]
+    parts = {name: np.asarray(part) for name, part in given}
+    for name, part in parts.items():
+        if len(part) != len(x):
+            raise ConfigError(f"x has {len(x)} examples, but {what}{name and f'[{name!r}]'} has {len(part)}")
+    return join(parts) if isinstance(values, Mapping) else parts[""]

@@ -19,7 +19,7 @@ from fleetfed.device.serving.windows import Windows
 from fleetfed.sdk.simulation import schemes
 from fleetfed.sdk.simulation.schemes import Indices
 from fleetfed.shared.data import dataset, media, sources, store
-from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.config import SAMPLE_WEIGHT, DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import extras
@@ -49,32 +49,40 @@ class Examples:
     Attributes:
         x: shape (n, ...).
         y: shape (n, ...); class indices are int32 of shape (n,).
+        w: sample weights, or None.
     """
 
     x: NDArray[Any]
     y: NDArray[Any]
+    w: NDArray[Any] | None = None
 
     def __len__(self) -> int:
         return int(self.y.shape[0])
 
     def take(self, indices: Indices) -> Examples:
         """Return the examples at ``indices``."""
-        return Examples(self.x[indices], self.y[indices])
+        return Examples(self.x[indices], self.y[indices], None if self.w is None else self.w[indices])
 
     def save(self, path: Path) -> None:
         """Write an ``.npz`` that devices and the coordinator can read."""
         path.parent.mkdir(parents=True, exist_ok=True)
         arrays: dict[str, Any] = {name: self.x[name] for name in self.x.dtype.names or ()} or {"x": self.x}
-        if self.y.size:
-            arrays["y"] = self.y
+        for stem, values in (("y", self.y), (SAMPLE_WEIGHT, self.w)):
+            if values is not None and values.size:
+                arrays |= {f"{stem}_{name}": values[name] for name in values.dtype.names or ()} or {stem: values}
         np.savez(path, **arrays)
 
     @property
     def kinds(self) -> NDArray[np.int32]:
         """Return the class of each example, or the decile of a numeric target."""
-        if self.y.ndim == 1 and self.y.dtype.kind in "iu":
-            return self.y
-        first = self.y.reshape(len(self), -1)[:, :1].ravel()
+        targets = [self.y[name] for name in self.y.dtype.names or ()] or [self.y]
+        targets = [
+            np.unique(y, return_inverse=True)[1].reshape(y.shape) if y.dtype.kind in "OUSb" else y for y in targets
+        ]
+        for y in targets:
+            if y.ndim == 1 and y.dtype.kind in "iu":
+                return y
+        first = targets[0].reshape(len(self), -1)[:, :1].ravel()
         places = np.argsort(np.argsort(first, kind="stable"), kind="stable")
         return (10 * places // max(len(places), 1)).astype(np.int32) if first.size else np.zeros(len(self), np.int32)
 
@@ -229,7 +237,14 @@ def _directory(
         raise ConfigError(
             f"{directory} has too few examples. Each device needs at least {round(1 / _VALIDATION)} examples"
         )
-    validation = Examples(np.concatenate([part.x for part in held_out]), np.concatenate([part.y for part in held_out]))
+    if len({(part.y.shape[1:], None if part.w is None else (part.w.dtype, part.w.shape[1:])) for part in whole}) > 1:
+        raise ConfigError(
+            f"{directory}: the files differ in their targets or sample weights, so they cannot share a validation set. "
+            f"Give all files the same arrays, or add {_VALIDATION_FILE}.npz"
+        )
+    weights = [part.w for part in held_out if part.w is not None]
+    x, y = np.concatenate([part.x for part in held_out]), np.concatenate([part.y for part in held_out])
+    validation = Examples(x, y, np.concatenate(weights) if weights else None)
     kept = tuple(part.take(np.flatnonzero(~chosen)) for part, chosen in zip(whole, held, strict=True))
     return Partition(directory.name, kept, validation, "one file per device")
 
@@ -244,7 +259,7 @@ def _read(paths: Sequence[Path], card: ModelCard | None, reading: DataConfig, no
         except ConfigError as error:
             wrong.append(str(error))
         else:
-            found.append(Examples(data.x, data.y))
+            found.append(Examples(data.x, data.y, data.weights()))
             notes += (f"{path}: {note}" for note in data.notes)
     if not wrong:
         return found

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Final
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import INTERNAL, Length, Range
 
 _Name = Annotated[str, Length(1, 100)]
+SAMPLE_WEIGHT: Final = "sample_weight"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -22,7 +23,10 @@ class DataConfig:
         labels: The label file, if ``path`` is an ``.npy`` or IDX file.
         function: A function that reads a sensor, as ``module:name``. Use it instead of ``path``.
         x: The name of the input array in an ``.npz``. If the model has several inputs, name each array after its input.
-        y: The name of the label array in an ``.npz``.
+        y: The name of the label array in an ``.npz``. If the model has several outputs, append each output's
+            name, as in ``y_box``.
+        sample_weight: The name of the array or column that holds the examples' weights, if there is one. Append an
+            output's name for weights that apply only to that output, as in ``sample_weight_box``.
         label: The name of a table's label column, or a list of names for several regression targets. The other columns
             are the model's inputs and must be numeric.
         ignore: The names of table columns that are not inputs, such as a timestamp.
@@ -34,7 +38,7 @@ class DataConfig:
         scale: The scale factor for inputs. 0 selects 1/255 for uint8 data, unless the model takes raw values, and 1
             otherwise.
         processing: A preprocessing function ``(x, y) -> (x, y)``, as ``module:name``. It is applied once, after
-            reading.
+            reading. For data with sample weights, it is ``(x, y, w) -> (x, y, w)``.
         max_examples: The maximum number of examples. This is a constant, not a setting.
         allow_missing: Whether inputs may be NaN or empty, which statistics count. This is not a setting.
         max_mib: The memory limit for the data, in MiB. Larger datasets are rejected.
@@ -45,6 +49,7 @@ class DataConfig:
     function: Annotated[str, Length(0, 200)] = ""
     x: _Name = "x"
     y: _Name = "y"
+    sample_weight: _Name = SAMPLE_WEIGHT
     label: _Name | Annotated[tuple[_Name, ...], Length(1, 65_536)] = "label"
     ignore: Annotated[tuple[_Name, ...], Length(0, 1000)] = ()
     shape: Annotated[tuple[Annotated[int, Range(1, 1 << 24)], ...], Length(0, 3)] = ()

@@ -24,6 +24,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import MIB, size_error
 from fleetfed.shared.data.fingerprints import Fingerprints
 from fleetfed.shared.data.targets import Targets
+from fleetfed.shared.data.weights import fit_weights
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 
@@ -38,15 +39,17 @@ class Dataset:
 
     Args:
         x: numbers of any type, shape (n, ...); for several inputs a dict of such arrays, or a structured array.
-        y: class indices or other numbers, shape (n, ...); (n, 0) if the target is the input.
+        y: class indices or other numbers, shape (n, ...); (n, 0) if the target is the input; for several outputs a
+            structured array.
         scales: for each input, the factor for its values before they enter a model; 0 for integers that stay integers.
         names: the class names, if any.
         notes: notes for the user on skipped or suspicious data.
         columns: names of the table columns that the inputs were read from, in order.
         target_dtype: the dtype in which a model takes ``y``; by default its own.
+        w: sample weights as `Model` takes them, or None.
 
     Attributes:
-        all_inputs, all_targets: the arrays of the whole data set as they were stored, the inputs by name.
+        all_inputs, all_targets, all_weights: the arrays of the whole data set as they were stored, the inputs by name.
         scales, names, notes, columns: as given.
     """
 
@@ -60,11 +63,12 @@ class Dataset:
         *,
         columns: tuple[str, ...] = (),
         target_dtype: DTypeLike | None = None,
+        w: Array | None = None,
     ) -> None:
         self.all_inputs = x if isinstance(x, Mapping) else {name: x[name] for name in x.dtype.names or ()} or {"x": x}
-        self.all_targets = y
+        self.all_targets, self.all_weights = y, w
         self.scales, self.names, self.notes, self.columns = scales, names, notes, columns
-        self._target_dtype = target_dtype or y.dtype
+        self._target_dtype = y.dtype if target_dtype is None else target_dtype
         self._rows: Indices | None = None
 
     def __len__(self) -> int:
@@ -89,6 +93,13 @@ class Dataset:
         rows = indices if self._rows is None else self._rows[indices]
         return self._inputs(rows, _scaled), self._targets(rows)
 
+    def weights(self, indices: Indices | None = None) -> Array | None:
+        """Return the sample weights of the chosen examples, by default of all; None if the data has no weights."""
+        if self.all_weights is None:
+            return None
+        rows = slice(None) if indices is None else indices
+        return self.all_weights[rows if self._rows is None else self._rows[rows]]
+
     def take(self, indices: Indices) -> Dataset:
         """Return the subset of the chosen examples."""
         subset = Dataset(
@@ -99,6 +110,7 @@ class Dataset:
             self.notes,
             columns=self.columns,
             target_dtype=self._target_dtype,
+            w=self.all_weights,
         )
         subset._rows = indices.astype(np.int32) if self._rows is None else self._rows[indices]
         return subset
@@ -147,6 +159,40 @@ def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = 
         ConfigError: a setting is wrong.
     """
     targets = Targets(card)
+    content, where = _read(config, targets, arrays)
+    examples = files.count(content, where)
+    size = content.nbytes + _BOOKKEEPING * examples
+    if examples > config.max_examples or size > config.max_mib * MIB:
+        raise size_error(where, config, f"{examples} examples, {size / MIB:.1f} MiB")
+    taken = inputs.fit(
+        content.x, card.inputs if card else (), scale=config.scale, allow_missing=config.allow_missing, where=where
+    )
+    y = targets.fit(None if _repeats_input(content, card) else content.y, examples, where)
+    return Dataset(
+        {name: each.x for name, each in taken.items()},
+        y,
+        tuple(each.scale for each in taken.values()),
+        tuple(targets.names),
+        (*content.notes, *targets.notes, *(note for each in taken.values() for note in each.notes)),
+        columns=content.columns,
+        target_dtype=targets.dtype_of(y),
+        w=fit_weights(content.w, card, where),
+    )
+
+
+def read_targets(config: DataConfig, *, arrays: object = None) -> Array:
+    """Return the targets of a source as they were written, for building a model. The arguments are those of `load`.
+
+    Returns:
+        Shape (n, ...); a structured array for several outputs; shape (n, 0) if there are none, or they are the input.
+    """
+    content, where = _read(config, Targets(), arrays)
+    examples = files.count(content, where)
+    return np.empty((examples, 0)) if content.y is None or _repeats_input(content, None) else content.y
+
+
+def _read(config: DataConfig, targets: Targets, arrays: object) -> tuple[files.Content, str]:
+    """Return the content of a source, and its name for messages."""
     if arrays is not None:
         content, where = functions.as_content(arrays, config, targets, "the arrays"), "the arrays"
     elif config.function:
@@ -157,23 +203,15 @@ def load(config: DataConfig, card: ModelCard | None = None, *, arrays: object = 
         content, where = sources.read(config, config.path, targets), str(config.path)
     if config.processing:
         content, where = functions.process(config, content, targets), f"{where} after {config.processing}"
-    examples = files.count(content, where)
-    size = content.nbytes + _BOOKKEEPING * examples
-    if examples > config.max_examples or size > config.max_mib * MIB:
-        raise size_error(where, config, f"{examples} examples, {size / MIB:.1f} MiB")
-    taken = inputs.fit(
-        content.x, card.inputs if card else (), scale=config.scale, allow_missing=config.allow_missing, where=where
-    )
-    y = targets.fit(content.y, examples, where)
-    return Dataset(
-        {name: each.x for name, each in taken.items()},
-        y,
-        tuple(each.scale for each in taken.values()),
-        tuple(targets.names),
-        (*content.notes, *(note for each in taken.values() for note in each.notes)),
-        columns=content.columns,
-        target_dtype=targets.dtype_of(y),
-    )
+    return content, where
+
+
+def _repeats_input(content: files.Content, card: ModelCard | None) -> bool:
+    """Return whether an autoencoder was given its input as the target, as Keras's ``fit(x, x)`` needs it."""
+    x, *others = content.x.values()
+    if others or content.y is None or x[:1].size < 2 or (card and (len(card.outputs) > 1 or not card.autoencoder)):
+        return False
+    return x.shape == content.y.shape and all(map(np.array_equal, blocks(x), blocks(content.y)))
 
 
 def name_columns(card: ModelCard, config: DataConfig, *, arrays: object = None) -> ModelCard:

@@ -20,9 +20,9 @@ from typing import IO, Any, Final, NamedTuple, cast
 import numpy as np
 
 from fleetfed.shared.data import fingerprints, unsupported
-from fleetfed.shared.data.arrays import BLOCK_VALUES, Array
+from fleetfed.shared.data.arrays import BLOCK_VALUES, Array, join
 from fleetfed.shared.data.columns import in_model_order
-from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.config import SAMPLE_WEIGHT, DataConfig
 from fleetfed.shared.data.fingerprints import Fingerprints
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.data.text_table import TextTable, first_names, open_text
@@ -54,20 +54,22 @@ class Content(NamedTuple):
 
     Attributes:
         x: the examples along the first axis, one array for each input of the model. A single one has any name.
-        y: their labels, as they were written; None for none.
+        y: their labels, as they were written; a structured array for several outputs; None for none.
         notes: notes for the user on skipped data.
         columns: names of the table columns that the examples were read from, in order; empty for arrays.
+        w: their sample weights; a structured array for weights by output; None for none.
     """
 
     x: dict[str, Array]
     y: Array | None
     notes: tuple[str, ...] = ()
     columns: tuple[str, ...] = ()
+    w: Array | None = None
 
     @property
     def nbytes(self) -> int:
         """The memory that the arrays take."""
-        return sum(part.nbytes for part in (*self.x.values(), self.y) if part is not None)
+        return sum(part.nbytes for part in (*self.x.values(), self.y, self.w) if part is not None)
 
 
 def count(content: Content, where: str) -> int:
@@ -76,12 +78,16 @@ def count(content: Content, where: str) -> int:
     Raises:
         DataError: the arrays differ in length, or are not arrays of examples.
     """
-    arrays = {**content.x, **({} if content.y is None else {"labels": content.y})}
+    others = {"labels": content.y, "sample weights": content.w}
+    return _count(content.x | {name: part for name, part in others.items() if part is not None}, where)
+
+
+def _count(arrays: dict[str, Array], where: str) -> int:
     if not all(part.ndim for part in arrays.values()):
         shapes = " and ".join(str(part.shape) for part in arrays.values())
         message = f"{where}: expected examples along the first axis, got shapes {shapes}"
         raise DataError(DataProblem.UNREADABLE, message)
-    examples = len(next(iter(content.x.values())))
+    examples = len(next(iter(arrays.values())))
     for name, part in arrays.items():
         if len(part) != examples:
             raise DataError(
@@ -206,37 +212,80 @@ def unpacked(path: Path) -> IO[bytes]:
 # --- Arrays -----------------------------------------------------------------------------------------------------------
 
 
-def choose_arrays(
-    where: str, names: Sequence[str], config: DataConfig, targets: Targets
-) -> tuple[dict[str, str], str | None]:
-    """Choose among named arrays.
-
-    Returns:
-        Which array belongs to each input, by the input's name, and which one has the labels, if any has.
+def from_arrays(
+    where: str, names: Sequence[str], get: Callable[[str], Array], config: DataConfig, targets: Targets
+) -> Content:
+    """Find the inputs, targets and sample weights among named arrays; ``get`` reads one by its name.
 
     Raises:
         ConfigError: one is missing.
     """
+    y, w = _family(names, config.y), _family(names, config.sample_weight)
+    if targets.several and targets.outputs and (y or targets.needed):
+        y = {each.name: _target_name(where, names, each.name, config, targets) for each in targets.outputs}
+    elif "" in y or (len(y) == 1 and targets.card is not None):
+        y = {"": y[min(y)]}
+    elif targets.card is not None:
+        y = {}
+    others = [name for name in names if name not in (*y.values(), *w.values())]
+    inputs = _input_names(where, names, config, targets, others if y else ())
+    if not y and targets.needed:
+        raise _missing(where, names, config.y, "set `y` to the name of the label array")
+    if not w and config.sample_weight != SAMPLE_WEIGHT:
+        raise _missing(where, names, config.sample_weight, "set `sample_weight` to the name of the weight array")
+    if "" in w and len(w) > 1:
+        raise ConfigError(f"{where}: {first_names(list(w.values()))} overlap; provide one array, or one per output")
+    x = {own: get(name) for own, name in inputs.items()}
+    return Content(x, _read_family(y, get, where), w=_read_family(w, get, where))
+
+
+def _family(names: Sequence[str], stem: str) -> dict[str, str]:
+    """Return the arrays named ``stem_<output>`` by their output, and the one named ``stem`` under the empty name."""
+    found = {name.removeprefix(f"{stem}_"): name for name in names if name.startswith(f"{stem}_")}
+    return found | ({"": plain} if (plain := _named(names, stem)) else {})
+
+
+def _read_family(names: dict[str, str], get: Callable[[str], Array], where: str) -> Array | None:
+    if not names or "" in names:
+        return get(names[""]) if names else None
+    parts = {name: get(name) for name in names.values()}
+    _count(parts, where)
+    # pandas keeps text as objects.
+    return join(
+        {own: parts[name].astype(str) if parts[name].dtype.hasobject else parts[name] for own, name in names.items()}
+    )
+
+
+def _target_name(where: str, names: Sequence[str], output: str, config: DataConfig, targets: Targets) -> str:
+    name = _named(names, f"{config.y}_{output}")
+    if name is None and len(targets.outputs) == 1:
+        name = _named(names, config.y)
+    if name is None:
+        wanted = first_names([f"{config.y}_{each.name}" for each in targets.outputs])
+        raise _missing(where, names, f"{config.y}_{output}", f"provide one array for each model output: {wanted}")
+    return name
+
+
+def _input_names(
+    where: str, names: Sequence[str], config: DataConfig, targets: Targets, others: Sequence[str]
+) -> dict[str, str]:
+    """Return the name of each input's array, by the input's name. ``others`` are neither targets nor weights."""
     inputs = () if targets.card is None or len(targets.card.inputs) == 1 else targets.card.inputs
-    y, found = _named(names, config.y), {}
+    found = {}
     for each in inputs:
         name = _named(names, each.name)
         if name is None:
             remedy = f"provide one array for each model input: {first_names([each.name for each in inputs])}"
             raise _missing(where, names, each.name, remedy)
         found[each.name] = name
-    if not found:
-        x = _named(names, config.x)
-        if x is not None:
-            found = {"x": x}
-        elif targets.card is None and y is not None and len(names) > 2:
-            # These may be the inputs of a model that is not known yet.
-            found = {name: name for name in names if name != y}
-        else:
-            raise _missing(where, names, config.x, "set `x` to the name of the input array")
-    if y is None and targets.needed:
-        raise _missing(where, names, config.y, "set `y` to the name of the label array")
-    return found, y
+    if found:
+        return found
+    if x := _named(names, config.x):
+        return {"x": x}
+    if targets.card is None and len(others) > 1:
+        # These may be the inputs of a model that is not known yet.
+        return {name: name for name in others}
+    raise _missing(where, names, config.x, "set `x` to the name of the input array")
 
 
 def _named(names: Sequence[str], name: str) -> str | None:
@@ -253,10 +302,10 @@ def _read_npz(config: DataConfig, path: Path, targets: Targets) -> Content:
         names = [name.removesuffix(".npy") for name in archive.namelist() if name.endswith(".npy")]
         if not names:
             raise ConfigError(unsupported.explain_zip(path, archive.namelist()))
-        inputs, y = choose_arrays(str(path), names, config, targets)
         reader = _ArrayReader(config)
-        x = {own: reader.read(archive.open(f"{name}.npy"), f"{path}: {name}") for own, name in inputs.items()}
-        return Content(x, None if y is None else reader.read(archive.open(f"{y}.npy"), f"{path}: {y}"))
+        return from_arrays(
+            str(path), names, lambda name: reader.read(archive.open(f"{name}.npy"), f"{path}: {name}"), config, targets
+        )
 
 
 def _read_pair(config: DataConfig, path: Path, targets: Targets) -> Content:
@@ -365,7 +414,13 @@ class _Rows:
         # A cell that may be a class name is parsed separately. Other labels are numbers like the inputs.
         self._label = found[0] if len(found) == 1 and targets.of_classes else None
         self._numbers = found if self._label is None and (targets.needed or targets.card is None) else []
-        ignored = {table.column(name) for name in config.ignore} | set(found)
+        self._weight = table.column(config.sample_weight)
+        if self._weight is None and config.sample_weight != SAMPLE_WEIGHT:
+            raise ConfigError(
+                f"{table.where}: there is no column {config.sample_weight!r} (found {first_names(table.names)}); "
+                "set `sample_weight` to the name of the weight column"
+            )
+        ignored = {table.column(name) for name in config.ignore} | {*found, self._weight}
         # pandas writes its index under no name, and a separator at the end of a line makes one more column.
         self._columns = [
             index
@@ -379,7 +434,7 @@ class _Rows:
         self._columns, self.names = [self._columns[at] for at in order], tuple(names[at] for at in order)
         if not (targets.card and targets.card.inputs and targets.card.inputs[0].columns):
             _check_order(names, table.where)
-        self._read = [*self._columns, *self._numbers]
+        self._read = [*self._columns, *self._numbers, *([] if self._weight is None else [self._weight])]
         self._points = self._commas = False
 
     def read(self) -> Content:
@@ -417,9 +472,9 @@ class _Rows:
         # Inputs and targets are views of the rows.
         rows, inputs = np.frombuffer(values, dtype=np.float32).reshape(-1, width), len(self._columns)
         y = np.frombuffer(labels, dtype=np.float32) if self._label is not None else None
-        return Content(
-            {"x": rows[:, :inputs]}, rows[:, inputs:] if self._numbers else y, tuple(table.notes), self.names
-        )
+        y = rows[:, inputs : inputs + len(self._numbers)] if self._numbers else y
+        w = None if self._weight is None else rows[:, -1]
+        return Content({"x": rows[:, :inputs]}, y, tuple(table.notes), self.names, w)
 
     def _with_points(self, cells: list[str]) -> list[str]:
         """Return the numbers with decimal points; if other characters separate them, they may have decimal commas."""
@@ -439,7 +494,7 @@ class _Rows:
             except ValueError as error:
                 return self._label, DataError(DataProblem.UNFIT, str(table.error(line, str(error), self._label)))
         for column, cell in zip(self._read, cells, strict=True):
-            spare = "" if column in self._numbers else table.names[column]
+            spare = table.names[column] if column in self._columns else ""
             wrong = _wrong_number(cell, spare, decimal_commas=table.separator != ",")
             if wrong:
                 return column, table.error(line, wrong, column)

@@ -1,7 +1,8 @@
 """Load examples through custom functions: sensor sources and preprocessing.
 
-A function returns a pair ``(x, y)``, or a dict with the arrays that an ``.npz`` would have. A sensor may also yield a
-sequence of such batches. For an autoencoder, ``x`` alone is enough.
+A function returns ``(x, y)``, ``(x, y, sample_weight)``, or a dict with the arrays that an ``.npz`` would have. As in
+Keras, each of the three may be a dict by input or output. A sensor may also yield a sequence of such batches. For an
+autoencoder, ``x`` alone is enough.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import numpy as np
 from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.data.files import MIB, Content, choose_arrays, count, size_error
+from fleetfed.shared.data.files import MIB, Content, count, from_arrays, size_error
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.system import progress
@@ -60,7 +61,7 @@ def process(config: DataConfig, content: Content, targets: Targets) -> Content:
         ConfigError: there is no such function.
     """
     x: Any = content.x if len(content.x) > 1 else next(iter(content.x.values()))
-    value = _call(config.processing, x, content.y)
+    value = _call(config.processing, x, content.y, *([] if content.w is None else [content.w]))
     return as_content(value, config, targets, config.processing)._replace(notes=content.notes, columns=content.columns)
 
 
@@ -111,13 +112,15 @@ class _Column:
 
 
 def _joined(batches: Iterator[Content], reference: str) -> Content:
-    columns: dict[str | None, _Column] = {}
+    columns: dict[tuple[str, str], _Column] = {}
     batch = None
     for batch in batches:
-        parts: dict[str | None, Array] = {name: part for name, part in batch.x.items()}  # noqa: C416 - another type
+        parts = {("x", name): part for name, part in batch.x.items()}
+        if batch.w is not None:
+            parts["w", ""] = batch.w
         if batch.y is not None:
             # pandas keeps text as objects.
-            parts[None] = batch.y.astype(str) if batch.y.dtype.hasobject else batch.y
+            parts["y", ""] = batch.y.astype(str) if batch.y.dtype.hasobject else batch.y
         if any(part.dtype.hasobject for part in parts.values()):
             raise DataError(DataProblem.UNREADABLE, f"{reference}: x has dtype object, expected numbers")
         if not all(part.size for part in parts.values()):
@@ -132,8 +135,9 @@ def _joined(batches: Iterator[Content], reference: str) -> Content:
         raise DataError(DataProblem.UNREADABLE, f"{reference} returned no batches")
     if not columns:
         return batch
-    y = columns[None].array() if None in columns else None
-    return Content({name: each.array() for name, each in columns.items() if name}, y, columns=batch.columns)
+    arrays = {key: each.array() for key, each in columns.items()}
+    x = {name: arrays["x", name] for name in batch.x}
+    return Content(x, arrays.get(("y", "")), columns=batch.columns, w=arrays.get(("w", "")))
 
 
 def column_names(value: object) -> tuple[str, ...]:
@@ -144,7 +148,10 @@ def column_names(value: object) -> tuple[str, ...]:
 
 def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> Content:
     """Return a function's result in the form of data read from a file."""
-    x, y = value if isinstance(value, tuple) and len(value) == 2 else (value, None)
+    x: Any
+    x, y, w = (*value, None)[:3] if isinstance(value, tuple) and len(value) in (2, 3) else (value, None, None)
+    if isinstance(x, np.ndarray) and x.dtype.names:
+        x = {name: x[name] for name in x.dtype.names}
     several = isinstance(x, Mapping)
     if isinstance(x, tuple) or not (several or y is not None or (isinstance(x, np.ndarray) and not targets.needed)):
         raise DataError(DataProblem.UNREADABLE, f"{where}: expected a pair (x, y), got {type(value).__name__}")
@@ -155,18 +162,25 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
         x = x[list(columns)]
     try:
         arrays = {str(name): np.asarray(part) for name, part in (x.items() if several else [(config.x, x)])}
-        labels = None if y is None else np.asarray(y)
+        arrays |= _named_parts(config.y, y, targets) | _named_parts(config.sample_weight, w, targets)
     except ValueError as error:
         message = f"{where}: x or y is not an array ({error}); all examples must have the same shape"
         raise DataError(DataProblem.UNREADABLE, message) from error
-    if several:
-        arrays |= {} if labels is None else {config.y: labels}
-        try:
-            inputs, name = choose_arrays(where, list(arrays), config, targets)
-        except ConfigError as error:
-            raise DataError(DataProblem.UNREADABLE, str(error)) from error
-        arrays, labels = {own: arrays[given] for own, given in inputs.items()}, None if name is None else arrays[name]
-    return Content(arrays, labels, columns=columns)
+    try:
+        return from_arrays(where, list(arrays), arrays.__getitem__, config, targets)._replace(columns=columns)
+    except ConfigError as error:
+        raise DataError(DataProblem.UNREADABLE, str(error)) from error
+
+
+def _named_parts(stem: str, value: Any, targets: Targets) -> dict[str, Array]:
+    """Return targets or sample weights under the names that they have in an ``.npz``."""
+    if isinstance(value, list | tuple) and len(value) == len(targets.outputs) > 1 and np.ndim(value[0]):
+        value = {output.name: part for output, part in zip(targets.outputs, value, strict=True)}
+    elif isinstance(value, np.ndarray) and value.dtype.names:
+        value = {name: value[name] for name in value.dtype.names}
+    if isinstance(value, Mapping):
+        return {f"{stem}_{name}": np.asarray(part) for name, part in value.items() if part is not None}
+    return {} if value is None else {stem: np.asarray(value)}
 
 
 def _call(reference: str, *arguments: Any) -> Any:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import math
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.shared.data.arrays import Array, blocks, check_finite, passes, reshape_examples
+from fleetfed.shared.data.arrays import Array, blocks, check_finite, join, part_of, passes, reshape_examples
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import DataError, DataProblem
-from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.card import ModelCard, Output, Task
 
 _MOST_LABELS: Final = 65_536
 """Classes that any model may have."""
@@ -21,27 +21,37 @@ class Targets:
 
     Args:
         card: the model's card. Without one, labels may be class indices, class names or other numbers, or be missing.
+        output: the one output whose labels are read; None for all.
 
     Attributes:
         card: the same.
+        outputs: the outputs that take a target.
+        several: whether targets are named by output, because the model has several outputs.
         names: the class names. Without a model, they are collected in order of appearance.
+        notes: notes for the user on labels that `fit` did not use.
     """
 
-    def __init__(self, card: ModelCard | None = None) -> None:
+    def __init__(self, card: ModelCard | None = None, output: Output | None = None) -> None:
         self.card = card
-        self.names = list(card.class_names) if card else []
-        self._classes = card.classes if card else _MOST_LABELS
+        self._output = output or (card.output if card else None)
+        outputs = (output,) if output else card.outputs if card else ()
+        self.outputs = [each for each in outputs if each.target_shape is not None]
+        self.several = len(outputs) > 1
+        self.names = list(self._output.class_names) if self._output else []
+        self.notes: list[str] = []
+        self._classes = self._output.classes if self._output else _MOST_LABELS
+        self._ignored = self._output.ignore_class if self._output else None
         self._numbers = {name.strip().casefold(): number for number, name in enumerate(self.names)}
 
     @property
     def needed(self) -> bool:
         """Return whether examples need labels."""
-        return self.card is not None and self.card.task is not Task.RECONSTRUCTION
+        return any(not each.autoencodes for each in self.outputs)
 
     @property
     def of_classes(self) -> bool:
         """Return whether a label names a class; else labels are numbers, one or several for each example."""
-        return self.card is None or self.card.task is Task.CLASSIFICATION
+        return self._output is None or self._output.task is Task.CLASSIFICATION
 
     def number(self, label: object) -> float:
         """Return the class of one label: an integer, also as ``5.0``, or a class's name.
@@ -60,7 +70,7 @@ class Targets:
             return value
         if value != value or not value.is_integer():
             raise ValueError(f"the label {text!r} is not an integer; labels must be class indices")
-        if not 0 <= value < self._classes:
+        if not 0 <= value < self._classes and value != self._ignored:
             remedy = "if your labels start at 1, subtract 1 from each"
             raise ValueError(f"the label {text} is not one of the model's classes (0 to {self._classes - 1}); {remedy}")
         return int(value)
@@ -98,33 +108,54 @@ class Targets:
 
         Returns:
             Class indices or other numbers, shape (examples, *target_shape); shape (examples, 0) for none. Targets with
-            several values each keep their dtype, since they may be as large as the examples; see `dtype_of`.
+            several values each keep their dtype, since they may be as large as the examples; see `dtype_of`. Those
+            of several outputs are a structured array.
 
         Raises:
             DataError: the labels do not fit the model's task.
         """
-        if y is None or (self.card is not None and not self.needed):
-            if y is not None and self.card is not None and y.shape[1:] == self.card.output.shape:
-                message = (
-                    f"{where}: the data has targets with the shape of the model's output, but the model is an "
-                    "autoencoder"
-                )
-                remedy = "omit the targets if they equal the inputs, or build the model with --task regression"
-                raise DataError(DataProblem.UNFIT, f"{message}; {remedy}")
+        if y is None or not self._uses(y, where):
             return np.empty((examples, 0), dtype=np.float32)
+        if self.card is None and y.dtype.names:
+            return y
+        if self.several:
+            if len(self.outputs) > 1 and not y.dtype.names:
+                message = f"{where}: the data has one target, but the model has the outputs"
+                names = first_names([each.name for each in self.outputs])
+                raise DataError(DataProblem.UNFIT, f"{message} {names}; use an .npz file with an array y_NAME for each")
+            own = {each.name: Targets(self.card, each) for each in self.outputs}
+            return join({name: own[name].fit(part_of(y, name), examples, f"{where}: {name}") for name in own})
         if y.dtype == object and all(isinstance(each, str) for each in y.flat):
             # pandas keeps text as objects.
             y = y.astype(str)
         return self._as_classes(y, where) if self.of_classes else self._as_numbers(y, where)
 
-    def dtype_of(self, y: Array) -> type[np.generic]:
+    def _uses(self, y: Array, where: str) -> bool:
+        """Return whether labels are targets. Those of an autoencoder may only mark the examples, such as anomalies."""
+        if self._output is None or self.needed:
+            return True
+        if self.outputs and y[:1].size > 1:
+            return True
+        if self._output.task is Task.RECONSTRUCTION and y.shape[1:] == self._output.shape:
+            message = (
+                f"{where}: the data has targets with the shape of the model's output, but the model is an autoencoder"
+            )
+            remedy = "omit the targets if they equal the inputs, or build the model with --task regression"
+            raise DataError(DataProblem.UNFIT, f"{message}; {remedy}")
+        self.notes.append("the labels are not used, because the model learns from its input alone")
+        return False
+
+    def dtype_of(self, y: Array) -> np.dtype[Any]:
         """Return the dtype in which a model takes what `fit` returned: int32 for class indices, else float32."""
+        if y.dtype.names:
+            fields = [(each.name, each.target_dtype, each.target_shape) for each in self.outputs]
+            return np.dtype(fields) if fields else y.dtype
         are_classes = self.of_classes if self.card else y.size and _are_below(y, _MOST_LABELS)
-        return np.int32 if are_classes else np.float32
+        return np.dtype(np.int32 if are_classes else np.float32)
 
     def _as_classes(self, y: Array, where: str) -> Array:
         """Convert numbers, class names or one-hot columns to class indices."""
-        shape = (self.card.output.target_shape if self.card else None) or ()
+        shape = (self._output.target_shape if self._output else None) or ()
         if y.ndim == len(shape) + 2 and y.shape[-1] == 1:
             y = y[..., 0]
         elif y.ndim == len(shape) + 2 and y.dtype.kind in "biuf" and _one_of_each(y):
@@ -137,7 +168,7 @@ class Targets:
             wanted = f"class indices of shape {shape} per example" if shape else "one class index per example"
             message = f"{where}: the labels have dtype {y.dtype} and shape {y.shape}, expected {wanted}"
             raise DataError(DataProblem.UNREADABLE, message)
-        if y.dtype.kind in "iuf" and _are_below(y, self._classes):
+        if y.dtype.kind in "iuf" and _are_below(y, self._classes, self._ignored):
             return y if shape else y.astype(np.int32, copy=False)
         # Only distinct labels are looked at one by one.
         distinct, first, places = np.unique(y.ravel(), return_index=True, return_inverse=True)
@@ -148,20 +179,21 @@ class Targets:
             except ValueError as error:
                 example = int(first[index]) // math.prod(shape) + 1
                 raise DataError(DataProblem.UNFIT, f"{where}: example {example}: {error}") from error
-        return _packed(numbers)[places].reshape(y.shape)
+        return (numbers.astype(np.int32) if self.card else _packed(numbers))[places].reshape(y.shape)
 
     def _as_numbers(self, y: Array, where: str) -> Array:
-        """Return as many numbers for each example as the model's output has."""
-        assert self.card is not None
-        shape, several = self.card.output.shape, self.card.task is Task.MULTI_LABEL
+        """Return as many numbers for each example as the model's target has."""
+        assert self._output is not None
+        shape, several = self._output.target_shape or (), self._output.task is Task.MULTI_LABEL
         found = reshape_examples(check_finite(y, f"{where}: y"), shape)
         if found is None:
+            message = f"{where}: each example has labels of shape {y.shape[1:]}, but the model"
+            if self._output.task is Task.CUSTOM:
+                option = f"--target-shape {','.join(map(str, y.shape[1:] or (1,)))}"
+                raise DataError(DataProblem.UNFIT, f"{message} was built for {shape}; build it with {option}")
             wanted = "0 or 1 for each class" if several else "one number per model output"
-            message = (
-                f"{where}: each example has labels of shape {y.shape[1:]}, but the model's output has shape {shape}"
-            )
             remedy = f"provide {wanted}. For a table, list all label columns in data.label"
-            raise DataError(DataProblem.UNFIT, f"{message}; {remedy}")
+            raise DataError(DataProblem.UNFIT, f"{message}'s output has shape {shape}; {remedy}")
         if several and not (good := passes(found, _is_binary)).all():
             wrong = int(np.argmin(good))
             message = f"{where}: example {wrong + 1}: the labels {found[wrong].ravel()[:6].tolist()} are not binary"
@@ -176,10 +208,16 @@ def _packed(numbers: Array) -> Array:
     return numbers.astype(np.int32 if _are_below(numbers, _MOST_LABELS) else np.float32, copy=False)
 
 
-def _are_below(numbers: Array, limit: int) -> bool:
-    """Return whether all numbers are integers from 0 to ``limit - 1``."""
+def _are_below(numbers: Array, limit: int, ignored: int | None = None) -> bool:
+    """Return whether all numbers are integers from 0 to ``limit - 1``, or the ignored one."""
+
+    def is_class(block: Array) -> Array:
+        return np.asarray(
+            (block >= 0) & (block < limit) & (block % 1 == 0) | (ignored is not None and block == ignored)
+        )
+
     with np.errstate(invalid="ignore"):
-        return bool(passes(numbers, lambda block: (block >= 0) & (block < limit) & (block % 1 == 0)).all())
+        return bool(passes(numbers, is_class).all())
 
 
 def _is_binary(values: Array) -> Array:

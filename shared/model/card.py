@@ -298,6 +298,11 @@ class ModelCard:
         return metric_of(self.outputs)
 
     @property
+    def measurable(self) -> bool:
+        """Whether the file can compute the `metric`. An inference-only file has no loss."""
+        return self.signatures != INFERENCE or self.metric is not Metric.LOSS
+
+    @property
     def output(self) -> Output:
         """The main output: the first that has classes, else the first that learns. Most models have no other."""
         return min(self.outputs, key=lambda each: (not each.classes, each.task is Task.NONE))

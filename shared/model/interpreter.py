@@ -13,16 +13,18 @@ Example::
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from fleetfed.shared.data.arrays import join
 from fleetfed.shared.errors import ConfigError, LocalProtocolError
 from fleetfed.shared.model import optimizers
-from fleetfed.shared.model.card import ModelCard, Task, TensorKind
+from fleetfed.shared.model.card import ModelCard, TensorKind
+from fleetfed.shared.model.feeds import check_examples, check_targets, input_feeds, loss_feeds
 from fleetfed.shared.model.optimizers import Adam, Optimizer, Sgd
 from fleetfed.shared.model.runtime import make_interpreter, silent_stderr
 from fleetfed.shared.model.table import split_weights
@@ -31,19 +33,33 @@ from fleetfed.shared.model.tensors import map_file
 Floats = NDArray[np.float32]
 Array = NDArray[Any]
 
+_NEGLIGIBLE: Final = np.float32(1e-20)
+"""Replaces a weight of 0, which marks padding. A real example still counts in batch statistics, as it does in Keras."""
+
 
 class Evaluation(NamedTuple):
-    """Sums over the examples, which can be added to other evaluations.
+    """Sums over the examples, which `total` adds to other evaluations.
 
     Attributes:
         loss_sum: the sum of the examples' losses.
-        score_sum: the sum of the examples' metrics (see `Metric`): the correct fraction, or the mean absolute error.
+        score_sum: the sum of the examples' metrics (see `Metric`).
         examples: number of examples.
+        steps: mean number of steps per example that count in the metric; 1 for a model that masks none.
     """
 
     loss_sum: float
     score_sum: float
     examples: int
+    steps: float = 1.0
+
+    @classmethod
+    def total(cls, evaluations: Iterable[Evaluation]) -> Evaluation:
+        """Add evaluations, so that every step that is not masked counts the same in the metric."""
+        parts = list(evaluations)
+        examples = sum(part.examples for part in parts)
+        steps = sum(part.steps * part.examples for part in parts) / max(examples, 1)
+        score = sum(part.score_sum * part.steps for part in parts) / steps if steps else 0.0
+        return cls(sum(part.loss_sum for part in parts), score, examples, steps)
 
 
 class Model:
@@ -55,7 +71,10 @@ class Model:
     Examples ``x`` are an array of shape (n, *shape) for a model with one input, float32 or int32 as the card specifies.
     For several inputs they are a structured array of shape (n,) with a field per input. Targets ``y`` are class indices
     [n, *target_shape] for classification, else float32 [n, *target_shape]; those of a reconstruction have the shape (n,
-    0), as the target is the input.
+    0), as the target is the input. For several outputs they are a structured array with a field per output.
+
+    Sample weights ``w`` are float32 of shape (n,) or [n, *steps] (see `Output`), or a structured array of these with a
+    field for some of the outputs. As in Keras, a batch's loss is the weighted sum divided by the number of examples.
 
     Attributes:
         steps: training steps since the last `set_weights`, or the count given to `set_slots` plus those since.
@@ -93,7 +112,9 @@ class Model:
         self._runners: dict[str, Any] = {}
         self._invoked: set[str] = set()
 
-    def train_epoch(self, x: Array, y: Array, *, optimizer: Optimizer, order: NDArray[np.integer[Any]]) -> float:
+    def train_epoch(
+        self, x: Array, y: Array, *, optimizer: Optimizer, order: NDArray[np.integer[Any]], w: Array | None = None
+    ) -> float:
         """Take one training step per batch.
 
         Args:
@@ -102,6 +123,7 @@ class Model:
             optimizer: rule and settings; keep to one rule between two `set_weights`, the slots are shared.
             order: indices into ``x`` in the order of training, usually a permutation; may leave some out. The last
                 batch may be short: it is padded with examples of weight 0, which change nothing.
+            w: sample weights, see `Model`; None for equal ones.
 
         Returns:
             Mean loss over ``order``, each example's taken before the step that it was part of. Not finite where
@@ -110,36 +132,38 @@ class Model:
         Raises:
             ConfigError: shapes, dtypes or labels do not fit the card; nothing was trained then.
         """
-        targets = self._check(x, y)
+        check_targets(self.card, x, y)
         if order.ndim != 1 or not len(order) or not np.issubdtype(order.dtype, np.integer):
             raise ConfigError("`order` must be a non-empty vector of integer indices")
         if order.min() < 0 or order.max() >= len(x):
             raise ConfigError(f"`order` must contain only indices from 0 to {len(x) - 1}")
         total = 0.0
-        for batch in self._batches(x, targets, order, self.card.batch):
+        for batch in self._batches(x, y, w, order, self.card.batch, pad=True):
             total += self._step(batch.feeds, optimizer) * batch.examples
         return total / len(order)
 
-    def evaluate(self, x: Array, y: Array, *, chunk: int = 0) -> Evaluation:
+    def evaluate(self, x: Array, y: Array, *, chunk: int = 0, w: Array | None = None) -> Evaluation:
         """Score every example.
 
         Args:
             x: examples, see `Model`.
             y: their targets.
             chunk: examples at a time, which bounds the memory; the training batch where 0.
+            w: sample weights, see `Model`. As in Keras, they apply to the loss, but not to accuracy or error.
 
         Raises:
             ConfigError: shapes, dtypes or labels do not fit the card.
         """
-        targets = self._check(x, y)
-        loss_sum, score_sum = 0.0, 0.0
-        for batch in self._batches(x, targets, np.arange(len(x)), chunk or self.card.batch):
+        check_targets(self.card, x, y)
+        parts = []
+        # Padding spares the runtime from allocating its memory again.
+        for batch in self._batches(x, y, w, np.arange(len(x)), chunk or self.card.batch, pad=not self.card.batchwise):
             result = self._run("evaluate", **batch.feeds)
-            loss_sum += float(result["loss"])
-            score_sum += float(result["score"])
-        return Evaluation(loss_sum=loss_sum, score_sum=score_sum, examples=len(x))
+            steps = float(result.get("count", batch.examples)) / batch.examples
+            parts.append(Evaluation(float(result["loss"]), float(result["score"]), batch.examples, steps))
+        return Evaluation.total(parts)
 
-    def infer(self, x: Array, *, chunk: int = 0) -> Floats:
+    def infer(self, x: Array, *, chunk: int = 0) -> Array:
         """Return the model's output for every example: probabilities if the card specifies them.
 
         Args:
@@ -147,19 +171,21 @@ class Model:
             chunk: examples at a time; the training batch where 0.
 
         Returns:
-            float32 [n, *output_shape].
+            float32 [n, *shape]; for several outputs, a structured array of shape (n,) with a field per output.
 
         Raises:
             ConfigError: the shape or dtype does not fit the card.
         """
-        self._check_examples(x)
-        scores = np.empty((len(x), *self.card.output.shape), dtype=np.float32)
+        check_examples(self.card, x)
+        outputs = {each.name: np.empty((len(x), *each.shape), dtype=np.float32) for each in self.card.outputs}
         size = chunk or self.card.batch
         for start in range(0, len(x), size):
-            scores[start : start + size] = self._run("infer", **self._inputs(x[start : start + size]))["scores"]
-        return scores
+            result = self._run("infer", **input_feeds(self.card, x[start : start + size]))
+            for name, values in outputs.items():
+                values[start : start + size] = result[name if len(outputs) > 1 else "scores"]
+        return join(outputs) if len(outputs) > 1 else outputs[self.card.output.name]
 
-    def gradients(self, x: Array, y: Array, w: Floats, *, optimizer: Optimizer | None = None) -> tuple[float, Floats]:
+    def gradients(self, x: Array, y: Array, w: Array, *, optimizer: Optimizer | None = None) -> tuple[float, Floats]:
         """Loss and gradient of exactly one training batch. The weights stay; anchor and slots are reset from them.
 
         After the first step of plain descent at the rate 1, the optimizer's slots are the gradients, so no separate
@@ -168,23 +194,23 @@ class Model:
         Args:
             x: examples [batch], see `Model`.
             y: their targets.
-            w: float32 [batch], the examples' weights.
+            w: sample weights, see `Model`. Here an example whose weights are all 0 is padding.
             optimizer: supplies `live_statistics` and `noise`, or None for the defaults.
 
         Returns:
-            Weighted mean loss, and its gradient as a flat vector: 0 for what no gradient moves.
+            The loss, and its gradient as a flat vector: 0 for what no gradient moves.
 
         Raises:
             ConfigError: shapes, dtypes or labels do not fit the card.
         """
-        targets = self._check(x, y)
-        if len(x) != self.card.batch or w.shape != (len(x),) or w.dtype != np.float32:
-            raise ConfigError(f"gradients() needs exactly {self.card.batch} examples, each with a float32 weight")
+        check_targets(self.card, x, y)
+        if not len(x) == len(w) == self.card.batch:
+            raise ConfigError(f"gradients() needs exactly {self.card.batch} examples, each with a weight")
         settings = optimizer or Sgd()
         rule = Sgd(lr=1.0, live_statistics=settings.live_statistics, noise=settings.noise + self.steps)
         before = self.get_weights()
         self.steps = 0
-        loss = self._step(self._inputs(x) | self._targets(targets) | {"w": w}, rule)
+        loss = self._step(loss_feeds(self.card, x, y, w), rule)
         gradient = self.get_slots(rule)
         self.set_weights(before)
         return loss, gradient
@@ -304,59 +330,18 @@ class Model:
                     parts[f"{letter}{i:03}"] = flat[start : start + size][part].reshape(slot.shape)
         return parts
 
-    def _check_examples(self, x: Array) -> None:
-        inputs = self.card.inputs
-        if len(inputs) > 1:
-            if x.dtype.names is None or not {each.name for each in inputs} <= set(x.dtype.names):
-                names = ", ".join(each.name for each in inputs)
-                raise ConfigError(f"model {self.card.name} expects a structured array with the fields {names}")
-            found = [(x[each.name].shape[1:], x[each.name].dtype) for each in inputs]
-        else:
-            found = [(x.shape[1:], x.dtype)]
-        for each, (shape, dtype) in zip(inputs, found, strict=True):
-            if x.ndim < 1 or shape != each.shape or dtype != each.dtype:
-                raise ConfigError(
-                    f"model {self.card.name} expects {each.dtype} examples of shape {each.shape}, got {dtype} of "
-                    f"shape {shape}"
-                )
-        if not len(x):
-            raise ConfigError("there are no examples")
-
-    def _check(self, x: Array, y: Array) -> Array:
-        """Check examples and targets; return the targets in the type that the file takes."""
-        self._check_examples(x)
-        shape = self.card.output.target_shape
-        if shape is None:
-            return y
-        if self.card.task is not Task.CLASSIFICATION:
-            if y.shape != (len(x), *shape) or not np.issubdtype(y.dtype, np.number):
-                raise ConfigError(f"expected {len(x)} targets of shape {shape}, got {y.dtype} of shape {y.shape}")
-            return y.astype(np.float32, copy=False)
-        if y.shape != (len(x), *shape) or not np.issubdtype(y.dtype, np.integer):
-            raise ConfigError(f"expected {len(x)} integer labels, got {y.dtype} of shape {y.shape}")
-        # A label outside the classes would count as an example without a class: loss 0, a wrong gradient.
-        if y.min() < 0 or y.max() >= self.card.classes:
-            raise ConfigError(f"labels must be between 0 and {self.card.classes - 1}, got {y.min()} to {y.max()}")
-        return y.astype(np.int32, copy=False)
-
-    def _inputs(self, x: Array) -> dict[str, Array]:
-        if len(self.card.inputs) == 1:
-            return {self.card.inputs[0].name: np.ascontiguousarray(x)}
-        return {each.name: np.ascontiguousarray(x[each.name]) for each in self.card.inputs}
-
-    def _targets(self, y: Array) -> dict[str, Array]:
-        return {} if self.card.output.target_shape is None else {"y": np.ascontiguousarray(y)}
-
-    def _batches(self, x: Array, y: Array, order: NDArray[np.integer[Any]], size: int) -> Iterator[_Batch]:
+    def _batches(
+        self, x: Array, y: Array, w: Array | None, order: NDArray[np.integer[Any]], size: int, *, pad: bool
+    ) -> Iterator[_Batch]:
         for start in range(0, len(order), size):
             chosen = order[start : start + size]
             count = len(chosen)
-            if count < size:
-                chosen = np.concatenate([chosen, np.repeat(chosen[:1], size - count)])
-            weights = np.zeros(size, dtype=np.float32)
-            weights[:count] = 1.0
-            targets = {} if self.card.output.target_shape is None else self._targets(y[chosen])
-            yield _Batch(self._inputs(x[chosen]) | targets | {"w": weights}, count)
+            if pad and count < size:
+                chosen = np.resize(chosen, size)
+            feeds = loss_feeds(self.card, x[chosen], y[chosen], None if w is None else w[chosen])
+            feeds["w"] = np.maximum(feeds["w"], _NEGLIGIBLE)
+            feeds["w"][count:] = 0.0
+            yield _Batch(feeds, count)
 
 
 class _Batch(NamedTuple):

@@ -26,7 +26,8 @@ def probe(file: Path, card: ModelCard) -> None:
     Raises:
         ConfigError: the runtime reports an error, or the file does not match the card.
     """
-    x, y = random_examples(card, card.batch), np.zeros((card.batch, *(card.output.target_shape or ())), dtype=np.int32)
+    x = random_examples(card, card.batch)
+    y = join({each.name: np.zeros((card.batch, *(each.target_shape or ())), np.int32) for each in card.outputs})
     order = np.arange(card.batch)
     calls = {
         "infer": lambda model: model.infer(x),

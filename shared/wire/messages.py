@@ -162,6 +162,13 @@ class Weighting(StrEnum):
     UNIFORM = "uniform"
 
 
+class ClassWeight(StrEnum):
+    """A rule by which each device derives class weights from its own data."""
+
+    BALANCED = "balanced"
+
+
+_ClassWeights = Annotated[dict[Annotated[str, Length(1, 100)], Annotated[float, Range(0.0, 1e6)]], Length(1, 1000)]
 _ADAMW_DECAY: Final = 0.004
 """Keras's default."""
 
@@ -177,6 +184,9 @@ class LocalWork:
     Attributes:
         epochs: The number of passes over the local data per round.
         proximal: FedProx's mu (Li et al. 2020, "Federated Optimization in Heterogeneous Networks", eq. 2).
+        class_weight: The weight of each class in the training loss, as a table by class name or index. Other classes
+            have the weight 1. With ``balanced``, each device weighs its classes inversely to their frequency in its own
+            data. For a model with several outputs, it applies to the first one that has classes.
         samples: The maximum number of examples to train on. They are resampled in each round. 0 uses all examples.
         max_steps: The maximum number of batches per round. 0 means no limit.
         seconds: The training time limit in seconds, counted from the plan's arrival. A device that reaches it sends its
@@ -192,6 +202,7 @@ class LocalWork:
 
     epochs: Annotated[int, Range(1, 1000)] = 1
     proximal: Annotated[float, Range(0.0, 1e3)] = 0.0
+    class_weight: _ClassWeights | ClassWeight | None = field(default=None, metadata=SPARSE)
     samples: Annotated[int, Range(0, 1e12)] = 0
     max_steps: Annotated[int, Range(0, 10_000_000)] = 0
     seconds: Annotated[float, Range(0.0, 30 * 86400.0)] = 0.0

@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.codec import SPARSE
 from fleetfed.shared.wire.envelope import MessageKind, open_body, parse_header
 from fleetfed.shared.wire.update import UpdateExtension
 
@@ -48,7 +49,11 @@ def test_every_kind_has_an_example() -> None:
 def plain(value: Any) -> Any:
     """A dataclass as the second decoder would see it."""
     if dataclasses.is_dataclass(value) and not isinstance(value, type):
-        return {field.name: plain(getattr(value, field.name)) for field in dataclasses.fields(value)}
+        return {
+            field.name: plain(getattr(value, field.name))
+            for field in dataclasses.fields(value)
+            if field.metadata != SPARSE or getattr(value, field.name) != field.default
+        }
     if isinstance(value, Enum):
         return value.value
     if isinstance(value, tuple | list):

@@ -11,6 +11,7 @@ import numpy as np
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.training.custom_evaluator import CustomEvaluator
 from fleetfed.shared.data import dataset
+from fleetfed.shared.data.arrays import part_of
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import DataError
@@ -18,7 +19,8 @@ from fleetfed.shared.model.card import INFERENCE, ModelCard, Task
 from fleetfed.shared.model.counts import Counts, count_predictions, count_query, countable
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.measurement import Measurement, measure
-from fleetfed.shared.model.scores import score_examples
+from fleetfed.shared.model.metric import Metric
+from fleetfed.shared.model.scores import counted, score_examples
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.analytics import MAX_SCORE_BINS
 
@@ -52,6 +54,8 @@ class Evaluator:
         Raises:
             ConfigError: The validation set does not fit the model, or no TFLite runtime is installed.
         """
+        if not card.measurable:
+            return {}
         if card.signatures == INFERENCE:
             x, y = (data := self._load(card)).batch(np.arange(len(data)))
             with Model(file, card) as model:
@@ -62,7 +66,7 @@ class Evaluator:
             self._card = card
         self._model.set_weights(read_weights(file, card.table))
         x, y = self._data.batch(np.arange(len(self._data)))
-        result = self._model.evaluate(x, y)
+        result = self._model.evaluate(x, y, w=self._data.weights())
         return {card.metric.value: result.score_sum / result.examples, "loss": result.loss_sum / result.examples}
 
     def count(self, file: bytes, card: ModelCard) -> Counts | None:
@@ -92,14 +96,16 @@ class Evaluator:
 
     @property
     def chance(self) -> float:
-        """Accuracy of always predicting the most frequent class; 0 for a regression."""
-        y = self._data.y
-        match self._card and self._card.task:
-            case Task.MULTI_LABEL:
-                return float(np.maximum(y.mean(axis=0), 1 - y.mean(axis=0)).mean())
-            case Task.REGRESSION | Task.RECONSTRUCTION:
+        """Accuracy of always predicting the most frequent class; 0 for a model with another metric."""
+        y, card = self._data.y, self._card
+        if card is not None:
+            if card.metric is not Metric.ACCURACY:
                 return 0.0
-        return float(np.unique(y, return_counts=True)[1].max()) / y.size
+            y = part_of(y, card.output.name)
+            if card.task is Task.MULTI_LABEL:
+                return float(np.maximum(y.mean(axis=0), 1 - y.mean(axis=0)).mean())
+            y = y[counted(card, card.output, self._data.x, y)]
+        return float(np.unique(y, return_counts=True)[1].max(initial=0)) / max(y.size, 1)
 
     def _load(self, card: ModelCard | None) -> Dataset:
         try:

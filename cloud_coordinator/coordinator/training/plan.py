@@ -20,6 +20,7 @@ from fleetfed.shared.aggregate.meta import meta_words
 from fleetfed.shared.aggregate.scheme import NO_TENSORS
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE, ModelCard
+from fleetfed.shared.model.class_weights import class_weights
 from fleetfed.shared.wire.analytics import AnalyticsQuery, StatisticsQuery
 from fleetfed.shared.wire.messages import (
     TRAINING_MARGIN,
@@ -102,6 +103,7 @@ def make_plan(
             f"training.clip_norm: model {card.name} was built without gradient clipping. Rebuild the model with "
             "`fleetfed model build --clip`, or set training.clip_norm = 0."
         )
+    class_weights(config.training.class_weight, card)
     if (counts := RunMetrics(config, card).query()) is not None:
         analytics = replace(analytics or AnalyticsQuery(), counts=counts)
     live = config.training.live_statistics and history.rounds < config.statistics_rounds

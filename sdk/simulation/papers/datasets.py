@@ -18,7 +18,7 @@ from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 
-Examples = tuple[Array, Array]
+Examples = tuple[Array, ...]
 
 MNIST: Final = (
     "Download https://storage.googleapis.com/tensorflow/tf-keras-datasets/mnist.npz, or use a directory with the IDX "
@@ -90,7 +90,9 @@ def hmp(path: Path, seed: int) -> FleetExamples:
     except (OSError, ValueError, KeyError, EOFError, zipfile.BadZipFile) as error:
         raise ConfigError(f"{path} cannot be read as the HMP dataset ({error}). {HMP}") from error
     parts = datasets.volunteers(arrays, datasets.PartitionConfig(devices=0), np.random.default_rng(seed))
-    devices = {name: (part.x, part.y) for name, part in zip(parts.owners, parts.devices, strict=True)}
+    devices: dict[str, Examples] = {
+        name: (part.x, part.y) for name, part in zip(parts.owners, parts.devices, strict=True)
+    }
     return FleetExamples(devices, (parts.validation.x, parts.validation.y))
 
 

@@ -1,0 +1,73 @@
+"""The training setting ``class_weight``: weigh each example, or each of its steps, by its class."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fleetfed.shared.data.arrays import Array, join, part_of
+from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.data.targets import Targets
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.card import ModelCard, Task, weight_feeds
+from fleetfed.shared.model.feeds import weights_of
+from fleetfed.shared.model.scores import counted
+
+Setting = str | Mapping[str, float] | None
+"""``balanced``, weights by class name or index, or None."""
+
+
+def class_weights(setting: Setting, card: ModelCard, data: Dataset | None = None) -> NDArray[np.float32] | None:
+    """Return the weight of each class of the main output, shape (classes,); None without a setting.
+
+    Args:
+        setting: the setting. A class that it does not name has the weight 1.
+        card: the model's card.
+        data: the examples whose classes ``balanced`` balances, as scikit-learn does. None only checks the setting.
+
+    Raises:
+        ConfigError: the model has no classes that can be weighted, or not the one that is named.
+    """
+    if setting is None:
+        return None
+    output = card.output
+    if output.task is not Task.CLASSIFICATION or output.steps != output.target_shape:
+        found = "a loss that combines many labels" if output.task is Task.CLASSIFICATION else f"the task {output.task}"
+        raise ConfigError(
+            f"training.class_weight needs one class for each value of the loss, but model {card.name} has {found}. "
+            "Remove the setting, or put sample weights into the data"
+        )
+    weights = np.ones(output.classes, dtype=np.float32)
+    if isinstance(setting, Mapping):
+        targets = Targets(card, output)
+        for label, weight in setting.items():
+            try:
+                weights[int(targets.number(label))] = weight
+            except ValueError as error:
+                raise ConfigError(f"training.class_weight: {error}") from error
+    elif data is not None:
+        counts = _count_classes(card, data)
+        weights[counts > 0] = counts.sum() / (np.count_nonzero(counts) * counts[counts > 0])
+    return weights
+
+
+def _count_classes(card: ModelCard, data: Dataset) -> NDArray[np.int64]:
+    counts = np.zeros(card.classes, dtype=np.int64)
+    for start in range(0, len(data), card.batch):
+        x, y = data.batch(np.arange(start, min(start + card.batch, len(data))))
+        labels = part_of(y, card.output.name)
+        counts += np.bincount(labels[counted(card, card.output, x, labels)], minlength=card.classes)
+    return counts
+
+
+def weighted(card: ModelCard, y: Array, w: Array | None, by_class: NDArray[np.float32] | None) -> Array | None:
+    """Return the sample weights ``w`` of a batch with the targets ``y``, times what `class_weights` returned."""
+    if by_class is None:
+        return w
+    main = card.output
+    parts = {each.name: weights_of(each, w, len(y)) for each in (main, *weight_feeds(card.outputs).values())}
+    # An ignored label may be any number, and its weight has no effect.
+    parts[main.name] *= by_class.take(part_of(y, main.name), mode="clip")
+    return join(parts) if len(parts) > 1 else parts[main.name]
