@@ -84,8 +84,12 @@ test-all: $(VENV)/.dev ## Run every suite, and write a table of the results to r
 	.ci/packages
 	$(BIN)/python tests/run_all.py
 
+$(VENV)/.tracking: $(VENV)/.dev
+	$(BIN)/python -m pip install --quiet $(LOCKED) --editable '.[mlflow,tensorboard]'
+	@touch $@
+
 .PHONY: test-slow
-test-slow: $(VENV)/.dev | .brokers ## Run the slow tests: whole fleets, other brokers, long simulations
+test-slow: $(VENV)/.tracking | .brokers ## Run the slow tests: whole fleets, other brokers, long simulations
 	$(BIN)/python -m pytest $(PARALLEL) -m "slow and not tensorflow and not docker and not emulated"
 
 .PHONY: soak

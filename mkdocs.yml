@@ -88,6 +88,7 @@ nav:
           - how-to/statistics.md
           - how-to/python.md
           - how-to/metrics.md
+          - how-to/tracking.md
           - how-to/rounds.md
           - how-to/differential-privacy.md
           - how-to/trainers.md

@@ -5,16 +5,32 @@ import importlib
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from fleetfed.sdk.callbacks import Callback, TensorBoardCallback
     from fleetfed.sdk.fleet import Fleet
     from fleetfed.sdk.flox import federated_learning
+    from fleetfed.sdk.mlflow_tracking import MLflowCallback
     from fleetfed.sdk.models import build
     from fleetfed.sdk.run import Run
     from fleetfed.sdk.simulation.data import partition
     from fleetfed.sdk.simulation.simulate import simulate
     from fleetfed.sdk.statistics import statistics
 
-__all__ = ["Fleet", "Run", "build", "federated_learning", "partition", "simulate", "statistics"]
+__all__ = [
+    "Callback",
+    "Fleet",
+    "MLflowCallback",
+    "Run",
+    "TensorBoardCallback",
+    "build",
+    "federated_learning",
+    "partition",
+    "simulate",
+    "statistics",
+]
 _MODULES = {
+    "Callback": "callbacks",
+    "MLflowCallback": "mlflow_tracking",
+    "TensorBoardCallback": "callbacks",
     "Fleet": "fleet",
     "Run": "run",
     "build": "models",

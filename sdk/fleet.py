@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
+from fleetfed.sdk.callbacks import CallbackList, Callbacks
 from fleetfed.sdk.client.control import DEFAULT_TIMEOUT, ControlClient, OperatorConfig
 from fleetfed.sdk.client.evaluation import run_statistics
 from fleetfed.sdk.client.models import download_version, fetch_model, upload_model
@@ -109,6 +110,7 @@ class Fleet:
         rounds: int,
         *,
         stop: Callable[[dict[str, Any]], object] | None = None,
+        callbacks: Callbacks = (),
         progress: bool = True,
         **settings: Any,
     ) -> Run:
@@ -119,11 +121,22 @@ class Fleet:
         Args:
             rounds: The number of rounds to complete.
             stop: Called in another thread with each round's history row. Return true to pause after the open round.
+            callbacks: As in `simulate`.
             progress: Whether to print a line for each round, and the reason for any wait.
             settings: Overrides for the coordinator's ``[rounds]`` and ``[rounds.training]`` settings.
         """
         table, show = rounds_table(rounds, settings), console.print_lines if progress else lambda _: None
-        history = self._connected(lambda client: _follow(client, table, stop, show))
+        with CallbackList(callbacks, table) as reported:
+
+            def on_round_end(row: dict[str, Any]) -> object:
+                reported.on_round_end(row)
+                return stop is not None and stop(row)
+
+            history = self._connected(lambda client: _follow(client, table, on_round_end, show))
+            reported.result = run = self._fetch_run(history)
+        return run
+
+    def _fetch_run(self, history: list[dict[str, Any]]) -> Run:
         fetched = _run_in_thread(fetch_model(self._config, timeout=max(self._timeout, _FOR_MODELS)))
         run = Run(model=fetched.data, card=ModelCard.decode(fetched.card), history=history, metrics=self.metrics())
         return self._with_best(run, latest=fetched.version)
@@ -200,7 +213,9 @@ async def _follow(
         for entry in reversed(entries):
             history.append(row := _row(entry, devices.get(entry.round, ()), ready=status.devices_ready))
             show(progress_line(row))
-            if stop is not None and stop(row) and not (over or pausing):
+            # A slow function must not block the connection.
+            stopped = None if stop is None else await asyncio.to_thread(stop, row)
+            if stopped and not (over or pausing):
                 pausing = True
                 await client.ask(commands.PauseRounds())
         waiting = [f"the rounds are waiting for {status.waiting_for}"] * bool(status.waiting_for)

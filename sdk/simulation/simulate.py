@@ -19,6 +19,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStor
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator
 from fleetfed.device.modes.plan import SignedPlan
+from fleetfed.sdk.callbacks import CallbackList, Callbacks
 from fleetfed.sdk.models import as_run
 from fleetfed.sdk.run import Run, progress_line
 from fleetfed.sdk.settings import as_toml, rounds_table
@@ -68,6 +69,7 @@ def simulate(
     pace: Pace | None = None,
     replay: str | Path | None = None,
     stop: Callable[[dict[str, Any]], object] | None = None,
+    callbacks: Callbacks = (),
     checkpoint: str | Path | None = None,
     seed: int = 1,
     executor: Executor | Mapping[str, Executor] | None = None,
@@ -109,6 +111,7 @@ def simulate(
             batch, or None if the device is offline. A device that runs out of time sends its partial work.
         replay: A coordinator's state directory. The simulation replays its recorded plans and contributors.
         stop: A function that is called with each round's history row. The run stops if it returns true.
+        callbacks: `Callback` objects such as `MLflowCallback`, or functions that are called with each round's row.
         checkpoint: A file that is written before each round and at the end. Repeat the call to resume from it,
             optionally with more rounds. A call with a different model, arrays or settings is rejected. Changes inside
             functions and data files are not detected.
@@ -135,6 +138,7 @@ def simulate(
         raise ConfigError("`combine`, `trainer`, `pace` and `stop` must be functions and can be set only from Python")
     if not isinstance(scaffold, bool):
         raise ConfigError("`scaffold` must be True or False")
+    reported = CallbackList(callbacks, rounds_table(rounds, settings))
     defaults = build(DataConfig, as_toml({"holdout": holdout}), where="simulate")
     devices = _devices(data, device_labels or {}, defaults)
     if isinstance(server, str):
@@ -215,15 +219,17 @@ def simulate(
             pace=pace,
         )
         plans = _replayed(simulated, Path(replay)) if replay else _new(simulated, kept)
+        stack.enter_context(reported)
         for row in _rows(simulated, plans, first=len(start.history)):
             if progress:
                 print(progress_line(row), flush=True)
+            reported.on_round_end(row)
             if stop is not None and stop(row):
                 break
-    run = simulated.server.run
-    if kept is not None:
-        # After aborted rounds, the next call tries again: their cause may have been fixed.
-        kept.store(run, finished=not run.history[-1]["reason"])
+        reported.result = run = simulated.server.run
+        if kept is not None:
+            # After aborted rounds, the next call tries again: their cause may have been fixed.
+            kept.store(run, finished=not run.history[-1]["reason"])
     return run
 
 

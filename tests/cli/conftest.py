@@ -56,7 +56,7 @@ async def shell(world: World, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Ca
 
     class DirectClient(ControlClient):
         def __init__(self, *_: object, **__: object) -> None:
-            pass
+            self.config = OperatorConfig(identity=world.config.state, broker=world.config.broker)
 
         async def __aenter__(self) -> Self:
             return self

@@ -30,6 +30,7 @@ def test_the_commands_are_those_of_the_manual() -> None:
         "model",
         "release",
         "report",
+        "track",
         "simulate",
         "bench",
         "fleet",

@@ -12,6 +12,7 @@ from fleetfed_testing.simulated_digits import DIGITS
 
 from fleetfed import Fleet, partition
 from fleetfed.sdk.local import layout
+from tests.sdk.test_callbacks import Recorder
 
 
 @pytest.mark.slow
@@ -27,7 +28,9 @@ async def test_the_metrics_of_a_fleet_are_those_of_its_pooled_data(tmp_path: Pat
         config.write_text(layout.toml({"identity": str(identity), "broker": {"host": layout.HOST, "port": local.port}}))
         fleet = Fleet(config, timeout=60)
 
-        before = fleet.fit(2, epochs=3)
+        recorder = Recorder()
+        before = fleet.fit(2, epochs=3, callbacks=[recorder])
+        assert recorder.calls[1:] == [*before.history, before]
         run = fleet.fit(1, metrics=["auc", "perplexity"], monitor="f1")
         x, y = held_out(parts.values(), 0.2)
         assert_equal_to_sklearn(run.metrics.holdout, y, before.predict(x))

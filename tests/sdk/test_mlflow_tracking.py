@@ -1,0 +1,42 @@
+"""`MLflowCallback` against MLflow on SQLite."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from fleetfed_testing.simulated_digits import X, Y, run
+
+from fleetfed import MLflowCallback
+from fleetfed.sdk.models import as_run
+
+pytestmark = pytest.mark.slow
+
+
+def test_a_run_has_its_settings_rounds_and_models(mlflow_uri: str) -> None:
+    from mlflow import MlflowClient
+
+    callback, client = MLflowCallback("digits", run_name="first", tracking_uri=mlflow_uri), MlflowClient(mlflow_uri)
+    found = run(3, epochs=2, monitor="f1", validation=(X, Y), callbacks=[callback])
+    (logged,) = client.search_runs([client.get_experiment_by_name("digits").experiment_id])
+    assert (logged.info.run_name, logged.info.status) == ("first", "FINISHED")
+    assert logged.data.params == {"rounds": "3", "monitor": "f1", "training.epochs": "2"}
+    history = client.get_metric_history(callback.run_id, "f1")
+    assert {each.step: each.value for each in history} == {row["round"]: row["f1"] for row in found.history}
+    for directory, expected in (("model", found), ("best", found.best)):
+        files = Path(client.download_artifacts(callback.run_id, directory))
+        assert as_run(files / "model.tflite").sha256 == expected.sha256
+
+    with pytest.raises(ZeroDivisionError):
+        run(callbacks=[callback, lambda _: 1 / 0])
+    assert client.get_run(callback.run_id).info.status == "FAILED"
+
+
+def test_the_active_run_is_joined_and_stays_open(mlflow_uri: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    import mlflow
+
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", mlflow_uri)
+    with mlflow.start_run() as active:
+        run(2, run(1, callbacks=[MLflowCallback()]), callbacks=[MLflowCallback()])
+        assert mlflow.get_run(active.info.run_id).info.status == "RUNNING"
+    assert [each.step for each in mlflow.MlflowClient().get_metric_history(active.info.run_id, "bytes_up")] == [1, 2, 3]
