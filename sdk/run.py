@@ -204,7 +204,7 @@ class Run:
         found = self.metrics.main if x is None else self._measure(x, y)
         if found is not None and found.per_class:
             return found
-        if Metric.RECALL not in countable(self.card):
+        if Metric.RECALL not in countable(self.card.output):
             raise ConfigError(f"model {self.card.name} has no metrics per class. They need 1 to {MAX_COUNTED} classes")
         raise ConfigError("no predictions were counted. Pass examples and labels, or train with metrics=['recall']")
 

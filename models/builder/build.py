@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 
 from fleetfed.models.builder import source as sources
 from fleetfed.models.builder.environment import quiet, require_tensorflow, uncollected
+from fleetfed.models.builder.metrics import read_metrics
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import FileFields, ModelCard, Output, Scaling, TensorKind, file_fields
 from fleetfed.shared.model.table import write_weights
@@ -113,7 +114,12 @@ def build(
         card = _card(programs, name, class_names, clip, file_fields(data, slots), builder)
         tell("Comparing the file with Keras …")
         verify(programs, data, card)
-        card = _describe_input(replace(card, optimizer=optimizer), input_range, input_unit, columns)
+        card = _describe_input(
+            replace(card, optimizer=optimizer, metrics=read_metrics(model, card.outputs)[0]),
+            input_range,
+            input_unit,
+            columns,
+        )
         values = [np.asarray(variable) for variable in model.weights]
     flat = np.concatenate([cut(values, piece).astype(np.float32).reshape(-1) for piece in programs.pieces])
     built = _with_weights(data, card, flat)

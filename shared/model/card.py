@@ -211,6 +211,11 @@ class Output:
             raise _malformed(f"the padding of output {self.name!r} matches no input")
 
 
+def main_output(outputs: Sequence[Output]) -> Output:
+    """Return the first output that has classes, else the first that learns."""
+    return min(outputs, key=lambda each: (not each.classes, each.task is Task.NONE))
+
+
 def metric_of(outputs: Sequence[Output]) -> Metric:
     """Return the metric that judges a model: its loss if that is custom, or is the sum of several."""
     learning = [each for each in outputs if each.task is not Task.NONE]
@@ -304,8 +309,8 @@ class ModelCard:
 
     @property
     def output(self) -> Output:
-        """The main output: the first that has classes, else the first that learns. Most models have no other."""
-        return min(self.outputs, key=lambda each: (not each.classes, each.task is Task.NONE))
+        """The `main_output`. Most models have no other."""
+        return main_output(self.outputs)
 
     @property
     def task(self) -> Task:

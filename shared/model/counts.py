@@ -23,7 +23,7 @@ from numpy.typing import NDArray
 
 from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.card import ModelCard, Output, Task
 from fleetfed.shared.model.metric import PER_CLASS, Metric
 from fleetfed.shared.model.scores import compared
 from fleetfed.shared.wire.analytics import MAX_COUNTED, MAX_MATRIX, MAX_SCORE_BINS, CountQuery
@@ -72,9 +72,9 @@ class Counts:
         return self.values[2 + self.query.cells :].reshape(self.query.curves, 2, self.query.bins)
 
 
-def countable(card: ModelCard) -> tuple[Metric, ...]:
+def countable(output: Output) -> tuple[Metric, ...]:
     """Return the metrics that follow from the counts of a model's main output."""
-    classes, single = card.classes, card.task is Task.CLASSIFICATION
+    classes, single = output.classes, output.task is Task.CLASSIFICATION
     return (
         *((Metric.ACCURACY,) if single and classes <= MAX_MATRIX else ()),
         *(PER_CLASS if 0 < classes <= MAX_COUNTED else ()),
@@ -88,7 +88,7 @@ def check_metrics(card: ModelCard, metrics: Iterable[Metric]) -> None:
     Raises:
         ConfigError: It lacks one of them.
     """
-    known = dict.fromkeys((card.metric, Metric.LOSS, *countable(card)))
+    known = dict.fromkeys((card.metric, Metric.LOSS, *countable(card.output)))
     for metric in metrics:
         if metric not in known:
             classes = f", {card.classes} classes" if card.classes else ""
@@ -105,7 +105,7 @@ def count_query(card: ModelCard, metrics: Collection[Metric], *, bins: int = 0) 
         metrics: The metrics.
         bins: The number of bins of each histogram. By default, models with more classes get fewer.
     """
-    wanted = set(metrics) & set(countable(card))
+    wanted = set(metrics) & set(countable(card.output))
     if not wanted:
         return None
     multi_label = card.task is Task.MULTI_LABEL

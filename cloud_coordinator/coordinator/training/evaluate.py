@@ -75,7 +75,7 @@ class Evaluator:
         Raises:
             ConfigError: As `evaluate`.
         """
-        query = count_query(card, countable(card), bins=MAX_SCORE_BINS)
+        query = count_query(card, countable(card.output), bins=MAX_SCORE_BINS)
         if query is None:
             return None
         data, total = self._data if card == self._card else self._load(card), np.zeros(query.size)

@@ -85,7 +85,7 @@ class RunMetrics:
     def row(self, metrics: Mapping[str, float]) -> dict[str, object]:
         """Return a round's metrics for its row of the history, without the counted ones that nobody asked for."""
         # A model without signatures has a custom evaluator, whose metrics are all wanted.
-        unasked = set(countable(self.card) if self.card.signatures else ()) - {self.card.metric, *self.requested}
+        unasked = set(countable(self.card.output) if self.card.signatures else ()) - {self.card.metric, *self.requested}
         row: dict[str, object] = {name: value for name, value in metrics.items() if name not in unasked}
         return row | ({MONITOR: self.monitor.value} if self.requested else {})
 

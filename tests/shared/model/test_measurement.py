@@ -21,7 +21,7 @@ N = 3000
 
 
 def federated(card: ModelCard, outputs: Any, y: Any, x: Any = None) -> Measurement:
-    query = count_query(card, countable(card))
+    query = count_query(card, countable(card.output))
     assert query is not None
     x = np.ones((len(y), 12)) if x is None else x
     parts = np.split(np.arange(len(y)), [len(y) // 50, len(y) // 5, len(y) // 2])
