@@ -19,7 +19,7 @@ from fleetfed.cloud_coordinator.coordinator.training.optimizers import Vector
 from fleetfed.cloud_coordinator.coordinator.training.step import MeanRule, ring_of
 from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
 from fleetfed.device.modes.plan import SignedPlan
-from fleetfed.sdk.run import make_row
+from fleetfed.sdk.run import Run, make_row
 from fleetfed.sdk.simulation.robust import defend
 from fleetfed.sdk.simulation.server import SimulatedServer
 from fleetfed.sdk.simulation.worker import SITE, RoundWork, SimulatedDevice, TaskResult, TrainerFactory, run_task
@@ -99,6 +99,15 @@ class SimulatedRounds:
             row["bytes_down"] += 4 * signed.plan.dimension * len(chosen)
             row["bytes_up"] += 4 * signed.plan.dimension * len(seconds)
         return make_row({"participants": (), **row, "seconds": time.perf_counter() - began})
+
+    def finish(self) -> Run:
+        """Return the run, with its last version's metrics per class on the validation set, which rounds may skip."""
+        run = self.server.run
+        last = run.metrics.validation
+        if self.evaluator is None or last is None or last.per_class:
+            return run
+        counted = replace(validate(self.evaluator, run.model, run.card), version=last.version)
+        return replace(run, metrics=replace(run.metrics, validation=counted, class_names=run.card.class_names))
 
     def _warn(self, results: Sequence[TaskResult]) -> None:
         """Pass on notes about the data, once each for the first few devices. The others tend to repeat them."""

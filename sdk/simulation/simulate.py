@@ -43,10 +43,6 @@ from fleetfed.shared.wire.privacy import Mechanism
 
 _TASKS_PER_WORKER: Final = 4
 _MOST_ABORTS: Final = 10
-_NO_SCORE: Final = (
-    "`monitor` and `early_stopping` had no effect, because no round had a usable score. Pass a validation set, or see "
-    "docs/how-to/metrics.md"
-)
 _Plans = Iterator[tuple[SignedPlan, Collection[str] | None]]
 """The plan of each round, with its devices; None for those that the plan selects."""
 
@@ -226,7 +222,7 @@ def simulate(
             reported.on_round_end(row)
             if stop is not None and stop(row):
                 break
-        reported.result = run = simulated.server.run
+        reported.result = run = simulated.finish()
         if kept is not None:
             # After aborted rounds, the next call tries again: their cause may have been fixed.
             kept.store(run, finished=not run.history[-1]["reason"])
@@ -312,8 +308,8 @@ def _rows(simulated: SimulatedRounds, plans: _Plans, *, first: int) -> Iterator[
                 server.run = replace(server.run, best_model=model, best_rounds=best.version)
             yield row
             made, aborts = (made, aborts + 1) if row["reason"] else (made + 1, 0)
-            if best.score is None and (config.monitor or config.early_stopping) and made == config.rounds:
-                warnings.warn(_NO_SCORE, stacklevel=3)
+            if made == config.rounds:
+                _warn_unmeasured(config, server.run.history[first:], best)
             if (
                 made == config.rounds
                 or (score and score.reaches(config.target))
@@ -325,6 +321,16 @@ def _rows(simulated: SimulatedRounds, plans: _Plans, *, first: int) -> Iterator[
                 return
     except PrivacyBudgetError as error:
         warnings.warn(f"the run stopped after {made} versions: {error}", stacklevel=3)
+
+
+def _warn_unmeasured(config: RoundConfig, rows: list[dict[str, Any]], best: Best) -> None:
+    remedy = "Pass a validation set, or see docs/how-to/metrics.md"
+    if best.score is None and (config.monitor or config.early_stopping):
+        warnings.warn(
+            f"`monitor` and `early_stopping` had no effect: no round had a usable score. {remedy}", stacklevel=4
+        )
+    elif missing := [each for each in config.metrics or () if not any(Score.series(rows, each))]:
+        warnings.warn(f"no round measured {', '.join(missing)}. {remedy}", stacklevel=4)
 
 
 def _new(simulated: SimulatedRounds, checkpoint: Checkpoint | None) -> _Plans:

@@ -15,7 +15,7 @@ UNCONFIRMED: Final = "holdout_unconfirmed"
 NOISE: Final = "holdout_noise"
 """Name of the `Measurement.noise` of the held-out metrics in a DP round."""
 MONITOR: Final = "monitor"
-"""The key under which a row of the history names the metric that decides, if its round reports several."""
+"""The key under which a row of the history names the metric that decides. Rounds with the default metrics omit it."""
 
 
 class Metric(StrEnum):

@@ -18,7 +18,7 @@ from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import ComparisonRow, ReleaseList, ReleaseRow
-from fleetfed.shared.model.metric import NOISE, Score
+from fleetfed.shared.model.metric import MONITOR, NOISE, Score
 
 
 @dataclass(kw_only=True)
@@ -48,13 +48,19 @@ class ReleaseCommands:
         """Return warnings about releases that are overdue, or that no score protects."""
         found = [overdue(self.registry.releases, self.config, self.versions.latest_number)]
         last = next((each for each in reversed(self.history) if each.version), None)
-        if last is not None and (score := Score.of(last.report)) is not None and not score.confirmed:
+        score = None if last is None else Score.of(last.report)
+        if last is not None and score is not None and not score.confirmed:
             why = unconfirmed_reports.WHY
             if last.report.get(NOISE, 0) > MOST_NOISE:
                 why = "Their DP noise is too large. Use more devices in each round, or a larger epsilon"
             found.append(
                 f"held-out scores are not used for releases, the target, early stopping or divergence checks. {why}. "
                 "Alternatively, configure a [validation] set"
+            )
+        elif last is not None and MONITOR in last.report and score is None:
+            found.append(
+                f"round {last.number} did not measure {last.report[MONITOR]}, so no score decides releases, the target "
+                "or early stopping. Configure a [validation] set, or see docs/how-to/metrics.md"
             )
         return [each for each in found if each]
 

@@ -82,12 +82,15 @@ class RunMetrics:
                     found[UNCONFIRMED] = 1.0
         return found | ({NOISE: total.noise} if total.noise else {})
 
-    def row(self, metrics: Mapping[str, float]) -> dict[str, object]:
-        """Return a round's metrics for its row of the history, without the counted ones that nobody asked for."""
-        # A model without signatures has a custom evaluator, whose metrics are all wanted.
-        unasked = set(countable(self.card.output) if self.card.signatures else ()) - {self.card.metric, *self.requested}
+    def row(self, metrics: Mapping[str, float], *, custom: bool = False) -> dict[str, object]:
+        """Return a round's metrics for its row of the history.
+
+        The validation set has every counted metric. Those that nobody asked for are left out, unless they are
+        ``custom``: from a custom evaluator.
+        """
+        unasked = set(() if custom else countable(self.card.output)) - {self.card.metric, *self.requested}
         row: dict[str, object] = {name: value for name, value in metrics.items() if name not in unasked}
-        return row | ({MONITOR: self.monitor.value} if self.requested else {})
+        return row | ({MONITOR: self.monitor.value} if self.requested or self.config.early_stopping else {})
 
     def report(
         self, version: int, meta: MetaSum, sites: Mapping[str, MetaSum], validation: Measurement | None

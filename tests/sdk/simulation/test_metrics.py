@@ -53,6 +53,11 @@ def test_metrics_cost_their_counts_and_do_not_change_the_model(settings: dict[st
     assert "holdout_recall" not in without.history[0]
 
 
+def test_a_validation_set_has_a_confusion_matrix_without_being_asked() -> None:
+    found = run(validation=TEST)
+    assert np.trace(found.confusion_matrix()) == round(found.history[-1]["accuracy"] * len(TEST[1]))
+
+
 def test_the_metrics_of_the_card_are_the_default(trained: Run) -> None:
     compiled = replace(trained, card=replace(trained.card, metrics=(Metric.AUC,)))
     assert 0.5 < run(1, compiled).history[-1]["holdout_auc"] <= 1
@@ -83,6 +88,8 @@ def test_a_run_stops_early_and_keeps_its_best_model(validation: Any, tmp_path: P
 def test_a_run_without_scores_says_so() -> None:
     with pytest.warns(UserWarning, match="no round had a usable score"):
         found = run(holdout=0, early_stopping=1)
+    with pytest.warns(UserWarning, match="no round measured recall, auc"):
+        run(holdout=0, metrics=["recall", "auc"])
     with pytest.raises(ConfigError, match="has no best model"):
         _ = found.best
     with pytest.raises(ConfigError, match=r"train with metrics=\['recall'\]"):

@@ -23,7 +23,7 @@ _SCORES = {
 }
 
 
-def held_out(parts: Iterable[tuple[Any, Any]], holdout: float) -> tuple[Any, Any]:
+def held_out(parts: Iterable[tuple[Any, ...]], holdout: float) -> tuple[Any, Any]:
     """Pool the examples that devices with these data hold out."""
     held = [dataset.split(dataset.Dataset(x, y), holdout=holdout, seed=DataConfig().seed)[1] for x, y in parts]
     return np.concatenate([each.x for each in held]), np.concatenate([each.y for each in held])

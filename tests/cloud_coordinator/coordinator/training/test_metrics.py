@@ -49,6 +49,15 @@ async def test_monitor_decides_the_target_and_the_releases(tmp_path: Path) -> No
     await world.close()
 
 
+async def test_a_monitor_that_no_device_measures_is_a_warning(tmp_path: Path) -> None:
+    world, north = await started(tmp_path)
+    await world.ask(Command.ROUND_START, rounds=1, monitor="auc")
+    await world.run_round(north)
+    (warning,) = (await world.ask(Command.ROUND_STATUS)).result["warnings"]
+    assert warning.startswith("round 1 did not measure auc")
+    await world.close()
+
+
 async def test_a_release_from_before_the_run_is_the_baseline_in_the_new_metric(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=1)
     await world.ask(Command.ROUND_START, rounds=2, metrics=["recall"])
