@@ -168,6 +168,17 @@ test-executors: .venv-executors/.ready ## Simulate on Dask, Ray and Globus Compu
 	PYTHONPATH=tests/support:. .venv-executors/bin/python -m pytest --noconftest -m slow -rs tests/sdk/simulation/test_worker.py \
 		tests/cloud_coordinator/coordinator/test_workers.py
 
+# PyTorch takes several gigabytes, so neither `make dev` nor CI installs it.
+.venv-torch/.ready: uv.lock pyproject.toml hatch_build.py
+	$(PYTHON) -m venv .venv-torch
+	.venv-torch/bin/python -m pip install --quiet --no-compile --constraint deploy/requirements/torch.txt --editable '.[demo,images,privacy,torch]' \
+		'hypothesis>=6.100' 'pytest>=8.3' 'pytest-asyncio>=0.25' 'pytest-timeout>=2.3'
+	@touch $@
+
+.PHONY: test-torch
+test-torch: .venv-torch/.ready ## Train PyTorch modules in simulations and in a real fleet; downloads several gigabytes
+	.venv-torch/bin/python -m pytest -m torch tests/pytorch
+
 .PHONY: lint
 lint: $(VENV)/.dev ## Check style and import layers
 	$(BIN)/ruff check .

@@ -91,6 +91,7 @@ nav:
           - how-to/tracking.md
           - how-to/rounds.md
           - how-to/differential-privacy.md
+          - how-to/pytorch.md
           - how-to/trainers.md
           - how-to/functions.md
           - how-to/applications.md

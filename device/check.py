@@ -95,12 +95,12 @@ def check_model(config: DeviceConfig, path: Path) -> Iterator[str]:
 
     Args:
         config: the device's configuration.
-        path: the .tflite file with its card next to it, or only the card.
+        path: the model file with its card next to it, or only the card.
 
     Raises:
         ConfigError: the files cannot be read, or the data does not fit. The message gives the fix.
     """
-    card_file, model_file = path.with_suffix(".card"), path.with_suffix(".tflite")
+    card_file = path.with_suffix(".card")
     try:
         card = ModelCard.decode(card_file.read_bytes())
     except OSError as error:
@@ -110,7 +110,7 @@ def check_model(config: DeviceConfig, path: Path) -> Iterator[str]:
         ) from error
     except RemoteProtocolError as error:
         raise ConfigError(f"{card_file} is not a valid model card: {error}") from error
-    trainer = make_trainer(config)
+    trainer, model_file = make_trainer(config), path.with_suffix(card.suffix)
     if path == card_file and not model_file.exists():
         yield f"model      {card.name}, {card.parameters} parameters"
         yield f"data       {trainer.prepare(card)}"

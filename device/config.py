@@ -232,6 +232,8 @@ class DeviceConfig:
         labels: Key-value pairs that describe this device. A plan can select devices by their labels.
         trainer: A custom trainer that replaces TFLite, as ``module:factory``. It must implement
             `fleetfed.device.training.trainer.Trainer`.
+        torch_module: The local class or function that creates the fleet's PyTorch module, as ``module:name``. It needs
+            the ``torch`` extra.
         faas: A serverless function that trains on behalf of this device. If omitted, the device trains locally.
     """
 
@@ -245,6 +247,7 @@ class DeviceConfig:
     ready: ReadyConfig = field(default_factory=ReadyConfig)
     labels: Annotated[dict[str, Annotated[str, Length(0, 100)]], Length(0, 32)] = field(default_factory=dict)
     trainer: Annotated[str, Length(0, 200)] = ""
+    torch_module: Annotated[str, Length(0, 200)] = ""
     faas: FaasConfig | None = None
 
     def __post_init__(self) -> None:
@@ -252,6 +255,8 @@ class DeviceConfig:
             raise ConfigError(
                 "[faas] cannot be combined with [data], [personal] or `trainer`, because training runs remotely"
             )
+        if self.torch_module and not self.reads_data:
+            raise ConfigError("`torch_module` cannot be combined with `trainer` or [faas]. Remove one of them")
         if self.ready.new_examples and self.data.path is None:
             raise ConfigError(
                 "ready.new_examples requires data.path, which is not set. Set data.path, or use ready.command instead"

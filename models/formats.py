@@ -8,7 +8,7 @@ from typing import Final
 from fleetfed.shared.errors import ConfigError
 
 _TORCH: Final = (
-    "is a PyTorch file. Pass the module itself to `simulate` or `fleetfed.build`. See docs/how-to/pytorch.md"
+    "is a PyTorch file. Pass the module itself to `simulate` or `fleetfed.from_torch`. See docs/how-to/pytorch.md"
 )
 _REMEDIES: Final = {
     ".onnx": "is an ONNX file, which has no training graph. Use the Keras or PyTorch model that it was exported from, "

@@ -10,6 +10,7 @@ if TYPE_CHECKING:
     from fleetfed.sdk.flox import federated_learning
     from fleetfed.sdk.mlflow_tracking import MLflowCallback
     from fleetfed.sdk.models import build
+    from fleetfed.sdk.pytorch import from_torch
     from fleetfed.sdk.run import Run
     from fleetfed.sdk.simulation.data import partition
     from fleetfed.sdk.simulation.simulate import simulate
@@ -23,6 +24,7 @@ __all__ = [
     "TensorBoardCallback",
     "build",
     "federated_learning",
+    "from_torch",
     "partition",
     "simulate",
     "statistics",
@@ -36,6 +38,7 @@ _MODULES = {
     "build": "models",
     "partition": "simulation.data",
     "federated_learning": "flox",
+    "from_torch": "pytorch",
     "simulate": "simulation.simulate",
     "statistics": "statistics",
 }

@@ -9,6 +9,7 @@ from typing import Any
 from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 from fleetfed.models import keras_source, zoo
 from fleetfed.models.formats import reject_other_formats
+from fleetfed.sdk.pytorch import is_module
 from fleetfed.sdk.run import Run
 from fleetfed.shared.errors import ConfigError
 
@@ -51,6 +52,8 @@ def build(
         ConfigError: The model cannot be built. The message lists every reason.
     """
     options = {key: value for key, value in locals().items() if key != "model"}
+    if is_module(model):
+        raise ConfigError("a PyTorch module needs examples that show its shapes. Use fleetfed.from_torch(module, x, y)")
     # Imported late, since it needs TensorFlow.
     from fleetfed.models import builder
 
@@ -82,6 +85,6 @@ def as_run(model: Any, *, seed: int = 1) -> Run:
             return Run(model=read.file, card=read.card)
         ready = keras_source.build(source) if keras_source.is_keras_model(source) else zoo.load(source, seed)
         return Run(model=ready.data, card=ready.card)
-    if not hasattr(model, "layers"):
+    if not (hasattr(model, "layers") or is_module(model)):
         raise ConfigError(f"model: expected a Keras model, a name, a path or a Run, got {type(model).__name__}")
     return build(model)

@@ -86,6 +86,7 @@ class Run:
     Attributes:
         model: The contents of the model file.
         card: The model card.
+        module: The PyTorch module that the run started from, if any. It keeps its own weights; see `state_dict`.
         history: One row per round. Each row is a dictionary with the keys in `COLUMNS`, and with those of the
             setting ``metrics``.
         metrics: The last round's metrics on the validation set, on the devices' held-out examples and for each site.
@@ -99,6 +100,7 @@ class Run:
 
     model: bytes
     card: ModelCard
+    module: Any = None
     history: list[dict[str, Any]] = field(default_factory=list)
     metrics: MetricReport = field(default_factory=MetricReport)
     best_model: bytes = b""
@@ -133,7 +135,14 @@ class Run:
                 "keep the version (see storage.keep_versions)"
             )
         model, rounds = self.best_model, self.best_rounds
-        return Run(model=model, card=self.card, history=self.history[:rounds], best_model=model, best_rounds=rounds)
+        return Run(
+            model=model,
+            card=self.card,
+            module=self.module,
+            history=self.history[:rounds],
+            best_model=model,
+            best_rounds=rounds,
+        )
 
     def predict(self, x: Any) -> NDArray[Any]:
         """Return the model's outputs, such as the probability of each class.
@@ -146,16 +155,16 @@ class Run:
             float32 of shape (n, ...), or a structured array with a field for each of several outputs.
 
         Raises:
-            ConfigError: The examples do not fit the model, or the model is not a .tflite.
+            ConfigError: The examples do not fit the model, or the run has only weights.
         """
-        self._require_tflite()
+        self._require_graph()
         if hasattr(x, "columns") and self.card.inputs[0].columns:
             x = x[list(self.card.inputs[0].columns)]
         parts = {name: np.asarray(part) for name, part in (x if isinstance(x, Mapping) else {"x": x}).items()}
         taken = inputs.fit(parts, self.card.inputs, scale=0.0, where="predict")
         arrays, count = {name: each.x for name, each in taken.items()}, min(len(each.x) for each in taken.values())
         data = Dataset(arrays, np.empty((count, 0)), tuple(each.scale for each in taken.values()))
-        with Model(self.model, self.card) as model:
+        with Model(self.model, self.card, module=self.module) as model:
             return model.infer(data.batch(np.arange(count))[0])
 
     def evaluate(self, x: Any, y: Any = None) -> dict[str, float]:
@@ -166,7 +175,7 @@ class Run:
             y: Their targets.
 
         Raises:
-            ConfigError: The data does not fit the model, or the model is not a .tflite.
+            ConfigError: The data does not fit the model, or the run has only weights.
         """
         return self._measure(x, y).values
 
@@ -209,12 +218,12 @@ class Run:
         raise ConfigError("no predictions were counted. Pass examples and labels, or train with metrics=['recall']")
 
     def _measure(self, x: Any, y: Any) -> Measurement:
-        self._require_tflite()
+        self._require_graph()
         source = DataSource.of(x if y is None else (x, y), DataConfig(), name="evaluate")
-        return validate(Evaluator(source.config, arrays=source.arrays), self.model, self.card)
+        return validate(Evaluator(source.config, arrays=source.arrays, module=self.module), self.model, self.card)
 
-    def _require_tflite(self) -> None:
-        if not self.card.signatures:
+    def _require_graph(self) -> None:
+        if not self.card.signatures and self.module is None:
             raise ConfigError(f"model {self.card.name} has only weights. Load them into your framework to run it")
 
     def save(self, path: str | Path) -> Path:
@@ -241,6 +250,19 @@ class Run:
         """
         fill(model, self.model, self.card)
         return model
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the trained tensors of a PyTorch model, for its module's ``load_state_dict``.
+
+        Raises:
+            ConfigError: The model is a .tflite, or PyTorch is not installed.
+        """
+        if self.card.signatures:
+            raise ConfigError(f"model {self.card.name} is not a PyTorch model. Use to_keras()")
+        extras.require("torch", "torch", "safetensors", purpose="state_dict()")
+        from fleetfed.shared.model.torch_graph import read_state
+
+        return read_state(self.model)
 
     def to_pandas(self) -> Any:
         """Return the history as a ``pandas.DataFrame`` with the round as its index."""

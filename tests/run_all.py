@@ -26,7 +26,7 @@ CHECKS: Final = ("lint", "types", "docs")
 """Targets that pass or fail as a whole."""
 LANES: Final = (
     (*CHECKS, "test", "test-slow"),
-    ("test-builder", "test-tflite-runtime", "test-arm", "test-executors"),
+    ("test-builder", "test-tflite-runtime", "test-arm", "test-executors", "test-torch"),
     ("test-containers", "test-ansible"),
 )
 """The lanes run side by side. Only one has suites that use every core: two of them would starve each other's tests."""

@@ -338,7 +338,7 @@ class ModelConfig:
     """The first model, published as version 1 if there is no version yet.
 
     Attributes:
-        file: The initial model, as a .tflite file.
+        file: The initial model, as a .tflite or .safetensors file.
         card: The model card. Defaults to ``file`` with the suffix ``.card``.
     """
 
@@ -532,6 +532,8 @@ class CoordinatorConfig:
             ignored. If omitted, only the devices' held-out examples are used.
         evaluator: A custom function that evaluates every version, as ``module:function``. Use it instead of
             ``validation``. See docs/how-to/trainers.md.
+        torch_module: The local class or function that creates the fleet's PyTorch module, as ``module:name``.
+            ``validation`` needs it for such a model.
         rounds: The round settings.
         optimizer: The server optimizer.
         clips: The quantization of updates.
@@ -553,6 +555,7 @@ class CoordinatorConfig:
     model: ModelConfig | None = None
     validation: DataConfig | None = None
     evaluator: Annotated[str, Length(0, 200)] = ""
+    torch_module: Annotated[str, Length(0, 200)] = ""
     rounds: RoundConfig = field(default_factory=RoundConfig)
     optimizer: OptimizerConfig = field(default_factory=OptimizerConfig)
     clips: ClipConfig = field(default_factory=ClipConfig)
@@ -569,6 +572,8 @@ class CoordinatorConfig:
     def __post_init__(self) -> None:
         if self.validation is not None and self.evaluator:
             raise ConfigError("`validation` and `evaluator` are both set. Remove one of them.")
+        if self.torch_module and self.validation is None:
+            raise ConfigError("`torch_module` is used only with `validation`. Add a validation set, or remove it.")
 
     @classmethod
     def load(cls, path: Path) -> CoordinatorConfig:

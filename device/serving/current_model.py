@@ -40,7 +40,7 @@ Stamp = tuple[int, int]
 
 @dataclass(frozen=True, slots=True)
 class _Loaded:
-    """One version in memory; ``run`` is None if the file is not for a TFLite runtime."""
+    """One version in memory; ``run`` is None if neither a TFLite runtime nor a module runs it."""
 
     path: Path
     about: Mapping[str, Any]
@@ -53,14 +53,16 @@ class CurrentModel:
     Args:
         directory: The ``release`` directory in the device's state directory.
         threads: The number of TFLite threads.
+        module: The ``torch.nn.Module``, if the fleet trains one. Each version is loaded into a copy of it.
 
     Raises:
         ConfigError: The released model cannot be read.
     """
 
-    def __init__(self, directory: str | Path = DIRECTORY, *, threads: int = 1) -> None:
+    def __init__(self, directory: str | Path = DIRECTORY, *, threads: int = 1, module: Any = None) -> None:
         self._directory = Path(directory)
         self._threads = threads
+        self._module = module
         self._guard = threading.Lock()
         self._loaded: _Loaded | None = None
         self._seen: Stamp | None = None
@@ -113,7 +115,9 @@ class CurrentModel:
         with self._guard:
             loaded = self._refresh()
             if loaded.run is None:
-                raise ConfigError(f"{loaded.path} is not a TFLite model. Load it with the framework that created it")
+                raise ConfigError(
+                    f"{loaded.path} is not a TFLite model. Pass `module` for PyTorch, or load it yourself"
+                )
             arrays, one = _batch(x, loaded.about["inputs"])
             scores: NDArray[np.float32] = loaded.run(**arrays)["scores"]
         return loaded.about, scores[0] if one else scores
@@ -211,7 +215,8 @@ class CurrentModel:
                 directory = (self._directory / "model.json").resolve(strict=True).parent
                 about = json.loads((directory / "model.json").read_bytes())
                 path = directory / f"model{about['suffix']}"
-                return _Loaded(path, about, self._open(path, about["inputs"]) if path.suffix == ".tflite" else None)
+                run = self._open(path, about["inputs"]) if path.suffix == ".tflite" else self._open_module(path)
+                return _Loaded(path, about, run)
             except FileNotFoundError as error:
                 if attempt == _ATTEMPTS:
                     raise ConfigError(f"{error.filename} is missing. Restart fleetfed-device") from error
@@ -226,6 +231,16 @@ class CurrentModel:
             run = runtime.get_signature_runner("infer")
             run(**{each["name"]: np.zeros((1, *each["shape"]), each["dtype"]) for each in inputs})
             return run
+
+    def _open_module(self, path: Path) -> Any:
+        """Return the PyTorch module's function for inference; None without a module."""
+        if self._module is None:
+            return None
+        from fleetfed.shared.model.card import ModelCard
+        from fleetfed.shared.model.torch_graph import TorchGraph
+
+        card = ModelCard.decode(path.with_suffix(".card").read_bytes())
+        return TorchGraph(self._module, path.read_bytes(), card).get_signature_runner("infer")
 
 
 def _batch(x: Any, inputs: list[dict[str, Any]]) -> tuple[dict[str, NDArray[Any]], bool]:

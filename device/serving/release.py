@@ -181,7 +181,7 @@ class Releases:
 
     def _calibrate(self, card: ModelCard, model: Path | bytes, interrupted: Callable[[], bool]) -> dict[str, Any]:
         """Return the ``anomaly`` entry of ``model.json`` for an autoencoder, and nothing for any other model."""
-        if not (card.autoencoder and card.signatures and len(card.inputs) == len(card.outputs) == 1):
+        if not (card.autoencoder and len(card.inputs) == len(card.outputs) == 1):
             return {}
         errors: Scores | None = np.empty(0)
         try:

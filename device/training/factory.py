@@ -1,4 +1,4 @@
-"""Create the trainer that ``device.toml`` selects: the TFLite trainer, a custom trainer, or a remote function."""
+"""Create the trainer that ``device.toml`` selects: the built-in one, a custom trainer, or a remote function."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from fleetfed.device.config import DeviceConfig
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import Trainer
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.runtime import load_torch_module
 from fleetfed.shared.system.plugins import load_function
 
 
@@ -24,7 +25,7 @@ def make_trainer(config: DeviceConfig) -> Trainer:
 
         return FunctionTrainer(config.faas, Identity.load(config.identity).certificate.id)
     if not config.trainer:
-        return TfliteTrainer(config)
+        return TfliteTrainer(config, module=load_torch_module(config.torch_module, threads=config.run.threads))
     factory = load_function(config.trainer)
     try:
         trainer = factory(config)

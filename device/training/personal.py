@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -50,9 +50,12 @@ def personal_tensors(card: ModelCard, config: PersonalConfig) -> list[str]:
     Raises:
         ConfigError: the file cannot be trained, or a pattern fits none of its tensors.
     """
-    if card.signatures in ((), INFERENCE):
+    if card.signatures == INFERENCE or not card.inputs:
         raise ConfigError(f"model {card.name} has no training graph. Remove [personal] from device.toml")
     names = [slot.name for index, slot in enumerate(card.tensors) if index not in card.statistics]
+    if not (config.tensors or card.signatures):
+        # A .safetensors file has its tensors in alphabetical order, so its last layer is unknown.
+        raise ConfigError(f'set personal.tensors to the layers of {card.name} to tune, such as ["head.*"]')
     patterns = config.tensors or (f"{names[-1].rpartition('/')[0]}/*",)
     # A large kernel is stored in parts, such as "hidden/kernel[0:128]".
     whole = {name: name.partition("[")[0] for name in names}
@@ -71,6 +74,7 @@ def tune(
     examples: tuple[Dataset, Dataset],
     config: PersonalConfig,
     interrupted: Callable[[], bool] = lambda: False,
+    module: Any = None,
 ) -> Tuned:
     """Tune a copy of a model, and keep it if its score is better, or the same at a lower loss.
 
@@ -79,6 +83,7 @@ def tune(
         examples: the training and the held-out examples.
         config: the ``[personal]`` table.
         interrupted: called before every batch; returns whether to stop.
+        module: as for `Model`.
 
     Raises:
         ConfigError: as `personal_tensors`, or there are no held-out examples.
@@ -89,9 +94,9 @@ def tune(
         raise ConfigError("there are no held-out examples for evaluating the personal layers. Increase data.holdout")
     chosen = np.repeat([slot.name in names for slot in card.tensors], [slot.size for slot in card.tensors])
     # There is one interpreter at a time, with one purpose: it keeps memory for every graph that it ran.
-    with Model(file, card) as model:
+    with Model(file, card, module=module) as model:
         weights = _descend(model, chosen, training, config, interrupted)
-    with Model(file, card) as model:
+    with Model(file, card, module=module) as model:
         before = _evaluate(model, holdout, interrupted)
         model.set_weights(weights)
         after = _evaluate(model, holdout, interrupted)

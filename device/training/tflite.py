@@ -61,9 +61,11 @@ class TfliteTrainer:
         config: the device's configuration.
         data: examples to use instead of the configured ones.
         open_model: returns an interpreter with a task's initial weights; by default a new one, which saves memory.
+        module: the PyTorch module that takes the place of the graph in a file that has none.
 
     Attributes:
         data: the examples.
+        module: as given.
     """
 
     def __init__(
@@ -72,16 +74,19 @@ class TfliteTrainer:
         *,
         data: TrainingData | None = None,
         open_model: Callable[[TrainingTask], Model] | None = None,
+        module: Any = None,
     ) -> None:
         self._config = config
         self.data = data or TrainingData(config.data)
+        self.module = module
         self._model = open_model or self._open_model
 
     def prepare(self, card: ModelCard) -> str:
         """Load and describe the data, as `Trainer.prepare` specifies."""
-        if not card.signatures:
+        if not card.signatures and (self.module is None or not card.inputs):
+            setting = "torch_module" if card.inputs else "trainer"
             raise ConfigError(
-                f'model {card.name} has no TFLite training graph. Set `trainer` to "module:factory" in device.toml'
+                f'model {card.name} has no TFLite training graph. Set `{setting}` to "module:factory" in device.toml'
             )
         return self.data.describe(card)
 
@@ -128,13 +133,14 @@ class TfliteTrainer:
 
     def measure(self, card: ModelCard, model: Path, interrupted: Callable[[], bool]) -> Scores:
         """Measure a version on this device's examples; see `measure`."""
-        return measure(
-            model, card, self.data.for_measuring(card), threads=self._config.run.threads, interrupted=interrupted
-        )
+        examples, threads = self.data.for_measuring(card), self._config.run.threads
+        return measure(model, card, examples, threads=threads, interrupted=interrupted, module=self.module)
 
     def measure_without_data(self, card: ModelCard, model: Path) -> Scores:
         """Run a version on random numbers; see `measure`."""
-        return measure(model, card, None, threads=self._config.run.threads, interrupted=lambda: False)
+        return measure(
+            model, card, None, threads=self._config.run.threads, interrupted=lambda: False, module=self.module
+        )
 
     def _train(self, task: TrainingTask, training: Dataset, holdout: Dataset) -> Trained:
         # There is one interpreter at a time, with one purpose: it keeps memory for every graph that it ran.
@@ -171,7 +177,7 @@ class TfliteTrainer:
         )
 
     def _open_model(self, task: TrainingTask) -> Model:
-        model = Model(task.model, task.card, num_threads=self._config.run.threads)
+        model = Model(task.model, task.card, num_threads=self._config.run.threads, module=self.module)
         memory.release_clean_pages(task.card.parameters)
         return model
 
@@ -290,33 +296,40 @@ def _correct_statistics(weights: Floats, task: TrainingTask, steps: int) -> None
 
 
 def measure(
-    model: Path, card: ModelCard, examples: Dataset | None, *, threads: int, interrupted: Callable[[], bool]
+    model: Path,
+    card: ModelCard,
+    examples: Dataset | None,
+    *,
+    threads: int,
+    interrupted: Callable[[], bool],
+    module: Any = None,
 ) -> Scores:
-    """Run a .tflite on examples, or on random numbers if there are none.
+    """Run a model on examples, or on random numbers if there are none.
 
     Args:
         model, card: file and card of the version.
         examples: examples that fit the model; at most `MOST_EXAMPLES` are used, evenly spread.
         threads: number of threads of the runtime.
         interrupted: called before every example; returns whether to stop.
+        module: as for `Model`.
 
     Returns:
-        The metric of each example; empty without examples, and for a file that is not a TFLite model.
+        The metric of each example; empty without examples, and for a file with neither a graph nor a module.
 
     Raises:
         HeldBackError: the runtime cannot run the file, or its output is not finite.
         InterruptedCheckError: ``interrupted`` returned true.
     """
-    if not card.signatures:
+    if not card.signatures and module is None:
         return np.empty(0)
     scores = np.empty(0)
     try:
         # Applications call `infer`, so it is always tried. Each signature allocates its own memory.
-        with Model(model, card, num_threads=threads) as runtime:
+        with Model(model, card, num_threads=threads, module=module) as runtime:
             memory.release_clean_pages(card.parameters)
             output: NDArray[Any] = runtime.infer(random_examples(card, _RANDOM_EXAMPLES), chunk=1)
         if examples is not None and len(examples) and card.measurable:
-            with Model(model, card, num_threads=threads) as runtime:
+            with Model(model, card, num_threads=threads, module=module) as runtime:
                 memory.release_clean_pages(card.parameters)
                 output = _evaluate(runtime, examples, interrupted)
             scores = output[:, 1]

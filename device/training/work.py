@@ -6,6 +6,7 @@ import math
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
@@ -200,7 +201,7 @@ class Reconstruct:
         if holdout.all_targets.size:
             return None
         try:
-            with Model(self.model, self.card) as model:
+            with Model(self.model, self.card, module=_module_of(trainer)) as model:
                 for index in np.arange(len(holdout))[-anomaly.MOST_EXAMPLES :]:
                     if signals.cancelled():
                         raise InterruptedCheckError
@@ -223,6 +224,12 @@ class Tune:
         """Return and raise as `tune`; None if the trainer has no examples for the model."""
         examples = trainer.examples(self.card) if isinstance(trainer, ExampleSource) else None
         try:
-            return examples and tune(self.model, self.card, examples, self.config, signals.cancelled)
+            return examples and tune(
+                self.model, self.card, examples, self.config, signals.cancelled, _module_of(trainer)
+            )
         finally:
             memory.trim(self.card.parameters)
+
+
+def _module_of(trainer: Trainer) -> Any:
+    return trainer.module if isinstance(trainer, TfliteTrainer) else None

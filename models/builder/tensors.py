@@ -22,7 +22,13 @@ _VARIANCE: Final = re.compile(r"(^|[./])(running|moving)_var(iance)?$")
 
 
 def build_from_tensors(
-    tensors: Mapping[str, Any], *, name: str, classes: int = 0, class_names: Sequence[str] = ()
+    tensors: Mapping[str, Any],
+    *,
+    name: str,
+    classes: int = 0,
+    class_names: Sequence[str] = (),
+    constants: Mapping[str, Any] | None = None,
+    aliases: Mapping[str, str] | None = None,
 ) -> tuple[bytes, ModelCard]:
     """Make a model file of weights that a custom trainer will train.
 
@@ -32,6 +38,8 @@ def build_from_tensors(
         name: the model's name.
         classes: number of classes for classification, or 0 for regression.
         class_names: one per class, or none.
+        constants: arrays that are stored as they are, outside the weight table, so that they never change.
+        aliases: for each further name of a tied tensor, the name under which it is stored.
 
     Returns:
         A ``.safetensors`` file and its card.
@@ -56,8 +64,9 @@ def build_from_tensors(
     for key, value in weights.items():
         if not np.isfinite(value).all():
             raise ConfigError(f"tensor {key!r} contains NaN, infinity or a number that is too large for float32")
-    data = save(weights)
-    slots = _slots(data)
+    # The library writes metadata in a random order, so all aliases are one entry.
+    data = save({**weights, **(constants or {})}, {"aliases": json.dumps(aliases)} if aliases else None)
+    slots = tuple(slot for slot in _slots(data) if slot.name in weights)
     try:
         WeightTable(tensors=slots).validate(len(data))
         card = ModelCard(

@@ -114,6 +114,7 @@ class Checkpoint:
         run = Run(
             model=stored["model"],
             card=ModelCard.decode(stored["card"]),
+            module=start.module,
             history=list(stored["history"]),
             state=ServerState.decode(stored["state"]),
             clips=stored["clips"] and codec.decode(ClipState, stored["clips"], limit=len(data)),

@@ -146,6 +146,7 @@ class SimulatedRounds:
             plan=signed.plan,
             card=run.card,
             model=run.model,
+            module=run.module,
             seed=self.seed,
             trainer=self.trainer,
             single=self.combine is not None or signed.plan.defense is not None,

@@ -19,6 +19,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStor
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator
 from fleetfed.device.modes.plan import SignedPlan
+from fleetfed.sdk import pytorch
 from fleetfed.sdk.callbacks import CallbackList, Callbacks
 from fleetfed.sdk.models import as_run
 from fleetfed.sdk.run import Run, progress_line
@@ -78,8 +79,8 @@ def simulate(
     See docs/how-to/python.md for examples.
 
     Args:
-        model: A Keras model or file, the name of a built-in model, the path of a .tflite or .safetensors file with its
-            card, or a `Run` to continue.
+        model: A Keras model or file, a PyTorch module, the name of a built-in model, the path of a .tflite or
+            .safetensors file with its card, or a `Run` to continue.
         data: The devices' data, as a list, a dictionary keyed by device id, or a directory with one file per device.
             Each entry is an ``(x, y)`` pair, a path or a ``[data]`` table.
         rounds: The number of rounds to complete. The run stops early if it reaches its ``target``, or after
@@ -159,7 +160,8 @@ def simulate(
         configured = replace(configured, rounds=replace(configured.rounds, minimum_cohort=cohort))
     chosen = {"modes": [configured.rounds.mode.value], "minimum_cohort": configured.rounds.minimum_cohort}
     limits = build_policy(chosen | as_toml(policy or {}), where="simulate: policy")
-    start, evaluator, sources = as_run(model, seed=seed), None, [device.data for device in devices]
+    evaluator, sources = None, [device.data for device in devices]
+    start = pytorch.build(model, sources[0]) if pytorch.is_module(model) else as_run(model, seed=seed)
     # All tables are read in the order of the first one.
     card = name_columns(start.card, sources[0].config, arrays=sources[0].arrays)
     start = replace(start, card=name_classes(card, (source.config.path for source in sources)))
@@ -176,7 +178,7 @@ def simulate(
         configured = replace(configured, rounds=fitted)
     if validation is not None:
         sources.append(source := DataSource.of(validation, defaults, name="validation"))
-        evaluator = Evaluator(source.config, arrays=source.arrays)
+        evaluator = Evaluator(source.config, arrays=source.arrays, module=start.module)
         evaluator.evaluate(start.model, start.card)
     run, kept = start, None
     if checkpoint is not None:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
@@ -72,6 +72,7 @@ class RoundWork:
 
     Attributes:
         plan, card, model: the round's plan, model card and model file.
+        module: the PyTorch module, if the file has no graph.
         seed: the ``run.seed`` of every device.
         trainer: makes trainers; None for TFLite.
         single: whether to return each update in addition to the sum.
@@ -80,6 +81,7 @@ class RoundWork:
     plan: Plan
     card: ModelCard
     model: bytes
+    module: Any = None
     seed: int
     trainer: TrainerFactory | None
     single: bool
@@ -162,7 +164,7 @@ class _Workspace:
     def train(self, device: SimulatedDevice, on_note: Callable[[str], object]) -> tuple[PreparedUpdate, Floats | None]:
         """Return a device's update, and its new control variate if it has a correction."""
         work, data = self._work, TrainingData(device.data.config, arrays=device.data.arrays, on_note=on_note)
-        trainer: Trainer = TfliteTrainer(self._config, data=data, open_model=self._reset_model)
+        trainer: Trainer = TfliteTrainer(self._config, data=data, open_model=self._reset_model, module=work.module)
         if work.trainer is not None:
             trainer = work.trainer(device.id, data)
         job = TrainingJob(
@@ -178,7 +180,8 @@ class _Workspace:
 
     @cached_property
     def _opened(self) -> tuple[Model, Floats]:
-        return Model(self._work.model, self._work.card), read_weights(self._work.model, self._work.card.table)
+        work = self._work
+        return Model(work.model, work.card, module=work.module), read_weights(work.model, work.card.table)
 
     def _reset_model(self, task: TrainingTask) -> Model:
         model, weights = self._opened

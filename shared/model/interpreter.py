@@ -84,12 +84,15 @@ class Model:
         card: its card.
         num_threads: the runtime's thread count. More than one rarely helps models of this size.
         delegate: whether the runtime may use XNNPACK: faster, for some more memory.
+        module: the PyTorch module that runs a file without a graph (see `torch_graph`); None for none.
 
     Raises:
         ConfigError: no runtime is installed, or the file is not the card's.
     """
 
-    def __init__(self, source: Path | bytes, card: ModelCard, *, num_threads: int = 1, delegate: bool = True) -> None:
+    def __init__(
+        self, source: Path | bytes, card: ModelCard, *, num_threads: int = 1, delegate: bool = True, module: Any = None
+    ) -> None:
         if num_threads < 1:
             raise ConfigError(f"num_threads must be at least 1, not {num_threads}")
         self.card = card
@@ -98,9 +101,11 @@ class Model:
         arguments: dict[str, Any] = (
             {"model_path": str(source)} if isinstance(source, Path) else {"model_content": source}
         )
+        self._interpreter: Any = None if card.signatures else _open_torch_graph(module, source, card)
         try:
             with silent_stderr():
-                self._interpreter: Any = make_interpreter(num_threads=num_threads, delegate=delegate, **arguments)
+                if card.signatures:
+                    self._interpreter = make_interpreter(num_threads=num_threads, delegate=delegate, **arguments)
                 self._signatures: dict[str, Any] = self._interpreter.get_signature_list()
         # Both runtimes raise bare ValueError or RuntimeError for a file that they cannot load.
         except (ValueError, RuntimeError) as error:
@@ -347,6 +352,17 @@ class Model:
 class _Batch(NamedTuple):
     feeds: dict[str, Array]
     examples: int
+
+
+def _open_torch_graph(module: Any, source: Path | bytes, card: ModelCard) -> Any:
+    if module is None:
+        raise ConfigError(
+            f"model {card.name} has only weights. Set `torch_module` to run it in PyTorch, or use a custom trainer and "
+            "evaluator. See docs/how-to/pytorch.md"
+        )
+    from fleetfed.shared.model.torch_graph import TorchGraph
+
+    return TorchGraph(module, source.read_bytes() if isinstance(source, Path) else source, card)
 
 
 def _slots(optimizer: Optimizer) -> int:

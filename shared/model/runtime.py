@@ -1,4 +1,4 @@
-"""Find the installed TFLite runtime, and import it when the first model is opened."""
+"""Find the installed TFLite runtime or PyTorch, and import it only when it is needed."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.system import extras
 
 
 def make_interpreter(*, num_threads: int = 1, delegate: bool = True, **source: Any) -> Any:
@@ -70,3 +71,17 @@ def _stderr_to_null() -> Iterator[None]:
     finally:
         os.dup2(kept, 2)
         os.close(kept)
+
+
+def load_torch_module(reference: str, *, threads: int = 1) -> Any:
+    """Return the PyTorch module that the setting ``torch_module`` names; None if it is empty.
+
+    Raises:
+        ConfigError: PyTorch is not installed, or the setting does not give a module.
+    """
+    if not reference:
+        return None
+    extras.require("torch", "torch", "safetensors", purpose="torch_module")
+    from fleetfed.shared.model import torch_graph
+
+    return torch_graph.load_module(reference, threads)

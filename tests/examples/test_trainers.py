@@ -39,7 +39,7 @@ def example(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
 @pytest.mark.smoke
 @pytest.mark.parametrize(
     ("example", "needs", "reaches"),
-    [("linear", "numpy", 0.85), ("sklearn_net", "sklearn", 0.85), ("torch_net", "torch", 0.9)],
+    [("linear", "numpy", 0.85), ("sklearn_net", "sklearn", 0.85)],
     indirect=["example"],
 )
 def test_a_trainer_of_ones_own_learns_without_a_tflite(

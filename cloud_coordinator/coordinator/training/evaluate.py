@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from dataclasses import replace
-from typing import Final
+from typing import Any, Final
 
 import numpy as np
 
@@ -20,6 +20,7 @@ from fleetfed.shared.model.counts import Counts, count_predictions, count_query,
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.measurement import Measurement, measure
 from fleetfed.shared.model.metric import Metric
+from fleetfed.shared.model.runtime import load_torch_module
 from fleetfed.shared.model.scores import counted, score_examples
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.analytics import MAX_SCORE_BINS
@@ -36,12 +37,14 @@ class Evaluator:
     Args:
         config: The validation set.
         arrays: Its examples in memory, as for `dataset.load`.
+        module: The PyTorch module, as for `Model`.
 
     Raises:
         ConfigError: It cannot be read.
     """
 
-    def __init__(self, config: DataConfig, *, arrays: object = None) -> None:
+    def __init__(self, config: DataConfig, *, arrays: object = None, module: Any = None) -> None:
+        self._module = module
         self._arrays = arrays
         self._config = config
         self._data = self._load(None)
@@ -62,7 +65,7 @@ class Evaluator:
                 return {card.metric: float(score_examples(card, model.infer(x), x, y).mean())}
         if self._model is None or self._card != card:
             self._data = self._load(card)
-            self._model = Model(file, card)
+            self._model = Model(file, card, module=self._module)
             self._card = card
         self._model.set_weights(read_weights(file, card.table))
         x, y = self._data.batch(np.arange(len(self._data)))
@@ -79,7 +82,7 @@ class Evaluator:
         if query is None:
             return None
         data, total = self._data if card == self._card else self._load(card), np.zeros(query.size)
-        with Model(file, card) as model:
+        with Model(file, card, module=self._module) as model:
             # The outputs of a segmentation or a language model would not fit into the memory together.
             for start in range(0, len(data), _CHUNK):
                 x, y = data.batch(np.arange(start, min(start + _CHUNK, len(data))))
@@ -141,4 +144,6 @@ def make_evaluator(config: CoordinatorConfig) -> AnyEvaluator | None:
     """
     if config.evaluator:
         return CustomEvaluator(config.evaluator)
-    return None if config.validation is None else Evaluator(config.validation)
+    if config.validation is None:
+        return None
+    return Evaluator(config.validation, module=load_torch_module(config.torch_module))

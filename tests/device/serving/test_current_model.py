@@ -158,7 +158,7 @@ def test_a_model_of_another_framework_is_named(agent: Agent, tmp_path: Path) -> 
     ReleaseDirectory(agent.directory).put(path, b"card", about)
     model = CurrentModel(agent.directory)
     assert (model.version, model.path.read_bytes()) == (5, b"weights")
-    with pytest.raises(ConfigError, match="Load it with the framework that created it"):
+    with pytest.raises(ConfigError, match="Pass `module` for PyTorch"):
         model.predict(EXAMPLES)
 
 

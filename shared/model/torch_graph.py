@@ -1,0 +1,268 @@
+"""Give a PyTorch module the signatures of a trainable .tflite, so that `Model` trains both in the same way.
+
+The module is always local code. The model file is a ``.safetensors`` with its ``state_dict``, so nothing that arrives
+over the network is unpickled or executed. Import this module only where PyTorch is needed.
+"""
+
+from __future__ import annotations
+
+import copy
+import json
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, Final
+
+import safetensors.torch
+import torch
+from torch import nn
+from torch.nn import functional
+
+from fleetfed.shared.data.arrays import Array, join
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model import optimizers
+from fleetfed.shared.model.card import SIGNATURES, Input, ModelCard, Task, TensorKind
+from fleetfed.shared.model.metric import Metric
+from fleetfed.shared.model.scores import score_examples
+from fleetfed.shared.system.plugins import load_function
+
+_LOCK: Final = threading.RLock()
+"""PyTorch has one random generator and one thread pool in a process, so simulated devices take turns."""
+_TINY: Final = 1e-7
+
+
+def read_state(file: bytes) -> dict[str, Any]:
+    """Return the ``state_dict`` in a model file. A tied tensor is stored once, and its other names are metadata.
+
+    Raises:
+        ConfigError: The file is not a valid ``.safetensors``.
+    """
+    try:
+        state: dict[str, Any] = safetensors.torch.load(file)
+        metadata = json.loads(file[8 : 8 + int.from_bytes(file[:8], "little")]).get("__metadata__") or {}
+        return state | {alias: state[name] for alias, name in json.loads(metadata.get("aliases", "{}")).items()}
+    except (safetensors.SafetensorError, KeyError, ValueError, TypeError, AttributeError) as error:
+        raise ConfigError(f"the model is not a valid .safetensors file: {error}") from error
+
+
+def load_state(module: Any, file: bytes) -> None:
+    """Copy a model file's tensors into a module.
+
+    Raises:
+        ConfigError: They differ in their names or shapes.
+    """
+    try:
+        module.load_state_dict(read_state(file))
+    except RuntimeError as error:
+        detail = " ".join(str(error).split())[:400]
+        raise ConfigError(f"the PyTorch module does not match the model. {detail}") from error
+
+
+def forward(module: Any, inputs: Sequence[Input], feeds: Mapping[str, Array]) -> Any:
+    """Call a module on a batch. Several inputs are passed by name, and integers are passed as int64."""
+    device = next(module.parameters()).device
+    tensors = {each.name: torch.tensor(feeds[each.name], device=device) for each in inputs}
+    tensors = {name: each if each.is_floating_point() else each.long() for name, each in tensors.items()}
+    return module(**tensors) if len(tensors) > 1 else module(*tensors.values())
+
+
+def custom_loss(module: Any) -> Any:
+    """Return a module's own ``loss(outputs, targets)``; None if it has none."""
+    loss = getattr(module, "loss", None)
+    return loss if callable(loss) else None
+
+
+@contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    """Make the block's random numbers reproducible, and leave those of the caller as they are."""
+    with _LOCK, torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(seed)
+        yield
+
+
+class TorchGraph:
+    """A copy of a module with a file's weights. It has the methods of a TFLite interpreter that `Model` calls.
+
+    Args:
+        module: The ``torch.nn.Module``, which is not changed.
+        file, card: The model, as `fleetfed.from_torch` makes it.
+
+    Raises:
+        ConfigError: The module does not match the model.
+    """
+
+    def __init__(self, module: Any, file: bytes, card: ModelCard) -> None:
+        if not card.inputs:
+            raise ConfigError(f"model {card.name} is not for a PyTorch module. Create it with fleetfed.from_torch()")
+        self._card, self._module = card, copy.deepcopy(module)
+        load_state(self._module, file)
+        if card.output.custom_loss != (custom_loss(module) is not None):
+            raise ConfigError(
+                f"model {card.name} was built with the loss {card.output.loss}, but the module has "
+                f"{'no' if card.output.custom_loss else 'an'} attribute `loss`. Use the same module everywhere"
+            )
+        state, parameters = self._module.state_dict(keep_vars=True), dict(self._module.named_parameters())
+        kinds = card.kinds or [TensorKind.TRAINED] * len(card.tensors)
+        self._trained = [index for index, kind in enumerate(kinds) if kind is TensorKind.TRAINED]
+        for index, slot in enumerate(card.tensors):
+            found = (parameters if index in self._trained else state).get(slot.name)
+            if found is None or found.numel() != slot.size or found.dtype != torch.float32:
+                raise ConfigError(f"the PyTorch module has no float32 tensor {slot.name} of shape {slot.shape}")
+        self._tensors = [state[slot.name] for slot in card.tensors]
+        # The card decides what is frozen, because the file has no place for a change of any other tensor.
+        self._module.requires_grad_(False)
+        for index in self._trained:
+            self._tensors[index].requires_grad_()
+        self._norms = [each for each in self._module.modules() if getattr(each, "running_mean", None) is not None]
+        for norm in self._norms:
+            norm.momentum = 1 - optimizers.MOMENTUM
+        self._anchor: dict[int, Any] = {}
+        self._slots: dict[str, Any] = {}
+
+    def get_signature_list(self) -> dict[str, dict[str, list[str]]]:
+        """Return the signatures, with those inputs that `Model` asks for: the optimizer's constants and its slots."""
+        listed: dict[str, list[str]] = {name: [] for name in SIGNATURES}
+        for rule in (optimizers.Sgd(), optimizers.Adam()):
+            listed[optimizers.training_signature(rule)] = list(optimizers.step_constants(rule, 0))
+        return {name: {"inputs": inputs} for name, inputs in listed.items()}
+
+    def get_signature_runner(self, name: str) -> Callable[..., dict[str, Any]]:
+        """Return a signature's function, which takes and returns arrays by name."""
+        method = self._train if name.startswith("train_") else getattr(self, f"_{name}")
+
+        def run(**feeds: Array) -> dict[str, Any]:
+            with seeded(int(feeds["step"].item()) if name.startswith("train_") else 0), torch.no_grad():
+                results = method(feeds)
+            return {key: each.cpu().numpy().copy() if torch.is_tensor(each) else each for key, each in results.items()}
+
+        return run
+
+    def _infer(self, feeds: Mapping[str, Array]) -> dict[str, Any]:
+        return {"scores": self._as_in_card(forward(self._module.eval(), self._card.inputs, feeds))}
+
+    def _evaluate(self, feeds: Mapping[str, Array]) -> dict[str, Any]:
+        feeds, inputs = self._without_padding(feeds), self._card.inputs
+        raw = forward(self._module.eval(), inputs, feeds)
+        loss = float(self._loss(raw, feeds)) * len(feeds["w"])
+        if self._card.metric is Metric.LOSS:
+            return {"loss": loss, "score": loss}
+        x = join({each.name: feeds[each.name] for each in inputs}) if len(inputs) > 1 else feeds[inputs[0].name]
+        scores = score_examples(self._card, self._as_in_card(raw).cpu().numpy(), x, feeds.get("y", x))
+        return {"loss": loss, "score": scores.sum()}
+
+    def _train(self, feeds: Mapping[str, Array]) -> dict[str, Any]:
+        """Take one step by the rule in `optimizers`."""
+        batch = self._without_padding(feeds)
+        self._module.train()
+        # PyTorch rejects the batch statistics of a single example, which the last batch of an epoch may be.
+        if not feeds["live"].item() or len(batch["w"]) == 1:
+            for norm in self._norms:
+                norm.eval()
+        with torch.enable_grad():
+            loss = self._loss(forward(self._module, self._card.inputs, batch), batch)
+            weights = [self._tensors[index] for index in self._trained]
+            gradients = torch.autograd.grad(loss, weights, allow_unused=True)
+        constants = {name: each.item() for name, each in feeds.items() if name not in batch}
+        for index, gradient in zip(self._trained, gradients, strict=True):
+            if gradient is not None:
+                self._descend(index, gradient.to_dense(), constants)
+        return {"loss": loss.detach()}
+
+    def _descend(self, index: int, gradient: Any, c: Mapping[str, float]) -> None:
+        weight = self._tensors[index]
+        if c["mu"]:
+            gradient = gradient + c["mu"] * (weight - self._anchor.setdefault(index, weight.clone()))
+        gradient = gradient / (gradient.norm() / c["clip"]).clamp(min=1)
+        first = self._slot("f", index).mul_(c["keep"]).add_(gradient, alpha=c["take"])
+        move = c["rate"] * first + c["fresh"] * gradient
+        if "keep2" in c:
+            second = self._slot("s", index).mul_(c["keep2"]).addcmul_(gradient, gradient, value=c["take2"])
+            move /= second.sqrt() + c["floor"]
+        weight.mul_(1 - c["decay"]).sub_(move)
+
+    def _slot(self, letter: str, index: int) -> Any:
+        if (name := f"{letter}{index:03}") not in self._slots:
+            self._slots[name] = torch.zeros_like(self._tensors[index])
+        return self._slots[name]
+
+    def _get_weights(self, feeds: Mapping[str, Array]) -> dict[str, Any]:
+        return {f"w{index:03}": tensor.detach() for index, tensor in enumerate(self._tensors)}
+
+    def _set_weights(self, feeds: Mapping[str, Array]) -> dict[str, Any]:
+        for name, tensor in self._get_weights({}).items():
+            tensor.copy_(torch.tensor(feeds[name]).reshape(tensor.shape))
+        self._anchor, self._slots = {}, {}
+        return {}
+
+    def _get_slots(self, feeds: Mapping[str, Array]) -> dict[str, Any]:
+        return {f"{letter}{index:03}": self._slot(letter, index) for letter in "fs" for index in self._trained}
+
+    def _set_slots(self, feeds: Mapping[str, Array]) -> dict[str, Any]:
+        for name, values in feeds.items():
+            slot = self._slot(name[0], int(name[1:]))
+            slot.copy_(torch.tensor(values).reshape(slot.shape))
+        return {}
+
+    def _without_padding(self, feeds: Mapping[str, Array]) -> dict[str, Array]:
+        """Return the real examples of a batch. Padding has the weight 0, and would distort batch statistics."""
+        names = (*(each.name for each in self._card.inputs), "y", "w", "w_y")
+        return {name: feeds[name][feeds["w"] > 0] for name in names if name in feeds}
+
+    def _as_in_card(self, raw: Any) -> Any:
+        """Return a module's outputs in the card's shape. PyTorch has the classes of a segmentation on axis 1."""
+        output = self._card.output
+        if (
+            output.task is Task.CLASSIFICATION
+            and raw.ndim > 2
+            and raw.shape[1:] == (output.shape[-1], *output.shape[:-1])
+        ):
+            raw = raw.movedim(1, -1)
+        return raw.reshape(-1, *output.shape)
+
+    def _loss(self, raw: Any, feeds: Mapping[str, Array]) -> Any:
+        """Return a batch's loss: the weighted sum over its examples, divided by their number."""
+        output = self._card.output
+        y, w = (
+            torch.tensor(each, device=raw.device)
+            for each in (feeds.get("y", feeds[self._card.inputs[0].name]), feeds["w"])
+        )
+        y = y.long() if output.task is Task.CLASSIFICATION and output.shape[-1] > 1 else y.float()
+        if output.custom_loss:
+            y = y.reshape(raw.shape) if y.is_floating_point() and output.task is not Task.CUSTOM else y
+            if (w == 1).all():
+                return self._module.loss(raw, y).mean()
+            raw, y = torch.atleast_1d(raw, y)
+            each = [self._module.loss(raw[at : at + 1], y[at : at + 1]).mean() for at in range(len(w))]
+            return (torch.stack(each) * w).mean()
+        scores = self._as_in_card(raw)
+        if not y.is_floating_point():
+            logits = scores.clamp(min=_TINY).log() if output.probabilities else scores
+            losses = functional.cross_entropy(logits.movedim(-1, 1), y, reduction="none")
+        elif output.classes:
+            logits = scores.logit(_TINY) if output.probabilities else scores
+            losses = functional.binary_cross_entropy_with_logits(
+                logits, y.reshape(scores.shape), reduction="none"
+            ).mean(-1)
+        else:
+            losses = (scores - y.reshape(scores.shape)).square().mean(-1)
+        if "w_y" in feeds:
+            losses = losses * torch.tensor(feeds["w_y"], device=raw.device)
+        return (losses.reshape(len(w), -1).mean(1) * w).mean()
+
+
+def load_module(reference: str, threads: int) -> Any:
+    """Return what the local class or function ``module:name`` returns, and set this process's number of threads.
+
+    Raises:
+        ConfigError: It cannot be imported, fails, or does not return a ``torch.nn.Module``.
+    """
+    factory = load_function(reference)
+    torch.set_num_threads(threads)
+    try:
+        module = factory()
+    # The factory is the user's code, and may raise anything.
+    except Exception as error:
+        raise ConfigError(f"torch_module {reference} failed: {type(error).__name__}: {error}") from error
+    if not isinstance(module, nn.Module):
+        raise ConfigError(f"torch_module {reference}: expected a torch.nn.Module, got {type(module).__name__}")
+    return module

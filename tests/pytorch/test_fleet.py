@@ -1,0 +1,96 @@
+"""Covers a PyTorch module in a fleet of real processes, with secure aggregation, sketches and patches."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import os
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from fleetfed_testing.documents import ROOT
+from fleetfed_testing.local_fleet import prepared
+from fleetfed_testing.waiting import wait_until
+
+import fleetfed
+from fleetfed.device import CurrentModel, Examples
+from fleetfed.device.check import check_model
+from fleetfed.device.config import DeviceConfig, DeviceEndpoint, PersonalConfig, ReleaseConfig
+from fleetfed.device.serving.release import Releases
+from fleetfed.device.stored_records import HeldModel
+from fleetfed.device.training.factory import make_trainer
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.errors import ConfigError
+from tests.pytorch.nets import cnn, digits, predict
+
+pytestmark = pytest.mark.torch
+X, Y = digits()
+ROUNDS = 8
+
+
+async def test_a_fleet_trains_the_model_that_a_simulation_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=os.pathsep)
+    torch.manual_seed(1)
+    start, module = fleetfed.from_torch(cnn(), X, Y), "tests.pytorch.nets:cnn"
+    np.savez(tmp_path / "validation.npz", x=X[1400:], y=Y[1400:])
+    rounds = {"mode": "secure", "minimum_cohort": 3, "update_bytes": 2500, "weighting": "examples"}
+    async with prepared(tmp_path / "fleet", devices=3, rounds=rounds) as local:
+        data = {name: {"path": str(tmp_path / name)} for name in local.devices}
+        for name, part in fleetfed.partition(X[:1400], Y[:1400], devices=3, alpha=1.0).items():
+            Examples(tmp_path / name).extend(*part)
+        local.settings = dataclasses.replace(
+            local.settings,
+            model=start.save(tmp_path / "cnn.safetensors"),
+            validation=tmp_path / "validation.npz",
+            data=data,
+            tables={"autostart": False, "torch_module": module},
+            device={"torch_module": module, "run": {"seed": 1}},
+        )
+        await local.start()
+        await local.until(lambda status: True)
+        run = await asyncio.to_thread(fleetfed.Fleet(local.directory.operator).fit, ROUNDS, progress=False)
+        assert await local.held_by_all(ROUNDS + 1) == run.sha256
+        application = CurrentModel(local.directory.role("d-01") / "state/release", module=cnn())
+        await asyncio.to_thread(wait_until, lambda: application.predict(X[0]).size and application.version > 1)
+    trained = cnn()
+    trained.load_state_dict(run.state_dict())
+    accuracy = np.mean(predict(trained, X[1400:]).argmax(axis=1) == Y[1400:])
+    assert 0.85 < accuracy == pytest.approx(run.history[-1]["accuracy"])
+    assert [row["contributors"] for row in run.history] == [3] * ROUNDS
+    assert application.about["metric"]["examples"] > 10
+    state = local.directory.role("coordinator") / "state"
+    assert fleetfed.simulate(start, data, ROUNDS, replay=state, progress=False).sha256 == run.sha256
+
+
+def device(directory: Path, module: str) -> DeviceConfig:
+    broker, data = DeviceEndpoint(host="none"), DataConfig(path=directory)
+    return DeviceConfig(identity=directory, state=directory, broker=broker, data=data, torch_module=module)
+
+
+def test_the_check_trains_a_step_or_names_the_setting(tmp_path: Path) -> None:
+    Examples(tmp_path).extend(X[:50], Y[:50])
+    path = fleetfed.from_torch(cnn(), X, Y).save(tmp_path / "cnn.safetensors")
+    assert "1 step on 32 examples" in "".join(check_model(device(tmp_path, "tests.pytorch.nets:cnn"), path))
+    for module, message in (("", "Set `torch_module`"), ("tests.pytorch.nets:digits", "expected a torch.nn.Module")):
+        with pytest.raises(ConfigError, match=message):
+            list(check_model(device(tmp_path, module), path))
+
+
+def autoencoder() -> torch.nn.Module:
+    return torch.nn.Sequential(torch.nn.Linear(64, 16), torch.nn.Linear(16, 64))
+
+
+def test_an_autoencoder_gets_personal_layers_and_an_anomaly_threshold(tmp_path: Path) -> None:
+    x = X.reshape(-1, 64)
+    Examples(tmp_path).extend(x[:1000])
+    run, trainer = fleetfed.from_torch(autoencoder(), x), make_trainer(device(tmp_path, f"{__name__}:autoencoder"))
+    personal = PersonalConfig(tensors=("1.*",), batches=100, learning_rate=0.5)
+    releases = Releases(ReleaseConfig(), tmp_path / "release", trainer, lambda _: None, personal=personal)
+    held = HeldModel(version=1, sha256=bytes.fromhex(run.sha256), card=bytes(16))
+    releases.release(held, run.card, run.save(tmp_path / "1.safetensors"), bool)
+    current = CurrentModel(tmp_path / "release", module=autoencoder())
+    assert "fleet" in current.about
+    assert current.anomaly(x[1000:]).is_anomaly.mean() < 0.04
+    assert current.anomaly(1 - x[1000:]).is_anomaly.all()
