@@ -94,9 +94,10 @@ class _Layout:
         if labels == [None] and config.y in first and (has_lists or len(first) == 2):
             labels = [config.y]
         self._labels = [name for name in labels if name is not None]
-        extra = {"sample_weight", *(f"{config.y}_{each.name}" for each in (card.outputs if card else ()))}
-        self._named = [name for name in first if name in extra]
-        if targets.needed and None in labels and set(self._named) <= {"sample_weight"}:
+        per_output = [name for name in first if name.startswith(f"{config.y}_") and (has_lists or targets.several)]
+        weights = [name for name in first if f"{name}_".startswith(f"{config.sample_weight}_")]
+        self._named = [name for name in (*per_output, *weights) if name not in self._labels]
+        if targets.needed and None in labels and not per_output:
             raise ConfigError(
                 f"{where}: there is no column {config.label_columns[labels.index(None)]!r} (found "
                 f"{first_names(list(first))}); set `label` to the name of the label column"

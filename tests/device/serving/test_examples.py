@@ -27,7 +27,7 @@ from fleetfed.shared.data import store
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem, StorageError
-from tests.shared.data.examples import TWO, X, card
+from tests.shared.data.examples import TWO, X, card, detector
 
 DAY = 86_400
 
@@ -67,6 +67,16 @@ def test_examples_may_have_several_inputs_array_targets_or_no_label(tmp_path: Pa
     unlabeled.add([1, 2])
     unlabeled.add([1.5, 2])
     assert load(DataConfig(path=tmp_path / "none")).y.shape == (2, 0)
+
+
+def test_examples_may_have_several_targets_and_a_weight(tmp_path: Path) -> None:
+    examples = Examples(tmp_path, keep_per_class=1)
+    for number, name in enumerate(("cone", "cone", "pallet")):
+        examples.add([number], {"box": [number, 1], "label": name}, weight=number / 2)
+    data = load(DataConfig(path=tmp_path), detector((1,)))
+    assert (data.y["label"].tolist(), data.y["box"].tolist()) == ([1, 0], [[1, 1], [2, 1]])
+    np.testing.assert_array_equal(data.weights(np.arange(2)), [0.5, 1])
+    assert len(load(DataConfig(path=tmp_path))) == 2, "before the device has a model"
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from fleetfed_testing.small_models import with_output
 from PIL import Image
 
 from fleetfed.models import zoo
-from fleetfed.shared.model.card import Input, ModelCard
+from fleetfed.shared.model.card import Input, ModelCard, Output, Task
 
 
 def write_npz(path: Path, **arrays: Any) -> Path:
@@ -37,3 +37,9 @@ TWO = (Input(name="image", shape=(2, 2), range=(0, 1)), Input(name="word", shape
 def write_image(path: Path, pixels: Any, **options: Any) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     Image.fromarray(np.ascontiguousarray(pixels)).save(path, **options)
+
+
+def detector(shape: tuple[int, ...]) -> ModelCard:
+    """Of a model with the outputs ``label`` and ``box``."""
+    label = Output(name="label", shape=(2,), classes=2, class_names=("pallet", "cone"))
+    return replace(card(shape=shape), outputs=(label, Output(name="box", shape=(2,), task=Task.REGRESSION)))

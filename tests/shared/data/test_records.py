@@ -17,7 +17,7 @@ from pyarrow import parquet
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load, name_columns
 from fleetfed.shared.errors import DataError
-from tests.shared.data.examples import TWO, X, Y, card
+from tests.shared.data.examples import TWO, X, Y, card, detector
 
 Write = Callable[..., DataConfig]
 
@@ -93,3 +93,14 @@ def test_only_the_last_line_of_json_may_be_incomplete(tmp_path: Path) -> None:
     path.write_bytes(text + b'\n{"a": 4, "label": 0}\n')
     with pytest.raises(DataError, match="line 4 is not a JSON object"):
         load(DataConfig(path=path))
+
+
+def test_several_targets_and_weights_are_named_as_in_an_npz(write: Write) -> None:
+    columns = {"a": [1, 2], "b": [3, 4], "y_label": ["cone", "pallet"], "y_box": [[0, 1], [2, 3]], "trust": [1, 0.5]}
+    data = load(write(columns, sample_weight="trust"), detector((2,)))
+    assert (data.x.tolist(), data.y["label"].tolist(), data.y["box"].tolist()) == (
+        [[1, 3], [2, 4]],
+        [1, 0],
+        [[0, 1], [2, 3]],
+    )
+    np.testing.assert_array_equal(data.weights(np.arange(2)), [1, 0.5])
