@@ -100,6 +100,24 @@ async def test_one_masked_sum_cannot_reach_the_target(tmp_path: Path, sites: int
     await world.close()
 
 
+@pytest.mark.parametrize("command", [Command.ROUND_START, Command.ROUND_EVALUATE])
+async def test_the_report_has_the_pooled_value_and_the_history_the_limited_one(
+    tmp_path: Path, command: Command
+) -> None:
+    world = World(tmp_path, autostart=False, rounds=RoundConfig(minimum_cohort=2, weight_cap=50))
+    gateways = [ScriptedGateway(world.fleet, f"s{i}", [f"a{i}", f"b{i}"]) for i in range(3)]
+    for gateway, correct in zip(gateways, (1, 8, 9), strict=True):
+        gateway.correct = correct
+    await world.join(*gateways)
+    await world.ask(command)
+    await world.run_round(*gateways)
+    holdout = (await ask_metrics(WorldClient(world))).holdout
+    assert holdout is not None
+    found = holdout.values["accuracy"], (await last_row(world))["holdout_accuracy"]
+    assert found == pytest.approx((0.6, 0.8), abs=1e-4)
+    await world.close()
+
+
 async def test_an_evaluation_reports_each_site_of_at_least_a_cohort(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
