@@ -71,6 +71,7 @@ nav:
       - tutorials/simulate.md
       - tutorials/local-fleet.md
       - tutorials/your-model.md
+      - tutorials/vibration.md
       - tutorials/raspberry-pi.md
       - tutorials/from-flower.md
   - How-to guides:

@@ -83,6 +83,11 @@ def source_options(function: output.F) -> output.F:
     metavar="A,B,…",
     help="Names of the table columns that hold the input, in order.",
 )
+@click.option(
+    "--standardize",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Output of `fleetfed data describe --json`. The model then standardizes its input with these statistics.",
+)
 @click.option("--input-unit", default="", help="Unit of the inputs, such as g. For display only.")
 @click.option(
     "--seed", type=click.IntRange(0), default=0, help="Random seed for the initial weights of a built-in model."
@@ -101,6 +106,7 @@ def build(
     input_range: tuple[float, float] | None,
     input_unit: str,
     columns: str,
+    standardize: Path | None,
     seed: int,
     as_json: bool,
 ) -> None:
@@ -116,7 +122,7 @@ def build(
     from fleetfed.shared.system.files import write_atomic
 
     if source in zoo.NAMES:
-        if any((batch, name, class_names, loss, task, frozen, clip, input_range, input_unit, columns)):
+        if any((batch, name, class_names, loss, task, frozen, clip, input_range, input_unit, columns, standardize)):
             raise click.UsageError(f"{source} is a built-in model and accepts only --out, --seed and --json")
         ready = zoo.load(source, seed)
         model_file, card_file = out / f"{source}.tflite", out / f"{source}.card"
@@ -140,6 +146,7 @@ def build(
             class_names=class_names,
             clip=clip,
             tell=tell,
+            standardize=standardize,
             input_range=input_range,
             input_unit=input_unit,
             columns=[each.strip() for each in columns.split(",") if columns],

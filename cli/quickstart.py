@@ -34,6 +34,12 @@ _DIRECTORY: Final = Path("fleet")
 )
 @click.option("--label", "labels", multiple=True, help="Table column to predict.  [default: label]")
 @click.option("--ignore", multiple=True, help="Table column to ignore, such as a timestamp.")
+@click.option(
+    "--pooling/--no-pooling",
+    default=True,
+    help="Whether a fifth of the devices' files may be pooled as a validation set. Without one, the devices score the "
+    "model on their own held-out examples.",
+)
 @directory_option(str(_DIRECTORY), "Directory of the fleet. Existing files are not replaced.")
 @click.option(
     "--host", default="", help="Hostname or address of this machine. Needed if devices on other machines will join."
@@ -58,11 +64,12 @@ def quickstart(
     DATA is a directory with one file or subdirectory per device. It can also be a single file, or a directory of images
     or audio files by class, which is partitioned among the devices. See docs/how-to/data.md for the formats.
     If the directory contains validation.npz, that file is the validation set. Otherwise, a fifth of the data is
-    held out.
+    held out. A Keras model that does not scale its input is made to standardize it if the values are far from 1.
 
     The fleet's keys and configuration are kept in --dir. Run the command without MODEL and DATA to resume training.
     """
     from fleetfed.sdk.local.layout import FleetDirectory
+    from fleetfed.sdk.simulation.datasets import is_per_device
     from fleetfed.shared.data.config import DataConfig
 
     if bool(model) != bool(data):
@@ -73,6 +80,8 @@ def quickstart(
         raise click.UsageError(
             f"{directory} already exists. Choose a different --dir, or omit MODEL and DATA to resume that fleet."
         )
+    if not (options["pooling"] or is_per_device(Path(data))):
+        raise click.UsageError("--no-pooling requires DATA to be a directory with one file per device")
     flags = (("loss", loss), ("task", task), *(("class-name", name) for name in class_names))
     build = tuple(f"--{name}={value}" for name, value in flags if value)
     reading = DataConfig(label=labels[0] if len(labels) == 1 else labels or "label", ignore=ignore)

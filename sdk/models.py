@@ -11,6 +11,7 @@ from fleetfed.models import keras_source, zoo
 from fleetfed.models.formats import reject_other_formats
 from fleetfed.sdk.pytorch import is_module
 from fleetfed.sdk.run import Run
+from fleetfed.shared.aggregate.statistics import Statistics
 from fleetfed.shared.errors import ConfigError
 
 
@@ -27,6 +28,7 @@ def build(
     input_range: tuple[float, float] | None = None,
     input_unit: str = "",
     columns: Sequence[str] = (),
+    standardize: Statistics | None = None,
 ) -> Run:
     """Build a trainable .tflite from a Keras model, with the options of `fleetfed model build`.
 
@@ -44,6 +46,7 @@ def build(
         input_range: The expected range of the inputs. Devices use it to reject wrongly scaled data.
         input_unit: The unit of the inputs, for display.
         columns: The names of the table columns that hold the input, in order.
+        standardize: The result of `statistics` or `Fleet.statistics`. The model then standardizes its input with it.
 
     Returns:
         The model with its current weights and an empty history.

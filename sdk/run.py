@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, validate
 from fleetfed.cloud_coordinator.coordinator.training.step import ServerState
-from fleetfed.models.export.keras_model import fill
+from fleetfed.models.export.keras_model import fill, for_raw_values
 from fleetfed.sdk import plots
 from fleetfed.sdk.simulation.data import DataSource
 from fleetfed.sdk.simulation.scaffold import ControlVariates
@@ -245,11 +245,13 @@ class Run:
     def to_keras(self, model: Any) -> Any:
         """Copy the trained weights into the Keras model that the run started from, and return that model.
 
+        If it was built with ``standardize``, the result is a new model around it that takes raw values.
+
         Raises:
             ConfigError: The Keras model does not match the trained model.
         """
         fill(model, self.model, self.card)
-        return model
+        return for_raw_values(model, self.card)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the trained tensors of a PyTorch model, for its module's ``load_state_dict``.

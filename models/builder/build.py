@@ -6,6 +6,7 @@ TensorFlow is imported by the functions, not by the module: the command line lis
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,7 +18,7 @@ from fleetfed.models.builder import source as sources
 from fleetfed.models.builder.environment import quiet, require_tensorflow, uncollected
 from fleetfed.models.builder.metrics import read_metrics
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.card import FileFields, ModelCard, Output, Scaling, TensorKind, file_fields
+from fleetfed.shared.model.card import FileFields, ModelCard, Output, Scaling, Task, TensorKind, file_fields
 from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.wire import limits
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
     import keras
 
     from fleetfed.models.builder.programs import Programs
+    from fleetfed.shared.aggregate.statistics import Statistics
 
 VERSION = 6
 """Of the builder: raised whenever it would build another file from the same model."""
@@ -61,6 +63,7 @@ def build(
     input_range: tuple[float, float] | None = None,
     input_unit: str = "",
     columns: Sequence[str] = (),
+    standardize: Statistics | Path | None = None,
     tell: Callable[[str], object] = lambda _: None,
 ) -> BuiltModel:
     """Build a trainable .tflite from a Keras model, with the model's current weights.
@@ -77,6 +80,7 @@ def build(
         input_range: smallest and largest value that the model is made for; devices reject data in another unit.
         input_unit: what the values are, for people.
         columns: names of the table columns that hold the input, in the model's order; devices find them by name.
+        standardize: statistics of the data, or their JSON file. The built file standardizes its input with them.
         tell: called with a progress message at the start of each stage that may take minutes.
 
     Raises:
@@ -90,6 +94,7 @@ def build(
     from fleetfed.models.builder.optimizer import read_optimizer
     from fleetfed.models.builder.precision import computing_in
     from fleetfed.models.builder.programs import trace_model
+    from fleetfed.models.builder.standardize import standardized_input, standardizing
     from fleetfed.models.builder.statistics import steady
     from fleetfed.models.builder.verify import verify, verify_equal
 
@@ -103,8 +108,13 @@ def build(
         )
     optimizer = read_optimizer(model)[0]
     clip = clip or bool(optimizer and optimizer.clip_norm)
-    with quiet(), uncollected(), computing_in(model, "float32"), steady(model):
+    with quiet(), uncollected(), computing_in(model, "float32"), steady(model), ExitStack() as stack:
         programs = trace_model(model, batch=batch, loss=loss, task=task)
+        if standardize is not None:
+            autoencoder = programs.objective.task is Task.RECONSTRUCTION
+            raw = standardized_input(programs, standardize, autoencoder=autoencoder)
+            stack.enter_context(standardizing(model, raw, autoencoder=autoencoder))
+            programs = trace_model(model, batch=batch, loss=loss, task=task)
         name = name or sources.valid_name(model.name)
         _check_names(name, class_names, programs.objective.classes)
         operations = len(programs.train.operations)
@@ -112,6 +122,8 @@ def build(
         data, slots = convert(programs, clip=clip)
         builder = f"fleetfed {VERSION}, tensorflow {version}"
         card = _card(programs, name, class_names, clip, file_fields(data, slots), builder)
+        if standardize is not None:
+            card = replace(card, inputs=(raw,))
         tell("Comparing the file with Keras …")
         verify(programs, data, card)
         card = _describe_input(

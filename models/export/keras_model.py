@@ -36,7 +36,19 @@ def save_keras(source: str, data: bytes, card: ModelCard, out: Path) -> None:
 
     model = sources.load(source)
     fill(model, data, card)
-    model.save(out)
+    for_raw_values(model, card).save(out)
+
+
+def for_raw_values(model: Any, card: ModelCard) -> Any:
+    """Wrap a Keras model in the standardization that its file has. Return the model itself if there is none."""
+    first = card.inputs[0]
+    if not first.mean:
+        return model
+    import keras
+
+    x = keras.Input(first.shape)
+    y = model(keras.layers.Normalization(mean=first.mean, variance=np.square(first.std).tolist())(x))
+    return keras.Model(x, keras.layers.Rescaling(first.std, first.mean)(y) if card.autoencoder else y)
 
 
 def fill(model: Any, data: bytes, card: ModelCard) -> None:

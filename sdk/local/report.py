@@ -22,7 +22,8 @@ class RoundFacts:
         round, version: the round and version numbers. The version is 0 if the round made none.
         outcome: value of `messages.Outcome`.
         metric: metric of the model.
-        score: score of the version on the coordinator's validation set; None if it was not evaluated.
+        score: score of the version on the coordinator's validation set, or else of the previous version on the
+            devices' held-out examples; None if there is neither.
         participants: number of devices in the version.
         update_bytes: size of all their updates.
         patch_bytes: size of the patch.
@@ -56,7 +57,7 @@ def facts(row: RoundRow, metric: Metric, *, wire_up: int = 0, wire_down: int = 0
         version=row.version,
         outcome=row.outcome,
         metric=metric,
-        score=row.metrics.get(metric),
+        score=row.metrics.get(metric, row.metrics.get(metric.of_holdout)),
         participants=row.contributors,
         update_bytes=row.update_bytes_total,
         patch_bytes=row.patch_bytes,
@@ -246,7 +247,7 @@ def plot(report: Report, path: Path) -> None:
     axes.xaxis.set_major_formatter("{x:g}")
     axes.xaxis.set_minor_formatter(LogFormatter(labelOnlyBase=False, minor_thresholds=(1.5, 0.6)))
     axes.set_xlabel("total device traffic in both directions (MB)")
-    axes.set_ylabel(f"{report.metric} on the validation set")
+    axes.set_ylabel(f"{report.metric} on held-out examples")
     axes.set_title(f"{report.model}: {report.devices} devices, {report.gateways} gateways, {report.rounds} rounds")
     axes.grid(visible=True, alpha=0.3)
     axes.legend(loc="best", frameon=False)

@@ -19,7 +19,7 @@ from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.dashboard import page
 from fleetfed.sdk.client.dashboard.feed import Feed
 from fleetfed.sdk.client.dashboard.server import Dashboard
-from fleetfed.sdk.local import layout, privacy, report, topology
+from fleetfed.sdk.local import layout, privacy, report, standardize, topology
 from fleetfed.sdk.local.display import Screen
 from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit
 from fleetfed.sdk.local.layout import COORDINATOR, FleetDirectory, Settings
@@ -67,6 +67,7 @@ class Options:
     partition: str = "dirichlet"
     alpha: float = 0.5
     per_device: int = 0
+    pooling: bool = True
     fraction: float = 1.0
     bits: int | None = None
     epochs: int = 0
@@ -109,9 +110,17 @@ async def run_fleet(options: Options, screen: Screen, show: Callable[[Report], N
         alpha=options.alpha,
         seed=options.seed,
         per_device=options.per_device,
+        pooling=options.pooling,
     )
-    model = replace(model, card=datasets.name_columns(model.card, options.data, options.reading))
-    partition = datasets.load(options.data, partitioning, model.card, options.reading)
+    model, partition = _read_data(model, options, partitioning)
+    if keras_source.is_keras_model(options.model) and (found := standardize.needed(model.card, partition.devices)):
+        try:
+            model = await asyncio.to_thread(standardize.build, options.model, options.build, found)
+        except ConfigError as error:
+            screen.say(f"Warning: {error}")
+        else:
+            screen.say("The inputs are far from 1, so the model now standardizes them with the devices' statistics")
+            model, partition = _read_data(model, options, partitioning)
     for note in partition.notes[:_MOST_NOTES]:
         screen.say(f"Warning: {note}")
     directory = FleetDirectory(options.directory)
@@ -228,7 +237,7 @@ async def _set_up(
         screen.say(private.note)
     screen.say(
         f"{partition.source}: {sum(sizes)} examples on {len(sizes)} devices ({min(sizes)} to {max(sizes)} each), "
-        f"{partition.how}; {len(partition.validation)} for validation"
+        f"{partition.how}; {len(partition.validation) or 'none'} for validation"
     )
     screen.say(
         f"Model {card.name}: {card.parameters:,} parameters. The {options.broker} broker listens on port {port} with "
@@ -276,19 +285,28 @@ def read_model(options: Options) -> ZooModel:
         ) from error
 
 
+def _read_data(
+    model: ZooModel, options: Options, partitioning: datasets.PartitionConfig
+) -> tuple[ZooModel, datasets.Partition]:
+    card = datasets.name_columns(model.card, options.data, options.reading)
+    return replace(model, card=card), datasets.load(options.data, partitioning, card, options.reading)
+
+
 def write_data(partition: datasets.Partition, directory: FleetDirectory, tree: Topology) -> list[int]:
     """Write each device's examples and the coordinator's validation set; return the devices' number of examples."""
     for place, examples in zip(tree.devices, partition.devices, strict=True):
         examples.save(directory.role(place.id) / "data.npz")
-    partition.validation.save(directory.role(COORDINATOR) / "validation.npz")
+    if len(partition.validation):
+        partition.validation.save(directory.role(COORDINATOR) / "validation.npz")
     return [len(examples) for examples in partition.devices]
 
 
 def _settings(options: Options, directory: FleetDirectory, tree: Topology, private: DemoPrivacy) -> Settings:
     training = {"epochs": options.epochs, "optimizer": options.optimizer, "learning_rate": options.learning_rate}
+    validation = directory.role(COORDINATOR) / "validation.npz"
     return Settings(
         model=directory.role(COORDINATOR) / "model.tflite",
-        validation=directory.role(COORDINATOR) / "validation.npz",
+        validation=validation if validation.exists() else None,
         data={place.id: {"path": "data.npz", "holdout": 0.1, "seed": options.seed} for place in tree.devices},
         rounds={
             "rounds": options.rounds,

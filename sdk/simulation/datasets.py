@@ -94,7 +94,7 @@ class Partition:
     Attributes:
         source: description of the examples.
         devices: one part per device.
-        validation: validation set of the coordinator; no device has any of it.
+        validation: validation set of the coordinator, which may be empty; no device has any of it.
         how: description of the partitioning.
         owners: one name per device, where the examples have owners.
         notes: notes for the user on skipped or suspicious data.
@@ -118,6 +118,7 @@ class PartitionConfig:
         alpha: concentration of the Dirichlet distribution.
         seed: seed of all randomness.
         per_device: most examples of a device; 0 for the source's own limit.
+        pooling: whether a validation set may be pooled from the files of the devices.
     """
 
     devices: int
@@ -125,6 +126,7 @@ class PartitionConfig:
     alpha: float = 0.5
     seed: int = 0
     per_device: int = 0
+    pooling: bool = True
 
 
 def load(
@@ -147,7 +149,9 @@ def load(
     reading = replace(reading or DataConfig(), max_mib=_MOST_MIB)
     notes: list[str] = []
     if is_per_device(path):
-        return replace(_directory(path, rng, card, reading, notes), notes=tuple(notes))
+        return replace(
+            _directory(path, rng if partitioning.pooling else None, card, reading, notes), notes=tuple(notes)
+        )
     known = None if source == "digits" or not zipfile.is_zipfile(path) else _known(path, partitioning, rng)
     if known is not None:
         return known
@@ -223,14 +227,16 @@ def files(directory: Path) -> dict[str, Path]:
 
 
 def _directory(
-    directory: Path, rng: np.random.Generator, card: ModelCard | None, reading: DataConfig, notes: list[str]
+    directory: Path, rng: np.random.Generator | None, card: ModelCard | None, reading: DataConfig, notes: list[str]
 ) -> Partition:
-    """Return one file for each device; the validation set is a separate file, or a fifth of each device's."""
+    """Return one file for each device; the validation set is a separate file, or a fifth that ``rng`` draws, if any."""
     extra = [path for ending in (*_ENDINGS, "") if (path := directory / f"{_VALIDATION_FILE}{ending}").exists()][:1]
     whole = _read([*files(directory).values(), *extra], card, reading, notes)
     if extra:
         *devices, validation = whole
         return Partition(directory.name, tuple(devices), validation, "one file per device")
+    if rng is None:
+        return Partition(directory.name, tuple(whole), whole[0].take(np.arange(0)), "one file per device")
     held = [rng.permutation(len(part)) < int(len(part) * _VALIDATION) for part in whole]
     held_out = [part.take(np.flatnonzero(chosen)) for part, chosen in zip(whole, held, strict=True)]
     if not any(map(len, held_out)):

@@ -94,6 +94,7 @@ class Input:
         unit: what the values are, for people, such as ``g``.
         scaling: what the model does with the values.
         columns: names of the table columns that hold the values, in order; empty if they are unknown.
+        mean, std: constants with which the file standardizes each position of the last axis; empty if it does not.
     """
 
     name: Annotated[str, Length(1, 100)] = "x"
@@ -103,6 +104,8 @@ class Input:
     unit: _Text = ""
     scaling: Scaling = Scaling.NONE
     columns: Annotated[tuple[_Text, ...], Length(0, _MOST_COLUMNS)] = ()
+    mean: Annotated[tuple[float, ...], Length(0, 1024)] = field(default=(), metadata=codec.SPARSE)
+    std: Annotated[tuple[float, ...], Length(0, 1024)] = field(default=(), metadata=codec.SPARSE)
 
     def takes_columns(self, names: Sequence[str]) -> bool:
         """Return whether these can be the `columns`: one distinct name for each value, and few enough for a card."""
@@ -382,6 +385,8 @@ class ModelCard:
                 raise _malformed(
                     f"input {each.name!r} has shape {each.shape}, but its column count is {len(each.columns)}"
                 )
+            if (len(each.mean), len(each.std)) not in ((0, 0), each.shape[-1:] * 2):
+                raise _malformed(f"input {each.name!r} needs one mean and one standard deviation per feature")
             if each.range and not each.range[0] < each.range[-1]:
                 raise _malformed(f"input {each.name!r} has an invalid range {each.range}")
         if len({each.name for each in self.outputs}) != len(self.outputs):

@@ -1,0 +1,33 @@
+"""Covers `docs/tutorials/vibration.md`: its scripts detect faults with default settings and no pooled data."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+from fleetfed_testing.documents import ROOT, File, Reader, steps
+from fleetfed_testing.waiting import PATIENCE
+
+PAGE = ROOT / "docs" / "tutorials" / "vibration.md"
+
+
+def test_the_reader_writes_at_most_40_lines() -> None:
+    lines = [line for step in steps(PAGE) for line in (step.text if isinstance(step, File) else step.line).splitlines()]
+    assert sum(bool(line.partition("#")[0].strip()) for line in lines) <= 40
+
+
+@pytest.mark.slow
+@pytest.mark.tensorflow
+def test_every_machine_detects_a_damaged_bearing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # One command builds the model twice and runs all rounds.
+    monkeypatch.setattr("fleetfed_testing.documents.PATIENCE", 4 * PATIENCE)
+    with Reader(tmp_path) as reader:
+        output = "".join(reader.follow(step) for step in steps(PAGE))
+    assert "the model now standardizes them" in output
+    assert "Warning" not in output
+    assert re.search(r"Error [\d.]+ after 20 rounds", output)
+    assert not list(tmp_path.glob("fleet/coordinator/**/*.npz"))
+    areas = [float(each) for each in re.findall(r"AUC ([\d.]+)", output)]
+    assert len(areas) == 5
+    assert min(areas) >= 0.98, output

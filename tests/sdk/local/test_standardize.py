@@ -1,0 +1,31 @@
+"""Only inputs that are far from 1, and that the model does not scale, are standardized."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from fleetfed.models import zoo
+from fleetfed.sdk.local.standardize import needed
+from fleetfed.sdk.simulation.datasets import Examples
+from fleetfed.shared.model.card import Scaling
+
+
+@pytest.mark.parametrize(
+    ("value", "scaling", "expected"),
+    [
+        (-40.0, Scaling.NONE, True),
+        (0.001, Scaling.NONE, True),
+        (1.0, Scaling.NONE, False),
+        (0.0, Scaling.NONE, False),
+        (np.uint8(1), Scaling.NONE, False),
+        (200.0, Scaling.RAW, False),
+    ],
+)
+def test_the_values_and_the_model_decide(value, scaling, expected):
+    card = zoo.load("digits", 1).card
+    card = replace(card, inputs=(replace(card.inputs[0], scaling=scaling),))
+    devices = [Examples(np.full((4, 8, 8, 1), value), np.zeros(4))] * 2
+    assert (needed(card, devices) is not None) == expected
