@@ -41,9 +41,38 @@ def source_options(function: output.F) -> output.F:
     )(function)
 
 
+def _target_options(function: output.F) -> output.F:
+    """Add the options that describe the targets. The command receives ``target_shape``, ``data`` and ``targets``."""
+    file = click.Path(path_type=Path, exists=True)
+    # Other commands pass targets that they have already read.
+    function = click.option("--targets", type=file, hidden=True)(function)
+    function = click.option(
+        "--target-shape", metavar="A,B,…", callback=_shape, help="Shape of one example's target, for a custom loss."
+    )(function)
+    return click.option(
+        "--data",
+        type=file,
+        help="Examples, as a device stores them. The model is built for the shape of their targets.",
+    )(function)
+
+
+def _shape(_context: click.Context, _option: click.Parameter, text: str | None) -> tuple[int, ...] | None:
+    return None if text is None else tuple(click.IntRange(1).convert(each, None, None) for each in text.split(","))
+
+
+def _read_targets(data: Path | None, targets: Path | None) -> object:
+    import numpy as np
+
+    from fleetfed.shared.data import dataset
+    from fleetfed.shared.data.config import DataConfig
+
+    return dataset.read_targets(DataConfig(path=data)) if data else np.load(targets) if targets else None
+
+
 @model.command(
     epilog=output.example(
         "fleetfed model build cnn.keras --out models",
+        "fleetfed model build detector.py:net --data examples.npz --out models",
         "fleetfed model build mymodel.py:net --loss mse --out models",
         "fleetfed model build mypackage.nets:wrist --batch 32 --out models",
         "fleetfed model build digits --seed 7 --out models",
@@ -65,6 +94,7 @@ def source_options(function: output.F) -> output.F:
 )
 @click.option("--class-name", "class_names", multiple=True, help="Name of a class. Repeat for each class, in order.")
 @source_options
+@_target_options
 @click.option(
     "--frozen",
     type=click.Choice(["float32", "float16", "int8"]),
@@ -101,6 +131,9 @@ def build(
     class_names: tuple[str, ...],
     loss: str | None,
     task: str | None,
+    data: Path | None,
+    target_shape: tuple[int, ...] | None,
+    targets: Path | None,
     frozen: str | None,
     clip: bool,
     input_range: tuple[float, float] | None,
@@ -122,7 +155,8 @@ def build(
     from fleetfed.shared.system.files import write_atomic
 
     if source in zoo.NAMES:
-        if any((batch, name, class_names, loss, task, frozen, clip, input_range, input_unit, columns, standardize)):
+        describing = (name, class_names, input_range, input_unit, columns)
+        if any((*describing, batch, loss, task, data, target_shape, frozen, clip, standardize)):
             raise click.UsageError(f"{source} is a built-in model and accepts only --out, --seed and --json")
         ready = zoo.load(source, seed)
         model_file, card_file = out / f"{source}.tflite", out / f"{source}.card"
@@ -147,6 +181,8 @@ def build(
             clip=clip,
             tell=tell,
             standardize=standardize,
+            y=_read_targets(data, targets),
+            target_shape=target_shape,
             input_range=input_range,
             input_unit=input_unit,
             columns=[each.strip() for each in columns.split(",") if columns],
@@ -183,9 +219,18 @@ def build(
 )
 @click.argument("source")
 @source_options
+@_target_options
 @output.json_option
-def check(source: str, loss: str | None, task: str | None, as_json: bool) -> int:
-    """Check whether a Keras model can be built, and list any problems.
+def check(
+    source: str,
+    loss: str | None,
+    task: str | None,
+    data: Path | None,
+    target_shape: tuple[int, ...] | None,
+    targets: Path | None,
+    as_json: bool,
+) -> int:
+    """Check whether a Keras model can be built, and list what devices do differently.
 
     SOURCE has the same format as in `fleetfed model build`. The check takes seconds because it converts nothing. The
     exit code is 2 if the model cannot be built.
@@ -193,15 +238,19 @@ def check(source: str, loss: str | None, task: str | None, as_json: bool) -> int
     extras.require("model", "tensorflow", purpose="checking a model")
     from fleetfed.models import builder
 
-    found = builder.diagnose(source, loss=loss, task=task or "")
+    found = builder.diagnose(
+        source, loss=loss, task=task or "", y=_read_targets(data, targets), target_shape=target_shape
+    )
     if as_json:
-        output.print_json({"problems": found.problems, **found.facts})
+        output.print_json({"problems": found.problems, "notes": found.notes, **found.facts})
     elif found.problems:
         click.echo(f"{source} cannot be built:")
         for problem in found.problems:
             click.echo(f"- {problem.what}\n  {problem.instead}")
     else:
         output.pairs(found.facts | {"weights_bytes": format_size(found.facts["weights_bytes"])})
+        for note in found.notes:
+            click.echo(f"Note: {note}")
         click.echo("The model can be built. A new device downloads the weights once and then receives small patches.")
     return output.EXIT_CONFIG if found.problems else 0
 

@@ -87,7 +87,7 @@ def simulate(
     plugins.search_in(Path())
     datasets.require(data)
     reject_partitioning(data)
-    start = models.as_run(model, seed=seed)
+    start = models.as_run(model, seed=seed, data=datasets.first_source(data))
     if out is not None and out.suffix != start.card.suffix:
         raise click.UsageError(f"--out must end in {start.card.suffix}")
     start = replace(start, card=datasets.name_columns(start.card, data, None))

@@ -7,7 +7,9 @@ import subprocess
 import sys
 import tempfile
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+
+import numpy as np
 
 from fleetfed.models.zoo import ZooModel
 from fleetfed.shared.errors import ConfigError
@@ -15,6 +17,8 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.system import extras
 
 _ENDINGS: Final = (".keras", ".h5", ".hdf5")
+_TARGETS: Final = 256
+"""Examples that suffice to show the shape and the kind of the targets."""
 
 
 def is_keras_model(source: str) -> bool:
@@ -22,12 +26,13 @@ def is_keras_model(source: str) -> bool:
     return source.endswith(_ENDINGS) or ":" in source
 
 
-def build(source: str, *options: str) -> ZooModel:
+def build(source: str, *options: str, y: Any = None) -> ZooModel:
     """Build a trainable model with the current weights of a Keras model.
 
     Args:
         source: the source as for `fleetfed model build`.
         options: further options of that command.
+        y: example targets, as `fleetfed.shared.data.dataset.read_targets` returns them.
 
     Raises:
         ConfigError: the file does not exist, TensorFlow is not installed, or the model cannot be built.
@@ -37,6 +42,9 @@ def build(source: str, *options: str) -> ZooModel:
         raise ConfigError(f"{source}: no such file")
     extras.require("model", "tensorflow", purpose="a Keras model")
     with tempfile.TemporaryDirectory(prefix="fleetfed-model-") as directory:
+        if y is not None and y.dtype != object:
+            np.save(Path(directory, "y.npy"), y[:_TARGETS])
+            options = (*options, f"--targets={Path(directory, 'y.npy')}")
         command = (sys.executable, "-P", "-m", "fleetfed.cli", "model", "build", source)
         done = subprocess.run(
             (*command, "--out", directory, "--json", *options), capture_output=True, text=True, check=False

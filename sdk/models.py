@@ -11,7 +11,9 @@ from fleetfed.models import keras_source, zoo
 from fleetfed.models.formats import reject_other_formats
 from fleetfed.sdk.pytorch import is_module
 from fleetfed.sdk.run import Run
+from fleetfed.sdk.simulation.data import DataSource
 from fleetfed.shared.aggregate.statistics import Statistics
+from fleetfed.shared.data import dataset
 from fleetfed.shared.errors import ConfigError
 
 
@@ -23,6 +25,8 @@ def build(
     class_names: Sequence[str] = (),
     loss: Any = None,
     task: str = "",
+    y: Any = None,
+    target_shape: Sequence[int] | None = None,
     frozen: str = "float32",
     clip: bool = False,
     input_range: tuple[float, float] | None = None,
@@ -41,6 +45,9 @@ def build(
         class_names: The name of each class, in order.
         loss: A Keras loss or its name. Defaults to the loss that the model was compiled with.
         task: ``classification``, ``multi_label``, ``regression`` or ``reconstruction``, if the loss does not tell.
+        y: The targets of some examples, as for Keras's ``fit``. They show a custom loss's target shape, and whether the
+            model is an autoencoder. This replaces the command's ``--data``.
+        target_shape: The shape of one example's target, for a custom loss if there is no ``y``.
         frozen: The data type of frozen weights: ``float32``, ``float16`` or ``int8``.
         clip: Whether to support gradient clipping. This is automatic if the optimizer has a ``clipnorm``.
         input_range: The expected range of the inputs. Devices use it to reject wrongly scaled data.
@@ -68,12 +75,13 @@ def build(
     return Run(model=built.data, card=built.card)
 
 
-def as_run(model: Any, *, seed: int = 1) -> Run:
+def as_run(model: Any, *, seed: int = 1, data: DataSource | None = None) -> Run:
     """Return a run with this model.
 
     Args:
         model: A Keras model or file, the name of a built-in model, the path of a model file with a card, or a `Run`.
         seed: The random seed for a built-in model's initial weights.
+        data: Examples whose targets a Keras model is built for.
 
     Raises:
         ConfigError: there is no such model, or it cannot be built.
@@ -86,8 +94,21 @@ def as_run(model: Any, *, seed: int = 1) -> Run:
         if path.suffix in (".tflite", ".safetensors"):
             read = read_model(path, path.with_suffix(".card"))
             return Run(model=read.file, card=read.card)
-        ready = keras_source.build(source) if keras_source.is_keras_model(source) else zoo.load(source, seed)
+        ready = (
+            keras_source.build(source, y=targets_of(data))
+            if keras_source.is_keras_model(source)
+            else zoo.load(source, seed)
+        )
         return Run(model=ready.data, card=ready.card)
     if not (hasattr(model, "layers") or is_module(model)):
         raise ConfigError(f"model: expected a Keras model, a name, a path or a Run, got {type(model).__name__}")
-    return build(model)
+    return build(model, y=targets_of(data))
+
+
+def targets_of(data: DataSource | None) -> Any:
+    """Return the targets of a source; None if it cannot be read without a model."""
+    try:
+        return None if data is None else dataset.read_targets(data.config, arrays=data.arrays)
+    # Reading the data for the built model reports the error again, if it still applies.
+    except ConfigError:
+        return None

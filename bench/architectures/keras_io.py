@@ -62,13 +62,13 @@ def conv_mixer() -> keras.Model:
     return _compiled(image, scores, optimizers.AdamW(1e-3, weight_decay=1e-4), _SPARSE, metrics=["accuracy"])
 
 
-class _Patches(layers.Layer):
+class _Patches(layers.Layer):  # type: ignore[misc]  # Keras has no types.
     def call(self, images: Any) -> Any:
         patches = ops.image.extract_patches(images, 8)
         return ops.reshape(patches, (ops.shape(patches)[0], 16, 192))
 
 
-class _Positions(layers.Layer):
+class _Positions(layers.Layer):  # type: ignore[misc]  # Keras has no types.
     def __init__(self, length: int, width: int) -> None:
         super().__init__()
         self.length, self.embedding = length, layers.Embedding(length, width)
@@ -207,7 +207,7 @@ def siamese() -> keras.Model:
     return _compiled(images, layers.Dense(1, activation="sigmoid")(x), "RMSprop", contrastive, metrics=["accuracy"])
 
 
-class _DepthToSpace(layers.Layer):
+class _DepthToSpace(layers.Layer):  # type: ignore[misc]  # Keras has no types.
     def call(self, x: Any) -> Any:
         batch, height, width, _ = ops.shape(x)
         x = ops.transpose(ops.reshape(x, (batch, height, width, 3, 3, 1)), (0, 1, 3, 2, 4, 5))

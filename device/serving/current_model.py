@@ -71,7 +71,7 @@ class CurrentModel:
             if self._stamp() is not None:
                 self._refresh()
 
-    def predict(self, x: ArrayLike | Mapping[str, ArrayLike]) -> NDArray[np.float32]:
+    def predict(self, x: ArrayLike | Mapping[str, ArrayLike]) -> Any:
         """Run the latest released version.
 
         Args:
@@ -80,7 +80,7 @@ class CurrentModel:
 
         Returns:
             Class scores or regression outputs, as float32 of shape ``output_shape`` (see `about`). A batch adds a
-            leading dimension.
+            leading dimension. A model with several outputs returns a dict of such arrays, keyed by output name.
 
         Raises:
             ConfigError: There is no model yet, or ``x`` does not fit it.
@@ -110,7 +110,7 @@ class CurrentModel:
         limit = about["anomaly"]["threshold"] if threshold is None else threshold
         return Anomaly(float(errors[0]) if one else errors, limit)
 
-    def _predict(self, x: ArrayLike | Mapping[str, ArrayLike]) -> tuple[Mapping[str, Any], NDArray[np.float32]]:
+    def _predict(self, x: ArrayLike | Mapping[str, ArrayLike]) -> tuple[Mapping[str, Any], Any]:
         """Return ``model.json`` and the outputs of the same version, whatever other threads load meanwhile."""
         with self._guard:
             loaded = self._refresh()
@@ -119,16 +119,19 @@ class CurrentModel:
                     f"{loaded.path} is not a TFLite model. Pass `module` for PyTorch, or load it yourself"
                 )
             arrays, one = _batch(x, loaded.about["inputs"])
-            scores: NDArray[np.float32] = loaded.run(**arrays)["scores"]
-        return loaded.about, scores[0] if one else scores
+            outputs = {name: each[0] if one else each for name, each in loaded.run(**arrays).items()}
+        return loaded.about, outputs if len(outputs) > 1 else outputs["scores"]
 
     def classify(self, x: ArrayLike | Mapping[str, ArrayLike]) -> Any:
         """Return the name of an example's class (see `classes`), or a list of them for a batch.
 
+        Of several outputs, the first that has classes is used.
+
         Raises:
             ConfigError: `predict` failed, or the model is not a classifier.
         """
-        scores, about = self.predict(x), self.about
+        about, outputs = self._predict(x)
+        scores = outputs[about["output"]] if isinstance(outputs, dict) else outputs
         if about["task"] != "classification":
             raise ConfigError(f"{about['name']} is a {about['task']} model and has no classes. Use predict()")
         if scores.shape[-1] > 1:

@@ -347,6 +347,7 @@ def describe(model: HeldModel, card: ModelCard, scores: Scores) -> dict[str, Any
             }
             for each in card.inputs
         ],
+        "output": card.output.name,
         "output_shape": card.output.shape,
         "probabilities": card.output.probabilities,
         "metric": metric,

@@ -18,7 +18,7 @@ from fleetfed.models.builder import source as sources
 from fleetfed.models.builder.environment import quiet, require_tensorflow, uncollected
 from fleetfed.models.builder.metrics import read_metrics
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.card import FileFields, ModelCard, Output, Scaling, Task, TensorKind, file_fields
+from fleetfed.shared.model.card import FileFields, ModelCard, Scaling, Task, TensorKind, file_fields, main_output
 from fleetfed.shared.model.table import write_weights
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.wire import limits
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from fleetfed.models.builder.programs import Programs
     from fleetfed.shared.aggregate.statistics import Statistics
 
-VERSION = 6
+VERSION = 7
 """Of the builder: raised whenever it would build another file from the same model."""
 DEFAULT_BATCH = 16
 
@@ -58,6 +58,8 @@ def build(
     class_names: Sequence[str] = (),
     loss: Any = None,
     task: str = "",
+    y: Any = None,
+    target_shape: Sequence[int] | None = None,
     clip: bool = False,
     frozen: str = "float32",
     input_range: tuple[float, float] | None = None,
@@ -73,15 +75,17 @@ def build(
         batch: examples in one training step, fixed in the file.
         name: the model's name in cards and topics; the Keras model's own where empty.
         class_names: one per class, or none.
-        loss: a Keras loss or its name; what the model was compiled with where None. See `objective` for the rules.
+        loss: a Keras loss or its name; what the model was compiled with where None. See `losses` for the rules.
         task: what the model learns (`Task`), if the loss does not determine it.
+        y: targets of some examples, which show their shape and kind; an empty array if the data has none.
+        target_shape: the shape of one example's target, for a custom loss if there is no ``y``.
         clip: whether plans may clip gradients. It costs a little at each step.
         frozen: how weights that are not trained are stored: float32, float16 or int8.
         input_range: smallest and largest value that the model is made for; devices reject data in another unit.
         input_unit: what the values are, for people.
         columns: names of the table columns that hold the input, in the model's order; devices find them by name.
         standardize: statistics of the data, or their JSON file. The built file standardizes its input with them.
-        tell: called with a progress message at the start of each stage that may take minutes.
+        tell: called with each note of `check`, and at the start of each stage that may take minutes.
 
     Raises:
         ConfigError: the model cannot be built (`CannotBuildError` lists all reasons), an argument is out of range,
@@ -91,6 +95,7 @@ def build(
     from fleetfed.models.builder.convert import convert
     from fleetfed.models.builder.frozen import KINDS, store
     from fleetfed.models.builder.layout import cut
+    from fleetfed.models.builder.notes import notes_on
     from fleetfed.models.builder.optimizer import read_optimizer
     from fleetfed.models.builder.precision import computing_in
     from fleetfed.models.builder.programs import trace_model
@@ -108,15 +113,19 @@ def build(
         )
     optimizer = read_optimizer(model)[0]
     clip = clip or bool(optimizer and optimizer.clip_norm)
+    hints = {"loss": loss, "task": task, "y": y, "target_shape": target_shape}
     with quiet(), uncollected(), computing_in(model, "float32"), steady(model), ExitStack() as stack:
-        programs = trace_model(model, batch=batch, loss=loss, task=task)
+        programs = trace_model(model, batch=batch, **hints)
         if standardize is not None:
-            autoencoder = programs.objective.task is Task.RECONSTRUCTION
+            main = main_output(programs.objective.outputs)
+            autoencoder = main.autoencodes or main.task is Task.RECONSTRUCTION
             raw = standardized_input(programs, standardize, autoencoder=autoencoder)
             stack.enter_context(standardizing(model, raw, autoencoder=autoencoder))
-            programs = trace_model(model, batch=batch, loss=loss, task=task)
+            programs = trace_model(model, batch=batch, **hints)
         name = name or sources.valid_name(model.name)
-        _check_names(name, class_names, programs.objective.classes)
+        _check_names(name, class_names, main_output(programs.objective.outputs).classes)
+        for note in notes_on(programs):
+            tell(f"Note: {note}")
         operations = len(programs.train.operations)
         tell(f"Converting {name}: {operations:,} operations and their gradients …")
         data, slots = convert(programs, clip=clip)
@@ -195,23 +204,18 @@ def _card(
             programs.interface.inputs, find_scalings(programs.interface), programs.takes_whole_numbers(), strict=True
         )
     )
-    objective = programs.objective
+    main = main_output(programs.objective.outputs)
     kinds = tuple(piece.kind for piece in programs.pieces)
     card = ModelCard(
         name=name,
         builder=builder,
         inputs=inputs,
-        outputs=(
-            Output(
-                shape=tuple(map(int, programs.infer.outputs[0].shape[1:])),
-                task=objective.task,
-                loss=objective.loss,
-                classes=objective.classes,
-                class_names=tuple(class_names),
-                probabilities=objective.probabilities,
-            ),
+        outputs=tuple(
+            replace(each, class_names=tuple(class_names)) if each is main else each
+            for each in programs.objective.outputs
         ),
         batch=programs.batch,
+        batchwise=programs.batchwise,
         clips=clip,
         kinds=kinds if set(kinds) != {TensorKind.TRAINED} else (),
         **file,

@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Any, Final
 from fleetfed.models.builder import source as sources
 from fleetfed.models.builder.environment import quiet
 from fleetfed.models.builder.problems import CannotBuildError, Problem
-from fleetfed.shared.model.card import TensorKind
-from fleetfed.shared.model.metric import Metric
+from fleetfed.shared.model.card import TensorKind, metric_of
 
 if TYPE_CHECKING:
     from fleetfed.models.builder.programs import Programs
@@ -27,50 +26,63 @@ class Findings:
 
     Attributes:
         problems: everything that prevents the build, or empty.
+        notes: everything that devices do differently from Keras.
         facts: its task and size, by name, for display. It is empty if there are problems.
     """
 
     problems: tuple[Problem, ...] = ()
+    notes: tuple[str, ...] = ()
     facts: dict[str, Any] = field(default_factory=dict)
 
 
-def check(source: str, *, loss: Any = None, task: str = "") -> list[Problem]:
+def check(source: str, **hints: Any) -> list[Problem]:
     """Find what keeps a model from being built, without converting it; see `diagnose`."""
-    return list(diagnose(source, loss=loss, task=task).problems)
+    return list(diagnose(source, **hints).problems)
 
 
-def diagnose(source: str, *, loss: Any = None, task: str = "") -> Findings:
+def diagnose(source: str, *, loss: Any = None, **hints: Any) -> Findings:
     """Check a model without converting it.
 
     Args:
         source: as in `fleetfed.models.builder.source.load`.
-        loss, task: as in `fleetfed.models.builder.build`.
+        loss, hints: ``loss``, ``task``, ``y`` and ``target_shape``, as in `fleetfed.models.builder.build`.
 
     Raises:
         ConfigError: the source cannot be loaded.
     """
     model = sources.load(source, compiled=loss is None)
+    from fleetfed.models.builder.notes import notes_on
     from fleetfed.models.builder.precision import computing_in
     from fleetfed.models.builder.programs import trace_model
 
     try:
         with quiet(), computing_in(model, "float32"):
-            return Findings(facts=_facts(trace_model(model, batch=_BATCH, loss=loss, task=task)))
+            programs = trace_model(model, batch=_BATCH, loss=loss, **hints)
+            return Findings(notes=tuple(notes_on(programs)), facts=_facts(programs))
     except CannotBuildError as error:
         return Findings(problems=error.problems)
 
 
 def _facts(programs: Programs) -> dict[str, Any]:
-    objective, sizes = programs.objective, Counter[bool]()
+    outputs, sizes = programs.objective.outputs, Counter[bool]()
     for piece in programs.pieces:
         sizes[piece.kind is TensorKind.TRAINED] += math.prod(piece.shape)
     weights = sum(math.prod(weight.shape) for weight in programs.interface.model.weights)
+    tasks = [
+        f"{each.task}, or reconstruction if the data has no target" if each.autoencodes else str(each.task)
+        for each in outputs
+    ]
+
+    def by_output(values: list[Any]) -> Any:
+        return {each.name: value for each, value in zip(outputs, values, strict=True)} if values[1:] else values[0]
+
     return {
-        "task": str(objective.task),
-        "loss": objective.loss,
-        "metric": str(Metric.for_classes(objective.classes)),
+        "task": by_output(tasks),
+        "loss": by_output([each.loss for each in outputs]),
+        "metric": str(metric_of(outputs)),
         "inputs": {each.name: f"{each.dtype} {each.shape}" for each in programs.interface.inputs},
-        "output": tuple(map(int, programs.infer.outputs[0].shape[1:])),
+        "output": by_output([each.shape for each in outputs]),
+        "target": by_output([each.target_shape for each in outputs]),
         "trained": sizes[True],
         "statistics": sizes[False],
         "frozen": weights - sizes.total(),

@@ -1,68 +1,74 @@
-"""Custom losses: find the targets that they expect, and check that they yield one value per example."""
+"""Try a loss on random numbers, to find the targets that it takes and the values that it returns."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 import numpy as np
 import tensorflow as tf
 
-from fleetfed.models.builder.objective import Objective
+from fleetfed.models.builder.objective import Head
 from fleetfed.models.builder.problems import CannotBuildError, Problem, reason_of
-from fleetfed.shared.model.card import Task
 
 Tensor = Any
 
-_EXAMPLES = 7
+_EXAMPLES: Final = 7
+"""A size that hardly any other axis has, so that a wrong broadcast fails."""
+_REDUCE: Final = "reduce only over the axes within an example, as in keras.ops.mean(..., axis=-1)"
 
 
-def fitted(objective: Objective, model: str, output_shape: tuple[int, ...]) -> Objective:
-    """Try a loss on random numbers, and fit the objective to it.
+def fitted(candidates: Sequence[Head], model: str) -> Head:
+    """Return the first head whose loss accepts its targets, with the steps and the reduction that the loss has.
 
     Args:
-        objective: an objective with one-hot classes. The loss may expect class indices instead.
-        model: its name.
-        output_shape: the shape of one example's output.
-
-    Returns:
-        An objective whose loss gives a value, or several, for each example.
+        candidates: heads of one output and one loss that differ in their targets.
+        model: the model's name.
 
     Raises:
-        CannotBuildError: the loss fails, or its value for a batch is not the mean over the examples.
+        CannotBuildError: the loss accepts none of the targets, or it mixes examples in a way that padding would change.
     """
-    rng = np.random.default_rng(0)
-    output = tf.constant(rng.uniform(0.1, 0.9, (_EXAMPLES, *output_shape)).astype(np.float32))
-    shape = output_shape if objective.target_shape is None else objective.target_shape
-    y = rng.integers(0, 2, (_EXAMPLES, *shape))
-    feeds = [tf.constant(y.astype(np.int32 if objective.task is Task.CLASSIFICATION else np.float32))]
-    name = f"the loss {objective.loss}"
-    try:
-        value, target = _tried(objective, output, feeds)
-    except Exception:  # noqa: BLE001 - The loss is the user's own, and may raise anything.
-        objective = replace(objective, one_hot=False)
+    rng, errors = np.random.default_rng(0), []
+    output = candidates[0].output
+    predicted = tf.constant(rng.uniform(0.1, 0.9, (_EXAMPLES, *output.shape)).astype(np.float32))
+    for head in candidates:
+        assert head.function is not None
+        shape = output.shape if head.output.target_shape is None else head.output.target_shape
+        y = rng.integers(0, 2, (_EXAMPLES, *shape)).astype(head.output.target_dtype)
+        target = head.target(tf.constant(y), tf.float32)
         try:
-            value, target = _tried(objective, output, feeds)
-        except Exception as error:
-            what = f"{name} fails for outputs of shape {output_shape} ({reason_of(error)})"
-            raise CannotBuildError(
-                model, [Problem(what, "make sure that it accepts y_true and y_pred of this shape")]
-            ) from error
-    apart = _apart(objective.function)
-    each = np.asarray(apart(target, output)).reshape(_EXAMPLES, -1).mean(1)
-    if value.shape.rank and np.allclose(np.reshape(value, (len(value), -1)).mean(1), each, rtol=1e-4):
-        return objective
-    if not value.shape.rank and np.allclose(each.mean(), value, rtol=1e-4):
-        return replace(objective, function=apart)
-    what = f"{name} of a batch differs from the mean over its examples"
-    instead = "reduce only over the axes within an example, as in keras.ops.mean(..., axis=-1)"
-    raise CannotBuildError(model, [Problem(what, instead)])
+            value = np.asarray(head.function(target, predicted))
+        # The loss is the user's own, and may raise anything.
+        except Exception as error:  # noqa: BLE001
+            errors.append(f"targets of shape {tuple(target.shape[1:])} ({reason_of(error)})")
+            continue
+        if found := _measured(head, target, predicted, value):
+            return found
+        raise CannotBuildError(model, [Problem(f"the loss {output.loss} mixes the examples of a batch", _REDUCE)])
+    instead = "if the targets have another shape, pass examples with --data (y= in Python), or set --target-shape"
+    raise CannotBuildError(model, [Problem(f"the loss {output.loss} fails for {errors[0]}", instead)])
 
 
-def _tried(objective: Objective, output: Tensor, feeds: list[Tensor]) -> tuple[Tensor, Tensor]:
-    target = objective.target(output, feeds)
-    return tf.convert_to_tensor(objective.function(target, output)), target
+def _measured(head: Head, target: Tensor, predicted: Tensor, value: Any) -> Head | None:
+    """Return the head with what the value of a batch shows; None if no file can compute that value."""
+    loss = head.function
+    assert loss is not None
+    alone = np.stack([np.mean(loss(target[i : i + 1], predicted[i : i + 1])) for i in range(_EXAMPLES)])
+    if value.ndim:
+        if len(value) != _EXAMPLES or not _close(value.reshape(_EXAMPLES, -1).mean(1), alone):
+            return None
+        return replace(head, output=replace(head.output, steps=value.shape[1:]))
+    for reduction, reduced in (("mean", alone.mean()), ("sum", alone.sum())):
+        if _close(reduced, value):
+            return replace(head, function=_apart(loss), reduction=reduction)
+    # A file hides the padding of a short batch from means, and from ratios of sums such as the Dice loss.
+    twice = loss(tf.concat([target, target], 0), tf.concat([predicted, predicted], 0))
+    return replace(head, batchwise=True, reduction="mean") if _close(twice, value) else None
+
+
+def _close(one: Any, other: Any) -> bool:
+    return bool(np.allclose(one, other, rtol=1e-4, atol=1e-7, equal_nan=True))
 
 
 def _apart(loss: Callable[[Tensor, Tensor], Tensor]) -> Callable[[Tensor, Tensor], Tensor]:

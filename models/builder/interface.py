@@ -42,11 +42,15 @@ class Interface:
 
     def call(self, feeds: Sequence[Tensor], *, training: bool) -> Tensor:
         """Run the model; returns its output, or the structure of its outputs where it has several."""
+        return self.model(self.packed(feeds), training=training)
+
+    def packed(self, feeds: Sequence[Tensor]) -> Any:
+        """Return one tensor per input in the dtypes and the structure that the model takes."""
         tensors = [tf.cast(feed, spec.dtype) for feed, spec in zip(feeds, self.specs, strict=True)]
         struct = getattr(self.model, "_inputs_struct", None)
         if struct is not None and not isinstance(self.model, keras.Sequential):
-            return self.model(keras.tree.pack_sequence_as(struct, tensors), training=training)
-        return self.model(tensors if len(tensors) > 1 else tensors[0], training=training)
+            return keras.tree.pack_sequence_as(struct, tensors)
+        return tensors if len(tensors) > 1 else tensors[0]
 
 
 def read_interface(model: Any) -> Interface:
@@ -117,8 +121,25 @@ def _names(specs: Sequence[Any]) -> list[str]:
         return ["x"]
     names: list[str] = []
     for spec in specs:
-        name = re.sub(r"[^a-zA-Z0-9_]+", "_", spec.name)
-        if not name[:1].isalpha() or name in RESERVED or name in names:
+        name = identifier(spec.name)
+        if not name[:1].isalpha() or name in RESERVED or name.startswith(("y_", "w_")) or name in names:
             name = f"input_{name}_{len(names)}"
         names.append(name)
     return names
+
+
+def output_names(model: keras.Model, outputs: Any) -> list[str]:
+    """Return the names of the outputs in the structure that a model returns: its keys, or those of the last layers."""
+    paths = [path for path, _ in keras.tree.flatten_with_path(outputs)]
+    if len(paths) == 1:
+        return ["y"]
+    layers = getattr(model, "output_names", ())
+    if not isinstance(outputs, dict) and len(set(layers)) == len(paths):
+        return [identifier(name) for name in layers]
+    names = ["_".join(map(str, path)) for path in paths]
+    return [identifier(name if isinstance(outputs, dict) else f"output_{name}") for name in names]
+
+
+def identifier(name: str) -> str:
+    """Return a name with only the characters that a signature allows."""
+    return re.sub(r"[^a-zA-Z0-9_]+", "_", name)

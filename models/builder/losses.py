@@ -1,31 +1,33 @@
-"""Determine a model's loss, its task and the per-example score.
+"""Determine the loss and the task of each of a model's outputs.
 
-The loss is the one that the model was compiled with, or the argument ``loss``. The task follows from it:
+The loss is the one that the model was compiled with, or the argument ``loss``. A model without one is a classifier if
+it ends in a softmax or a sigmoid. The task follows from the loss, and from example targets if there are any:
 
-- A cross-entropy over classes: classification. Targets are class indices, even if the loss expects one-hot.
+- A cross-entropy over classes, or a softmax at the end: classification. Targets are class indices.
 - A binary cross-entropy or a hinge loss: classification into two classes for a single output, else several labels.
-- Any other loss of Keras: regression. Targets have the shape of the output.
-- A model with one input whose output has the input's shape (of more than one value), and that is trained by a binary
-  cross-entropy or as a regression, is an autoencoder: its target is the input. For a model that predicts something else
-  of the same shape, set ``task="regression"``.
-
-A model that was not compiled, or with a loss that is not Keras's own, is a classifier if it ends in a softmax or a
-sigmoid, and so is one that ends in a softmax in any case. No other task is inferred.
+- Any other loss of Keras, or targets with fractions: regression. Targets have the shape of the output.
+- A custom loss: targets are numbers in any shape.
+- An output with the shape of the only input is an autoencoder if the data has no target for it.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any
 
 import keras
+import numpy as np
 
 from fleetfed.models.builder import custom_loss
-from fleetfed.models.builder.objective import Objective
+from fleetfed.models.builder.interface import Interface, identifier
+from fleetfed.models.builder.layers import layers_of
+from fleetfed.models.builder.masks import find_padding
+from fleetfed.models.builder.objective import Head, Objective
 from fleetfed.models.builder.problems import CannotBuildError, Problem
-from fleetfed.shared.model.card import Task
+from fleetfed.shared.model.card import Output, Task
 
 Tensor = Any
 
@@ -45,6 +47,8 @@ _NUMERIC = frozenset(
         "poisson",
     }
 )
+_KNOWN = _NUMBERED | _ONE_HOT | _BINARY | _NUMERIC
+_CLASSES = (Task.CLASSIFICATION, Task.MULTI_LABEL)
 _SCORES = frozenset(
     {
         *("Add", "AddV2", "BatchMatMulV2", "BiasAdd", "Conv2D", "Einsum", "MatMul"),
@@ -74,84 +78,106 @@ def ending_of(output: Tensor) -> Ending:
     return Ending.SCORES if operation.type in _SCORES else Ending.OTHER
 
 
-def choose_objective(
-    model: keras.Model,
-    *,
-    input_shapes: Sequence[tuple[int, ...]],
-    output_shape: tuple[int, ...],
-    ending: Ending,
-    loss: Any = None,
-    task: str = "",
-) -> Objective:
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Hints:
+    """What the user specifies in addition to the model; see `fleetfed.models.builder.build`."""
+
+    loss: Any = None
+    task: str = ""
+    y: Any = None
+    target_shape: tuple[int, ...] | None = None
+
+
+def choose_objective(interface: Interface, outputs: Mapping[str, Tensor], hints: Hints) -> Objective:
     """Decide what a model learns; see the module docstring for the rules.
 
     Args:
-        model: compiled or not.
-        input_shapes: the shapes of one example's inputs.
-        output_shape: the shape of one example's output.
-        ending: how the output is made.
-        loss: a Keras loss, its name, or a function of targets and outputs; the model's own where None.
-        task: a `Task`, if the loss does not determine it.
+        interface: the model, compiled or not.
+        outputs: its traced outputs, by name.
+        hints: what the user specified.
 
     Raises:
         CannotBuildError: the loss or the task is not known, or they do not fit the model's output.
     """
-    if loss is None:
-        _check_training(model)
-    given = loss if loss is not None else _compiled_loss(model)
-    if given is None:
-        given = _loss_of_ending(model, ending, output_shape, input_shapes)
-    function, name, options = _read_loss(model, given, output_shape)
-    same = len(input_shapes) == 1 and input_shapes[0] == output_shape and math.prod(output_shape) > 1
-    chosen = _task(model, name, task, output_shape, ending, same)
-    classes = 0
-    if chosen in (Task.CLASSIFICATION, Task.MULTI_LABEL):
-        if not output_shape:
-            raise _problem(model, "the classifier's output has no class axis", "end the model with a Dense layer")
-        classes = max(output_shape[-1], 2) if chosen is Task.CLASSIFICATION else output_shape[-1]
-        _check_ending(model, name, options, ending, output_shape[-1])
-    targets = {Task.CLASSIFICATION: output_shape[:-1], Task.RECONSTRUCTION: None}
-    objective = Objective(
-        task=chosen,
-        loss=name[:100],
-        classes=classes,
-        probabilities=bool(classes) and ending is not Ending.SCORES and not options.get("from_logits", False),
-        target_shape=targets.get(chosen, output_shape),
-        one_hot=name not in _NUMBERED,
-        function=function,
-    )
-    known = _NUMBERED | _ONE_HOT | _BINARY | _NUMERIC
-    return objective if name in known else custom_loss.fitted(objective, model.name, output_shape)
+    model, names = interface.model, list(outputs)
+    if hints.loss is None and type(model).train_step is not keras.Model.train_step:
+        instead = "move its loss into compute_loss or add_loss, or specify a loss, for example --loss mse"
+        raise _problem(model, "the model has a custom train_step, which devices cannot run", instead)
+    if hints.task and hints.task not in list(Task):
+        raise _problem(model, f"unknown task {hints.task!r}", f"use one of {', '.join(Task)}")
+    if len(names) > 1 and (hints.task or hints.target_shape):
+        instead = "omit them, and pass examples with --data (y= in Python)"
+        raise _problem(model, f"--task and --target-shape apply to one output, but the model has {len(names)}", instead)
+    overridden = hints.loss is None and type(model).compute_loss is not keras.Model.compute_loss
+    compiled = getattr(model, "_compile_loss", None)
+    losses = _by_output(model, "loss", getattr(model, "loss", None) if hints.loss is None else hints.loss, names)
+    weights = _by_output(model, "loss_weights", getattr(compiled, "_user_loss_weights", None), names)
+    # Without any loss, a compiled model may still learn from what its layers pass to add_loss.
+    guess = not (overridden or any(losses) or (model.compiled and _adds_losses(interface)))
+    heads = []
+    for index, (name, tensor) in enumerate(outputs.items()):
+        output = Output(name=name, shape=tuple(map(int, tensor.shape[1:])), task=Task.NONE, loss="")
+        ending = ending_of(tensor)
+        given = _loss_of_ending(interface, ending, output.shape) if guess else losses[index]
+        if given is None and not overridden:
+            heads.append(Head(output=output))
+            continue
+        head, options = _read_loss(model, given, output, 1.0 if weights[index] is None else float(weights[index]))
+        y = _targets_of(hints.y, names, name)
+        candidates = list(_candidates(interface, head, options, ending, replace(hints, y=y)))
+        if overridden:
+            head = candidates[0]
+            head = replace(head, output=replace(head.output, loss="compute_loss", custom_loss=True))
+            heads.append(replace(head, one_hot=head.one_hot and given is not None))
+            continue
+        head = custom_loss.fitted(candidates, model.name)
+        padding = find_padding(interface, index)
+        if padding and len(head.output.steps) >= padding.axes:
+            head = replace(head, output=replace(head.output, padding=padding))
+        heads.append(head)
+    return Objective(interface, tuple(heads), overridden)
 
 
 def _problem(model: keras.Model, what: str, instead: str) -> CannotBuildError:
     return CannotBuildError(model.name, [Problem(what, instead)])
 
 
-def _check_training(model: keras.Model) -> None:
-    """Reject a model with custom training logic, which devices would not run."""
-    for method in ("train_step", "compute_loss"):
-        if getattr(type(model), method) is not getattr(keras.Model, method):
-            what = f"the model has a custom {method}, which devices cannot run"
-            raise _problem(model, what, "specify the loss that devices should minimize, for example --loss mse")
+def _adds_losses(interface: Interface) -> bool:
+    interface.call([np.zeros((2, *each.shape), each.dtype) for each in interface.inputs], training=False)
+    return any(layer._losses for layer in layers_of(interface.model))
 
 
-def _compiled_loss(model: keras.Model) -> Any:
-    loss = getattr(model, "loss", None) if getattr(model, "compiled", False) else None
-    while isinstance(loss, (list, tuple, dict)) and len(loss) == 1:
-        loss = next(iter(loss.values() if isinstance(loss, dict) else loss))
-    return loss
+def _by_output(model: keras.Model, argument: str, given: Any, names: Sequence[str]) -> list[Any]:
+    """Return the entry of each output in an argument of ``compile``; None where it has none."""
+    if isinstance(given, Mapping) and len(names) > 1:
+        entries = {identifier(key): value for key, value in given.items()}
+        if entries.keys() <= set(names):
+            return [entries.get(name) for name in names]
+    elif not isinstance(given, Mapping | list | tuple):
+        return [given] * len(names)
+    elif len(given) == len(names):
+        return list(given.values() if isinstance(given, Mapping) else given)
+    instead = f"give one entry for each output: {', '.join(names)}"
+    raise _problem(model, f"the entries of `{argument}` do not match the model's outputs", instead)
 
 
-def _loss_of_ending(
-    model: keras.Model, ending: Ending, output_shape: tuple[int, ...], input_shapes: Sequence[tuple[int, ...]]
-) -> str:
+def _targets_of(y: Any, names: Sequence[str], name: str) -> Any:
+    """Return the example targets of one output: None if unknown, and an empty array if the data has none for it."""
+    if isinstance(y, list | tuple) and len(y) == len(names) > 1:
+        y = dict(zip(names, y, strict=True))
+    if fields := list(y) if isinstance(y, Mapping) else getattr(getattr(y, "dtype", None), "names", None):
+        key = fields[0] if len(names) == 1 == len(fields) else name
+        return np.asarray(y[key] if key in fields else [])
+    return None if y is None else np.asarray(y)
+
+
+def _loss_of_ending(interface: Interface, ending: Ending, shape: tuple[int, ...]) -> str:
     if ending is Ending.SOFTMAX:
         return "sparse_categorical_crossentropy"
-    if ending is Ending.SIGMOID and output_shape not in input_shapes:
+    if ending is Ending.SIGMOID and all(each.shape != shape for each in interface.inputs):
         return "binary_crossentropy"
     raise _problem(
-        model,
+        interface.model,
         "the model was not compiled, and its task cannot be inferred from its output",
         "compile the model, or specify a loss. Use --loss mse for regression, or --loss "
         "sparse_categorical_crossentropy for a classifier that ends in a softmax. In Python, pass loss='mse', or "
@@ -159,46 +185,85 @@ def _loss_of_ending(
     )
 
 
-def _read_loss(model: keras.Model, given: Any, output_shape: tuple[int, ...]) -> tuple[Any, str, dict[str, Any]]:
-    """Return the function of targets and outputs, its canonical name and its options."""
+def _read_loss(model: keras.Model, given: Any, output: Output, weight: float) -> tuple[Head, dict[str, Any]]:
+    """Return a head with this loss but without a task yet, and the options of the loss."""
     if given in ("crossentropy", "ce"):
-        given = "sparse_categorical_crossentropy" if output_shape[-1:] != (1,) else "binary_crossentropy"
+        given = "sparse_categorical_crossentropy" if output.shape[-1:] != (1,) else "binary_crossentropy"
     try:
         loss = keras.losses.get(given)
     except (ValueError, TypeError):
         raise _problem(model, f"unknown loss {given!r}", "use the name of a Keras loss, such as mse") from None
-    if isinstance(loss, keras.losses.Loss):
-        function = getattr(loss, "fn", None)
-        return loss.call, getattr(function, "__name__", loss.name), dict(getattr(loss, "_fn_kwargs", {}))
-    return loss, getattr(loss, "__name__", type(loss).__name__), {}
-
-
-def _task(model: keras.Model, loss: str, asked: str, output_shape: tuple[int, ...], ending: Ending, same: bool) -> Task:
-    if asked:
-        if asked not in list(Task):
-            raise _problem(model, f"unknown task {asked!r}", f"use one of {', '.join(Task)}")
-        if asked == Task.RECONSTRUCTION and not same:
-            raise _problem(
-                model,
-                "reconstruction requires an output with the same shape as the input",
-                "omit --task (task= in Python)",
-            )
-        return Task(asked)
-    if loss in _NUMBERED | _ONE_HOT:
-        return Task.CLASSIFICATION
-    if loss in _BINARY | _NUMERIC and same and ending is not Ending.SOFTMAX:
-        return Task.RECONSTRUCTION
-    if ending is Ending.SOFTMAX:
-        return Task.CLASSIFICATION
-    if loss in _BINARY or (loss not in _NUMERIC and ending is Ending.SIGMOID and not same):
-        return Task.CLASSIFICATION if output_shape[-1:] == (1,) else Task.MULTI_LABEL
-    if loss in _NUMERIC:
-        return Task.REGRESSION
-    raise _problem(
-        model,
-        f"the task cannot be inferred from the loss {loss}",
-        f"set --task (task= in Python) to one of {', '.join(Task)}",
+    function = getattr(loss, "fn", loss)
+    name = getattr(function, "__name__", getattr(loss, "name", type(loss).__name__))
+    if name == "ctc":
+        instead = "train this model with a custom trainer; see docs/how-to/trainers.md"
+        raise _problem(model, "TFLite cannot compute the CTC loss", instead)
+    custom = name not in _KNOWN or not getattr(function, "__module__", "").startswith("keras.")
+    reduction = {None: "sum", "none": "sum"}.get(found := getattr(loss, "reduction", "mean"), found)
+    head = Head(
+        output=replace(output, loss=name[:100], custom_loss=custom),
+        function=loss.call if isinstance(loss, keras.losses.Loss) else loss,
+        weight=weight,
+        reduction=reduction,
     )
+    return head, dict(getattr(loss, "_fn_kwargs", {}))
+
+
+def _candidates(
+    interface: Interface, head: Head, options: dict[str, Any], ending: Ending, hints: Hints
+) -> Iterator[Head]:
+    """Yield the head with each form of targets that its loss may take, the likeliest first."""
+    model, output, shape = interface.model, head.output, head.output.shape
+    same = [each.shape for each in interface.inputs] == [shape] and math.prod(shape) > 1
+    if hints.task == Task.RECONSTRUCTION and not same:
+        instead = "omit --task (task= in Python)"
+        raise _problem(model, "reconstruction requires an output with the same shape as the input", instead)
+    task = Task(hints.task) if hints.task else _task(output, ending, hints, same=same)
+    if task in _CLASSES:
+        if not shape:
+            raise _problem(model, "the classifier's output has no class axis", "end the model with a Dense layer")
+        _check_ending(model, output.loss, options, ending, shape[-1])
+        classifier = replace(
+            output,
+            task=task,
+            classes=max(shape[-1], 2) if task is Task.CLASSIFICATION else shape[-1],
+            probabilities=ending is not Ending.SCORES and not options.get("from_logits", False),
+            ignore_class=options.get("ignore_class"),
+        )
+        indices = output.loss in _NUMBERED or (output.custom_loss and np.ndim(hints.y) == len(shape))
+        for one_hot in (not indices, indices):
+            yield replace(head, output=classifier, one_hot=one_hot)
+        if hints.task or not output.custom_loss:
+            return
+    unknown = same and hints.y is None and not (hints.task or hints.target_shape) and output.name == "y"
+    if task in (*_CLASSES, Task.CUSTOM):
+        given = hints.target_shape or (hints.y.shape[1:] if np.size(hints.y) and hints.y is not None else None)
+        # Keras adds a last axis of size 1 to the target if the output has it.
+        for target in (shape, shape[:-1]) if given is None else [shape if (*given, 1) == shape else tuple(given)]:
+            custom = replace(output, task=Task.CUSTOM, custom_target=target, autoencodes=unknown and target == shape)
+            yield replace(head, output=custom)
+    else:
+        yield replace(head, output=replace(output, task=task, autoencodes=unknown))
+
+
+def _task(output: Output, ending: Ending, hints: Hints, *, same: bool) -> Task:
+    loss, y = output.loss, hints.y
+    if hints.target_shape:
+        return Task.CUSTOM
+    if same and loss not in _NUMBERED | _ONE_HOT and ending is not Ending.SOFTMAX:
+        # One label per example cannot be the target of such an output. It may mark anomalies.
+        if y is not None and y[:1].size < 2:
+            return Task.RECONSTRUCTION
+        if y is None:
+            return Task.CUSTOM if output.custom_loss else Task.REGRESSION
+    numbers = y is not None and y.size and y.dtype.kind in "biuf"
+    if not (numbers and y.dtype.kind == "f" and np.any(y % 1)):
+        if loss in _NUMBERED | _ONE_HOT or ending is Ending.SOFTMAX:
+            return Task.CLASSIFICATION
+        binary = np.isin(y, (0, 1)).all() and y[0].size == math.prod(output.shape) if numbers else output.shape == (1,)
+        if loss in _BINARY or (output.custom_loss and ending is Ending.SIGMOID and binary):
+            return Task.CLASSIFICATION if output.shape[-1:] == (1,) else Task.MULTI_LABEL
+    return Task.CUSTOM if output.custom_loss else Task.REGRESSION
 
 
 def _check_ending(model: keras.Model, loss: str, options: dict[str, Any], ending: Ending, scores: int) -> None:

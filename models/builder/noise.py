@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import tensorflow as tf
 from numpy.typing import NDArray
+from tensorflow.python.ops import gen_stateless_random_ops_v2 as random_ops
 
 Tensor = Any
 
@@ -63,6 +66,40 @@ class UniformNoise:
         for size in sizes:
             value = _remainder(tf.reshape(value, [-1, 1]) * _vector(rng, size) + float(rng.integers(1, _PRIME)))
         return _remainder(_remainder(value * value) * value)
+
+
+@contextlib.contextmanager
+def replaced(uniform: Callable[[Tensor], Tensor], normal: Callable[[Tensor], Tensor]) -> Iterator[None]:
+    """Let TensorFlow take its random numbers from these functions of a shape."""
+
+    def floats(make: Any) -> Any:
+        def replacement(shape: Any, key: Any, counter: Any, alg: Any, dtype: Any = tf.float32, name: Any = None) -> Any:
+            return tf.cast(make(shape), dtype)
+
+        return replacement
+
+    def integers(shape: Any, key: Any, counter: Any, alg: Any, minval: Any, maxval: Any, name: Any = None) -> Any:
+        return tf.cast(tf.floor(uniform(shape) * tf.cast(maxval - minval, tf.float32)), minval.dtype) + minval
+
+    with (
+        mock.patch.object(random_ops, "stateless_random_uniform_int_v2", integers),
+        mock.patch.object(random_ops, "stateless_random_uniform_v2", floats(uniform)),
+        mock.patch.object(random_ops, "stateless_random_normal_v2", floats(normal)),
+    ):
+        yield
+
+
+@contextlib.contextmanager
+def averaged() -> Iterator[list[float]]:
+    """Replace every random number by its mean, so that inference is deterministic. Yields one entry for each draw."""
+    means: list[float] = []
+
+    def constant(mean: float, shape: Tensor) -> Tensor:
+        means.append(mean)
+        return tf.fill(shape, mean)
+
+    with replaced(lambda shape: constant(0.5, shape), lambda shape: constant(0.0, shape)):
+        yield means
 
 
 def _vector(rng: np.random.Generator, size: int) -> NDArray[np.float32]:

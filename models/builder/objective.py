@@ -1,78 +1,208 @@
-"""The loss and the metric that a model is trained with, as functions of a batch."""
+"""The losses and the metric that a model is trained with, as functions of a batch.
+
+A batch is a mapping with the names of `fleetfed.shared.model.feeds`. Its loss is a sum of products. One factor depends
+on the model (`Objective.terms`), and the other on weights, masks and the reduction (`Objective.shares`). So the shares
+are also the gradients that backpropagation starts with.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import keras
 import tensorflow as tf
 
-from fleetfed.shared.model.card import Task
+from fleetfed.models.builder.interface import Interface
+from fleetfed.shared.model.card import Output, Task, main_output, metric_of, target_feeds, weight_feeds
+from fleetfed.shared.model.metric import Metric
 
 Tensor = Any
+Batch = Mapping[str, Tensor]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Objective:
-    """A loss, and what it means for targets and scores.
+class Head:
+    """One output of a model, and its loss.
 
     Attributes:
-        task: what the model learns.
-        loss: Keras's name of the loss.
-        classes: 0 where there are none.
-        probabilities: whether the output has probabilities.
-        target_shape: the shape of one example's target, or None if the target is the input.
+        output: its description in the card.
+        function: Keras's loss of targets and outputs, of shape (n, *output.steps); None for no loss.
         one_hot: whether the loss wants classes one-hot.
-        function: Keras's loss of targets and outputs, one value or more per example.
+        weight: its entry in ``loss_weights``.
+        reduction: Keras's name of what the sum of a batch's losses is divided by.
+        batchwise: whether ``function`` returns one number for the whole batch instead.
     """
 
-    task: Task
-    loss: str
-    classes: int
-    probabilities: bool
-    target_shape: tuple[int, ...] | None
-    one_hot: bool
-    function: Callable[[Tensor, Tensor], Tensor]
+    output: Output
+    function: Callable[[Tensor, Tensor], Tensor] | None = None
+    one_hot: bool = False
+    weight: float = 1.0
+    reduction: str = "mean"
+    batchwise: bool = False
 
-    def target_specs(self, batch: int | None) -> list[Any]:
-        """Return the spec of the signatures' ``y``, or nothing where the target is the input."""
-        if self.target_shape is None:
-            return []
-        dtype = tf.int32 if self.task is Task.CLASSIFICATION else tf.float32
-        return [tf.TensorSpec((batch, *self.target_shape), dtype, name="y")]
+    def target(self, y: Tensor, dtype: Any) -> Tensor:
+        """Return targets as the loss takes them."""
+        if self.output.task is not Task.CLASSIFICATION:
+            return tf.cast(y, dtype)
+        if self.output.shape[-1] == 1:
+            return tf.expand_dims(tf.cast(y, dtype), -1)
+        if self.one_hot:
+            return tf.one_hot(y, self.output.classes, dtype=dtype)
+        # Keras passes floats to every loss, and a custom one may rely on that.
+        return tf.cast(y, dtype) if self.output.custom_loss else y
 
-    def losses(self, output: Tensor, feeds: Sequence[Tensor]) -> Tensor:
-        """Return the loss of each example, shape (n,).
 
-        Args:
-            output: the model's output.
-            feeds: inputs, then the target if there is one.
+@dataclass(frozen=True, slots=True)
+class Objective:
+    """What a model learns.
+
+    Attributes:
+        interface: the model.
+        heads: one for each output, in the order of `keras.tree.flatten`.
+        overridden: whether the model's own ``compute_loss`` replaces the losses of the heads.
+    """
+
+    interface: Interface
+    heads: tuple[Head, ...]
+    overridden: bool = False
+
+    @property
+    def outputs(self) -> tuple[Output, ...]:
+        """The outputs, as in the card."""
+        return tuple(head.output for head in self.heads)
+
+    def specs(self, batch: int | None) -> list[Any]:
+        """Return the named specs of a batch: inputs, targets and weights."""
+        targets, weights = target_feeds(self.outputs).items(), weight_feeds(self.outputs).items()
+        return [
+            *self.interface.feeds(batch),
+            *(tf.TensorSpec((batch, *(each.target_shape or ())), each.target_dtype, name) for name, each in targets),
+            *(tf.TensorSpec((batch, *each.steps), name=name) for name, each in weights),
+            tf.TensorSpec((batch,), name="w"),
+        ]
+
+    def named(self, feeds: Sequence[Tensor]) -> Batch:
+        """Return the batch of one tensor for each of the `specs`."""
+        return {spec.name: feed for spec, feed in zip(self.specs(None), feeds, strict=True)}
+
+    def terms(self, batch: Batch, *, training: bool) -> tuple[list[Tensor], list[Tensor]]:
+        """Run the model, and return its outputs and the terms of its loss.
+
+        Each head with a loss has a term of shape (n, steps), or a scalar if it is `Head.batchwise`. Regularizers and
+        ``add_loss`` add one scalar. A model that is `overridden` has only a scalar.
         """
-        return _mean_per_example(self.function(self.target(output, feeds), output))
+        model, inputs = self.interface.model, [batch[each.name] for each in self.interface.inputs]
+        structure = self.interface.call(inputs, training=training)
+        outputs = keras.tree.flatten(structure)
+        pairs = [(head, each) for head, each in zip(self.heads, outputs, strict=True)]
+        targets = [None if h.output.task is Task.NONE else h.target(self._y(h, batch), p.dtype) for h, p in pairs]
+        if self.overridden:
+            weights = [batch["w"] * batch.get(f"w_{head.output.name}", 1.0) for head in self.heads]
+            y, w = (keras.tree.pack_sequence_as(structure, each) for each in (targets, weights))
+            # `training` is left out for versions of the method that do not have it.
+            mode = {} if training or not model._compute_loss_has_training_arg else {"training": False}
+            return outputs, [tf.reshape(model.compute_loss(self.interface.packed(inputs), y, structure, w, **mode), [])]
+        terms = [
+            tf.reshape(head.function(target, output), [] if head.batchwise else [-1, math.prod(head.output.steps)])
+            for (head, output), target in zip(pairs, targets, strict=True)
+            if head.function
+        ]
+        penalties = [tf.reduce_sum(each) if each.shape.rank else each for each in model.losses]
+        return outputs, [*terms, *([tf.add_n(penalties)] if penalties else [])]
 
-    def scores(self, output: Tensor, feeds: Sequence[Tensor]) -> Tensor:
-        """Return the metric of each example, shape (n,): the correct fraction, or the mean absolute error."""
-        half = 0.5 if self.probabilities else 0.0
-        match self.task:
-            case Task.CLASSIFICATION if output.shape[-1] == 1:
-                right = tf.equal(tf.cast(output[..., 0] > half, tf.int32), feeds[-1])
-            case Task.CLASSIFICATION:
-                right = tf.equal(tf.argmax(output, axis=-1, output_type=tf.int32), feeds[-1])
-            case Task.MULTI_LABEL:
-                right = tf.equal(output > half, feeds[-1] > 0.5)
-            case Task.REGRESSION | Task.RECONSTRUCTION:
-                return _mean_per_example(tf.abs(output - self.target(output, feeds)))
-        return _mean_per_example(tf.cast(right, tf.float32))
+    def shares(self, batch: Batch, terms: Sequence[Tensor]) -> list[Tensor]:
+        """Return the factor of each term in the loss of the batch, in the term's shape."""
+        real = real_examples(batch)
+        examples = tf.maximum(tf.reduce_sum(real), 1.0)
+        shares = []
+        for head in (each for each in self.heads if each.function and not self.overridden):
+            steps = math.prod(head.output.steps)
+            own = batch.get(f"w_{head.output.name}")
+            share = batch["w"][:, None] if own is None else batch["w"][:, None] * tf.reshape(own, [-1, steps])
+            count = examples * float(steps)
+            if (counted := self._counted(head, batch)) is not None:
+                share *= counted
+                count = tf.maximum(tf.reduce_sum(counted * real[:, None]), 1.0)
+            elif own is None and steps > 1:
+                share = tf.tile(share, [1, steps])
+            if head.reduction == "mean_with_sample_weight":
+                count = tf.maximum(tf.reduce_sum(share), 1e-12)
+            share = (share if head.reduction == "sum" else share / count) * head.weight
+            shares.append(tf.reduce_sum(share) if head.batchwise else share)
+        # A plain 1 is a constant: the file would hold a gradient as large as each penalized weight.
+        return [*shares, *(tf.reduce_sum(real) / examples for _ in terms[len(shares) :])]
 
-    def target(self, output: Tensor, feeds: Sequence[Tensor]) -> Tensor:
-        """Return the value that the loss compares the output with."""
-        if self.task is not Task.CLASSIFICATION:
-            return tf.cast(feeds[-1], output.dtype)
-        if output.shape[-1] == 1:
-            return tf.expand_dims(tf.cast(feeds[-1], output.dtype), -1)
-        return tf.one_hot(feeds[-1], self.classes, dtype=output.dtype) if self.one_hot else feeds[-1]
+    def evaluation(self, batch: Batch, outputs: Sequence[Tensor], terms: Sequence[Tensor]) -> dict[str, Tensor]:
+        """Return the results of the signature ``evaluate``; see `fleetfed.shared.model.interpreter.Evaluation`."""
+        real = real_examples(batch)
+        loss = total(terms, self.shares(batch, terms)) * tf.reduce_sum(real)
+        if metric_of(self.outputs) is Metric.LOSS:
+            return {"loss": loss, "score": tf.identity(loss)}
+        index = self.outputs.index(main_output(self.outputs))
+        head = self.heads[index]
+        scores = _scores(head.output, outputs[index], self._y(head, batch))
+        if (counted := self._counted(head, batch)) is None:
+            return {"loss": loss, "score": tf.reduce_sum(_means(scores, 1)[:, 0] * real)}
+        counted *= real[:, None]
+        count = tf.reduce_sum(counted)
+        mean = tf.reduce_sum(_means(scores, counted.shape[1]) * counted) / tf.maximum(count, 1.0)
+        return {"loss": loss, "score": mean * tf.reduce_sum(real), "count": count}
+
+    def _y(self, head: Head, batch: Batch) -> Tensor:
+        if head.output.task is Task.RECONSTRUCTION:
+            return batch[self.interface.inputs[0].name]
+        return batch["y" if len(self.heads) == 1 else f"y_{head.output.name}"]
+
+    def _counted(self, head: Head, batch: Batch) -> Tensor | None:
+        """Return 0 for each padded step and ignored label, else 1, shape (n, steps); None if all steps count."""
+        output, steps, counted = head.output, math.prod(head.output.steps), None
+        if padding := output.padding:
+            source = self.interface.inputs[padding.input]
+            masked = math.prod(source.shape[: padding.axes])
+            values = tf.reshape(batch[source.name], [-1, masked, math.prod(source.shape) // masked])
+            differs = tf.cast(tf.not_equal(tf.cast(values, tf.float32), padding.value), tf.float32)
+            counted = tf.reshape(
+                tf.tile(tf.reduce_max(differs, 2, keepdims=True), [1, 1, steps // masked]), [-1, steps]
+            )
+        if output.ignore_class is not None:
+            labeled = tf.cast(
+                tf.not_equal(tf.reshape(self._y(head, batch), [-1, steps]), output.ignore_class), tf.float32
+            )
+            counted = labeled if counted is None else counted * labeled
+        return counted
 
 
-def _mean_per_example(values: Tensor) -> Tensor:
-    return tf.reduce_mean(values, list(range(1, values.shape.rank))) if values.shape.rank > 1 else values
+def real_examples(batch: Batch) -> Tensor:
+    """Return 1 for each real example and 0 for the padding of a short batch, by arithmetic that runtimes vectorize."""
+    return tf.nn.relu6(batch["w"] * 1e30) * (1 / 6)
+
+
+def total(terms: Sequence[Tensor], shares: Sequence[Tensor]) -> Tensor:
+    """Return the loss of a batch."""
+    products = [term * tf.cast(share, term.dtype) for term, share in zip(terms, shares, strict=True)]
+    first, *others = (tf.reduce_sum(each) if each.shape.rank else each for each in products)
+    return sum((tf.cast(each, first.dtype) for each in others), first)
+
+
+def _scores(output: Output, predicted: Tensor, y: Tensor) -> Tensor:
+    """Return 1 for each right answer and 0 for each wrong one, or the absolute errors."""
+    half = 0.5 if output.probabilities else 0.0
+    match output.task:
+        case Task.CLASSIFICATION if output.shape[-1] == 1:
+            right = tf.equal(tf.cast(predicted[..., 0] > half, tf.int32), y)
+        case Task.CLASSIFICATION:
+            right = tf.equal(tf.argmax(predicted, axis=-1, output_type=tf.int32), y)
+        case Task.MULTI_LABEL:
+            right = tf.equal(predicted > half, y > 0.5)
+        case _:
+            return tf.abs(predicted - tf.cast(y, predicted.dtype))
+    return tf.cast(right, tf.float32)
+
+
+def _means(values: Tensor, steps: int) -> Tensor:
+    """Return the mean of each step of each example, shape (n, steps)."""
+    size = math.prod(values.shape[1:]) // steps
+    return tf.reshape(values, [-1, steps]) if size == 1 else tf.reduce_mean(tf.reshape(values, [-1, steps, size]), 2)

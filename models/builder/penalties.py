@@ -1,4 +1,4 @@
-"""Extra loss terms: weight and activity regularizers, and losses that layers add."""
+"""Make activity regularizers ignore the padding of a short batch."""
 
 from __future__ import annotations
 
@@ -12,11 +12,6 @@ import tensorflow as tf
 from fleetfed.models.builder.layers import layers_of
 
 Tensor = Any
-
-
-def penalties_of(model: keras.Model) -> list[Tensor]:
-    """Return the sum of all penalties of the last call, or nothing if there are none."""
-    return [tf.add_n(model.losses)] if model.losses else []
 
 
 @contextlib.contextmanager

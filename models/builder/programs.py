@@ -3,25 +3,25 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from functools import cached_property
 from typing import Any
 
 import keras
 import tensorflow as tf
 
-from fleetfed.models.builder import penalties, statistics
-from fleetfed.models.builder.interface import Interface, read_interface
+from fleetfed.models.builder import noise, penalties, statistics
+from fleetfed.models.builder.interface import Interface, output_names, read_interface
 from fleetfed.models.builder.layers import layers_of
 from fleetfed.models.builder.layout import Piece, lay_out
-from fleetfed.models.builder.losses import choose_objective, ending_of
-from fleetfed.models.builder.objective import Objective
+from fleetfed.models.builder.losses import Hints, choose_objective
+from fleetfed.models.builder.objective import Head, Objective
 from fleetfed.models.builder.problems import CannotBuildError, Problem, reason_of
 from fleetfed.models.builder.rejected import rejected_operations
 from fleetfed.models.builder.replay import missing_rules
-from fleetfed.models.builder.trace import RANDOM, Program
+from fleetfed.models.builder.trace import Program
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.card import Task
+from fleetfed.shared.model.card import Output, Task
 from fleetfed.shared.model.table import FLOAT32
 
 Tensor = Any
@@ -31,15 +31,16 @@ class Programs:
     """A model's traced functions, and the weight table that follows from them.
 
     Attributes:
-        train: losses of a training batch, and the penalties if the model has any.
-        infer: the output.
-        judge: loss of each example and the output, without dropout.
+        train: the terms of a training batch's loss, see `Objective.terms`.
+        infer: the outputs.
+        judge: the outputs and then the terms, without dropout.
+        samples: whether the model draws random numbers during inference, which `infer` and `judge` replace by means.
         live: whether `train` takes one input more, see `statistics`.
     """
 
-    def __init__(self, interface: Interface, objective: Objective, infer: Program, batch: int) -> None:
-        model = interface.model
-        self.interface = interface
+    def __init__(self, objective: Objective, infer: Program, batch: int) -> None:
+        self.interface = objective.interface
+        model = self.interface.model
         self.objective = objective
         self.batch = batch
         self.live = statistics.moves(model)
@@ -48,16 +49,20 @@ class Programs:
         self._trained = [index for index, variable in enumerate(model.weights) if id(variable) in trained]
         self.train = self._trace(self._train, batch, live=self.live)
         self.infer = infer
-        self.judge = self._trace(self._judge, None)
+        with noise.averaged() as draws:
+            self.judge = self._trace(self._judge, None)
+        self.samples = bool(draws)
 
     @cached_property
     def pieces(self) -> tuple[Piece, ...]:
         """The weight table."""
         return lay_out(self.interface.model, self.train)
 
-    def specs(self, batch: int | None) -> list[Any]:
-        """The specs of the inputs and of the target, if there is one."""
-        return [*self.interface.feeds(batch), *self.objective.target_specs(batch)]
+    @property
+    def batchwise(self) -> bool:
+        """Whether the evaluated loss has a term of the batch as a whole."""
+        terms = self.judge.outputs[len(self.objective.heads) :]
+        return any(not term.shape.rank and term.name in self.judge.data for term in terms)
 
     def takes_whole_numbers(self) -> list[bool]:
         """Return for each input whether the model looks its values up, as it does with tokens and categories."""
@@ -68,47 +73,42 @@ class Programs:
         ]
 
     def _trace(self, function: Callable[..., list[Tensor]], batch: int | None, *, live: bool = False) -> Program:
-        specs = [*self.specs(batch), *([tf.TensorSpec(())] if live else [])]
+        specs = [*self.objective.specs(batch), *([tf.TensorSpec(())] if live else [])]
         # Without a trained weight, recurrent layers keep nothing for the backward pass.
         return Program(function, self._variables, specs, self._trained if batch else ())
 
     def _train(self, *feeds: Tensor) -> list[Tensor]:
-        examples = feeds[:-1] if self.live else feeds
+        batch = self.objective.named(feeds[:-1] if self.live else feeds)
         model = self.interface.model
         with statistics.switched(feeds[-1]) if self.live else contextlib.nullcontext(), penalties.by_example(model):
-            output = self._call(examples, training=True)
-        return [self.objective.losses(output, examples), *penalties.penalties_of(model)]
+            return self.objective.terms(batch, training=True)[1]
 
     def _judge(self, *feeds: Tensor) -> list[Tensor]:
-        output = self._call(feeds, training=False)
-        return [self.objective.losses(output, feeds), output]
-
-    def _call(self, feeds: Sequence[Tensor], *, training: bool) -> Tensor:
-        output = self.interface.call(feeds[: len(self.interface.inputs)], training=training)
-        parts = keras.tree.flatten(output)
-        if len(parts) == 1:
-            return parts[0]
-        # Such a model is rejected. Joining its outputs lets the other problems be found too.
-        return tf.concat([tf.reshape(part, [tf.shape(part)[0], -1]) for part in parts], 1)
+        outputs, terms = self.objective.terms(self.objective.named(feeds), training=False)
+        return [*outputs, *terms]
 
 
-def _infer_program(interface: Interface) -> Program:
-    """Trace what a model returns for any number of examples."""
+def _infer_program(interface: Interface) -> tuple[Program, list[str]]:
+    """Trace what a model returns for any number of examples, and name the outputs."""
+    names: list[str] = []
 
     def infer(*feeds: Tensor) -> list[Tensor]:
-        return keras.tree.flatten(interface.call(feeds, training=False))  # type: ignore[no-any-return]
+        with noise.averaged():
+            outputs = interface.call(feeds, training=False)
+        names[:] = output_names(interface.model, outputs)
+        return keras.tree.flatten(outputs)  # type: ignore[no-any-return]
 
     variables = [variable.value for variable in interface.model.weights]
-    return Program(infer, variables, interface.feeds(None))
+    return Program(infer, variables, interface.feeds(None)), names
 
 
-def trace_model(model: Any, *, batch: int, loss: Any = None, task: str = "") -> Programs:
+def trace_model(model: Any, *, batch: int, **hints: Any) -> Programs:
     """Trace a model with its loss.
 
     Args:
         model: the model to build.
         batch: examples in one training step.
-        loss, task: as in `objective.choose_objective`.
+        hints: the fields of `Hints`.
 
     Raises:
         CannotBuildError: with everything that keeps the model from being built.
@@ -116,16 +116,12 @@ def trace_model(model: Any, *, batch: int, loss: Any = None, task: str = "") -> 
     interface = read_interface(model)
     problems = [*_find_other_weights(model), *_find_other_options(model)]
     with _explained(model, problems):
-        infer = _infer_program(interface)
+        infer, names = _infer_program(interface)
+        # If the loss is unknown, the rest of the model is checked with one that fits any output.
+        objective = Objective(interface, tuple(_any_head(name) for name in names))
         with _gathered(problems):
-            objective = _objective(interface, infer, loss, task)
-        if problems:
-            # The loss is unknown, so the rest of the model is checked with one that fits any output.
-            objective = _any_objective()
-        if any(operation.type in RANDOM for operation in infer.operations):
-            what = "the model draws random numbers during inference"
-            problems.append(Problem(what, "draw them only when the model is called with training=True"))
-        programs = Programs(interface, objective, infer, batch)
+            objective = choose_objective(interface, dict(zip(names, infer.outputs, strict=True)), Hints(**hints))
+        programs = Programs(objective, infer, batch)
         known = {problem.layer for problem in problems if problem.layer}
         errors = (*rejected_operations(programs.train), *missing_rules(programs.train))
         problems += [
@@ -138,7 +134,7 @@ def trace_model(model: Any, *, batch: int, loss: Any = None, task: str = "") -> 
                 error.layer,
             )
             for error in {(error.layer, error.operation, error.forwards): error for error in errors}.values()
-            if error.layer not in known
+            if not any(name.rpartition("/")[2] in error.layer for name in known)
         ]
         with _gathered(problems):
             _ = programs.pieces
@@ -147,32 +143,9 @@ def trace_model(model: Any, *, batch: int, loss: Any = None, task: str = "") -> 
     return programs
 
 
-def _objective(interface: Interface, infer: Program, loss: Any, task: str) -> Objective:
-    if len(infer.outputs) > 1:
-        instead = (
-            "build a model with a single output, such as keras.Model(model.inputs, model.outputs[0]), and compile it"
-        )
-        raise CannotBuildError(interface.model.name, [Problem(f"the model has {len(infer.outputs)} outputs", instead)])
-    return choose_objective(
-        interface.model,
-        input_shapes=[each.shape for each in interface.inputs],
-        output_shape=tuple(infer.outputs[0].shape[1:]),
-        ending=ending_of(infer.outputs[0]),
-        loss=loss,
-        task=task,
-    )
-
-
-def _any_objective() -> Objective:
-    return Objective(
-        task=Task.RECONSTRUCTION,
-        loss="",
-        classes=0,
-        probabilities=False,
-        target_shape=None,
-        one_hot=False,
-        function=lambda _, output: tf.square(output),
-    )
+def _any_head(name: str) -> Head:
+    output = Output(name=name, shape=(), task=Task.RECONSTRUCTION)
+    return Head(output=output, function=lambda _, predicted: tf.reduce_sum(tf.square(predicted)), batchwise=True)
 
 
 def _find_other_weights(model: keras.Model) -> list[Problem]:
@@ -193,6 +166,12 @@ def _find_other_options(model: keras.Model) -> list[Problem]:
         if getattr(layer, "stateful", False):
             instead = "build it with stateful=False, because a device's examples arrive in any order"
             problems.append(Problem(f"layer {path} keeps its state from one batch to the next", instead, path))
+        if isinstance(layer, keras.layers.SpectralNormalization):
+            what = f"layer {path} is a SpectralNormalization, which changes its weights outside the optimizer"
+            problems.append(Problem(what, "use the wrapped layer with kernel_constraint=MaxNorm() instead", path))
+        if getattr(layer, "quantization_mode", None) and not isinstance(layer, keras.Model):
+            instead = "build from the float32 model, and pass --frozen int8 to shrink its frozen weights"
+            problems.append(Problem(f"layer {path} is quantized to {layer.quantization_mode}", instead, path))
     return problems
 
 

@@ -2,15 +2,15 @@
 
 ``B`` is the fixed training batch size, and ``n`` is variable. The default type is float32. The card names the inputs.
 
-- ``infer(inputs [n, ...]) -> scores [n, *output_shape]``
-- ``evaluate(inputs, y, w [n]) -> loss, score``: sums over the examples, weighted with ``w``
+- ``infer(inputs [n, ...]) -> scores [n, *output_shape]``; several outputs have their own names
+- ``evaluate(inputs, y, w [n]) -> loss, score``: sums over the examples; ``count`` as well if steps are masked
 - ``train_sgd(inputs [B, ...], y, w [B], numbers) -> loss`` and ``train_adam``: one step of an optimizer
 - ``get_weights() -> w000, ...`` and ``set_weights(w000, ...) -> parameters`` (their number), in the table's order
 - ``get_slots() -> f000, ..., s000, ...`` and ``set_slots``: the optimizer's state, of trained tensors
 
-``y`` is absent where the target is the input. `fleetfed.shared.model.optimizers` has the rule of a step, and makes its
-numbers; ``live`` exists only with batch normalization, ``clip`` only where it was asked for. Each number has the shape
-(1,). No input is a scalar, because LiteRT's aarch64 wheels overwrite the heap when they resize one.
+`fleetfed.shared.model.feeds` names the targets and weights. `fleetfed.shared.model.optimizers` has the rule of a step
+and its numbers. ``live`` exists only with batch normalization, ``clip`` only where it was asked for. Each number has
+the shape (1,). No input is a scalar, because LiteRT's aarch64 wheels overwrite the heap when they resize one.
 
 The optimizer's slots and the anchor start as copies of the weights. In the file these are one and the same constant, so
 the weights appear in it exactly once and slots cost no bytes; the first step multiplies them by 0. `set_weights` writes
@@ -28,6 +28,7 @@ from numpy.typing import NDArray
 
 from fleetfed.models.builder.node import Part
 from fleetfed.models.builder.noise import UniformNoise
+from fleetfed.models.builder.objective import real_examples, total
 from fleetfed.models.builder.programs import Programs
 from fleetfed.models.builder.replay import Replay
 from fleetfed.shared.model.card import TensorKind
@@ -71,8 +72,7 @@ class Signatures:
         weights = {f"w{place:03}": _spec(f"w{place:03}", value) for place, value in enumerate(self._theta)}
         slots = {name: _spec(name, variable) for name, variable in self._slots().items()}
 
-        def examples(batch: int | None) -> list[Any]:
-            return [*self._programs.specs(batch), tf.TensorSpec((batch,), name="w")]
+        examples = self._programs.objective.specs
 
         def function(name: str, body: Callable[..., Any], *specs: Any, **named: Any) -> Any:
             def signature(*feeds: Any, **named: Any) -> Any:
@@ -108,22 +108,24 @@ class Signatures:
         return [(self._theta[place].read_value, *self._pieces[place].rows) for place in places]  # type: ignore[misc]
 
     def _infer(self, *feeds: Tensor) -> dict[str, Tensor]:
-        (output,) = Replay(self._programs.infer, self._read, split=self._split, constant=True).forward(*feeds)
-        return {"scores": output}
+        outputs = Replay(self._programs.infer, self._read, split=self._split, constant=True).forward(*feeds)
+        names = [each.name for each in self._programs.objective.outputs]
+        return dict(zip(names if len(names) > 1 else ["scores"], outputs, strict=True))
 
     def _evaluate(self, *feeds: Tensor) -> dict[str, Tensor]:
-        *examples, w = feeds
-        losses, output = Replay(self._programs.judge, self._read, split=self._split).forward(*examples)
-        scores = self._programs.objective.scores(output, examples)
-        return {"loss": tf.reduce_sum(losses * w), "score": tf.reduce_sum(scores * w)}
+        objective = self._programs.objective
+        results, count = (
+            Replay(self._programs.judge, self._read, split=self._split).forward(*feeds),
+            len(objective.heads),
+        )
+        return objective.evaluation(objective.named(feeds), results[:count], results[count:])
 
     def _train(self, *feeds: Tensor, **numbers: Tensor) -> dict[str, Tensor]:
-        *examples, w = feeds
+        objective = self._programs.objective
+        batch = objective.named(feeds)
         numbers = {name: tf.reshape(value, []) for name, value in numbers.items()}
-        # 1 for a real example, 0 for padding, by arithmetic that every runtime vectorizes.
-        real = tf.nn.relu6(w * 1e30) * (1 / 6)
+        real = real_examples(batch)
         mask = tf.reshape(real / tf.maximum(tf.reduce_sum(real), 1.0), [1, -1])
-        share = w / tf.maximum(tf.reduce_sum(w), 1e-12)
 
         def update(weight: int, gradient: Tensor, part: int = 0) -> Any:
             return self._update(self._places[weight][part], gradient, numbers)
@@ -136,10 +138,10 @@ class Signatures:
         replay = Replay(
             self._programs.train, self._read, move, mask=mask, noise=UniformNoise(numbers["step"]), split=self._split
         )
-        losses, *penalties = replay.forward(*examples, *([numbers["live"]] if self._programs.live else []))
-        # A plain 1 is a constant: the file would hold a gradient as large as each penalized weight.
-        replay.backward([share, *(tf.reshape(tf.reduce_sum(share), each.shape) for each in penalties)], update)
-        return {"loss": tf.add_n([tf.reduce_sum(losses * share), *penalties])}
+        terms = replay.forward(*feeds, *([numbers["live"]] if self._programs.live else []))
+        shares = objective.shares(batch, terms)
+        replay.backward(shares, update)
+        return {"loss": total(terms, shares)}
 
     def _update(self, place: int, gradient: Tensor, numbers: dict[str, Tensor]) -> Any:
         """Take the optimizer's step of one tensor; see `fleetfed.shared.model.optimizers` for the rule."""

@@ -12,6 +12,7 @@ only where it is much further off than TensorFlow's own float32, on each of thre
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -22,9 +23,11 @@ from fleetfed.models.builder import reference
 from fleetfed.models.builder.layers import layers_of
 from fleetfed.models.builder.layout import cut
 from fleetfed.models.builder.programs import Programs
+from fleetfed.shared.data.arrays import join, part_of
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model import optimizers
-from fleetfed.shared.model.card import ModelCard, Task, TensorKind
+from fleetfed.shared.model.card import ModelCard, Output, Task, TensorKind, target_feeds
+from fleetfed.shared.model.feeds import loss_feeds
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Adam, Optimizer, Sgd
 from fleetfed.shared.model.table import write_weights
@@ -75,7 +78,8 @@ def verify_equal(first: bytes, first_card: ModelCard, other: bytes, other_card: 
     examples = [rng.normal(size=(first_card.batch, *each.shape)).astype(each.dtype) for each in first_card.inputs]
     x = as_examples(first_card, examples)
     with Model(first, first_card) as exact, Model(other, other_card) as packed:
-        error = _distance(packed.infer(x), exact.infer(x), 0.0)
+        found, expected = packed.infer(x), exact.infer(x)
+    error = max(_distance(part_of(found, each.name), part_of(expected, each.name), 0.0) for each in first_card.outputs)
     if not error < _LOSSY:
         raise ConfigError(
             f"model {first_card.name}: {what} changes the output by {error:.0%}, but the limit is {_LOSSY:.0%}; store "
@@ -87,7 +91,7 @@ class _Verification:
     def __init__(self, programs: Programs, data: bytes, card: ModelCard) -> None:
         self._programs = programs
         self._card = card
-        self._interface, self._objective = programs.interface, programs.objective
+        self._objective = programs.objective
         self._model = programs.interface.model
         self._start = self._shake()
         self._flat = self._table_values()
@@ -122,15 +126,16 @@ class _Verification:
                 self._compare_steps(built, rule)
 
     def _judge(self, built: Model) -> None:
-        feeds = self._examples(0)
-        output, losses, scores = reference.judgment(self._interface, self._objective, feeds)
-        x, y = self._stack(feeds)
-        self._check("the output", built.infer(x), output)
+        x, y = self._examples(0)
+        outputs, loss, score = reference.judgment(self._objective, loss_feeds(self._card, x, y, None))
+        inferred = built.infer(x)
+        for each, output in zip(self._card.outputs, outputs, strict=True):
+            self._check("the output", part_of(inferred, each.name), output)
         found = built.evaluate(x, y)
-        self._check("the evaluated loss", found.loss_sum, losses.sum())
+        self._check("the evaluated loss", found.loss_sum, loss)
         # A score within rounding of its neighbor may fall on either side.
-        if abs(found.score_sum - scores.sum()) > 0.01 * len(x) + 1 / max(output[0].size, 1):
-            self._check("the metric", found.score_sum, scores.sum())
+        if abs(found.score_sum - score) > 0.01 * len(x) + 1 / math.prod(self._card.output.shape):
+            self._check("the metric", found.score_sum, score)
 
     def _compare_gradients(self, built: Model, count: int) -> None:
         """Compare loss, gradients and moving statistics for a batch with this many real examples."""
@@ -139,7 +144,7 @@ class _Verification:
             feeds = self._examples(draw)
             w = np.random.default_rng(draw).uniform(0.5, 1.5, self._card.batch).astype(np.float32)
             w[count:] = 0
-            loss, found = built.gradients(*self._stack(feeds), w)
+            loss, found = built.gradients(*feeds, w)
             expected_loss, expected = self._reference(feeds, w, count)
             self._check_statistics(built, feeds, w)
             loss_error = _relative(loss, expected_loss)
@@ -159,9 +164,8 @@ class _Verification:
     def _reference(self, feeds: Sequence[Array], w: Array, count: int, precise: bool = False) -> tuple[float, Floats]:
         """Loss and flat gradient by Keras, from the real examples alone; the model keeps its statistics' move."""
         self._model.set_weights(self._start)
-        loss, found = reference.gradients(
-            self._interface, self._objective, [feed[:count] for feed in feeds], w[:count], precise=precise
-        )
+        batch = loss_feeds(self._card, feeds[0][:count], feeds[1][:count], w[:count])
+        loss, found = reference.gradients(self._objective, batch, precise=precise)
         gradients = [np.zeros(variable.shape, np.float32) for variable in self._model.weights]
         places = {id(variable): index for index, variable in enumerate(self._model.weights)}
         for variable, gradient in zip(self._model.trainable_weights, found, strict=True):
@@ -182,7 +186,7 @@ class _Verification:
         if not self._card.kinds:
             return
         moved = self._table_values()
-        x, y = self._stack(feeds)
+        x, y = feeds
         real = np.flatnonzero(w)
         if len(real) < self._card.batch:
             # Only the first examples are real. Here the padding is a copy of them, not garbage.
@@ -197,7 +201,7 @@ class _Verification:
 
     def _compare_steps(self, built: Model, rule: Optimizer) -> None:
         """Compare two steps with the optimizer's rule, written in NumPy, on the file's own gradients."""
-        x, y = self._stack(self._examples(0))
+        x, y = self._examples(0)
         everything = np.arange(self._card.batch)
         clip = rule.clip_norm if self._card.clips else 0.0
         built.set_weights(self._flat)
@@ -239,8 +243,8 @@ class _Verification:
         kinds = self._card.kinds or (TensorKind.TRAINED,) * len(self._card.tensors)
         return zip(self._card.tensors, kinds, strict=True)
 
-    def _examples(self, seed: int) -> list[Array]:
-        """Return a batch of random inputs and targets."""
+    def _examples(self, seed: int) -> tuple[Array, Array]:
+        """Return a batch of random inputs and targets, as `Model` takes them."""
         rng = np.random.default_rng([seed, 0xDA7A])
         batch, card = self._card.batch, self._card
         feeds: list[Array] = []
@@ -250,22 +254,10 @@ class _Verification:
             shape = (batch, *each.shape)
             drawn = rng.integers(0, most, shape) if whole else rng.normal(size=shape)
             feeds.append(drawn.astype(each.dtype))
-        if card.output.target_shape is not None:
-            shape = (batch, *card.output.target_shape)
-            match card.task:
-                case Task.CLASSIFICATION:
-                    feeds.append(rng.integers(0, card.classes, shape).astype(np.int32))
-                case Task.MULTI_LABEL:
-                    feeds.append(rng.integers(0, 2, shape).astype(np.float32))
-                case _:
-                    # Positive, as some losses take logarithms.
-                    feeds.append(rng.uniform(0.2, 3, shape).astype(np.float32))
-        return feeds
-
-    def _stack(self, feeds: Sequence[Array]) -> tuple[Array, Array]:
-        """Examples and targets as `Model` takes them."""
-        y = np.empty((len(feeds[0]), 0), np.float32) if self._card.output.target_shape is None else feeds[-1]
-        return as_examples(self._card, feeds), y
+        for padding in (each.padding for each in card.outputs if each.padding):
+            feeds[padding.input][::2, -1] = padding.value
+        targets = {each.name: _random_targets(each, batch, rng) for each in target_feeds(card.outputs).values()}
+        return as_examples(card, feeds), join(targets) if targets else np.empty((batch, 0), np.float32)
 
     def _worst(self, found: Floats, expected: Floats) -> tuple[str, float]:
         """Return the tensor whose gradient is furthest off, and by how much."""
@@ -286,6 +278,20 @@ class _Verification:
             f"model {self._card.name}: the converted file is wrong: {what} differs from Keras by {error:.1e} "
             f"(relative), but the limit is {limit:.0e}. The file was not written. Please report this as a bug."
         )
+
+
+def _random_targets(output: Output, count: int, rng: np.random.Generator) -> Array:
+    shape = (count, *(output.target_shape or ()))
+    match output.task:
+        case Task.CLASSIFICATION:
+            labels = rng.integers(0, output.classes, shape).astype(np.int32)
+            if output.ignore_class is not None:
+                labels.flat[1::3] = output.ignore_class
+            return labels
+        case Task.MULTI_LABEL:
+            return rng.integers(0, 2, shape).astype(np.float32)
+    # Losses may take logarithms, or read targets as probabilities or class indices.
+    return rng.uniform(0.2, 0.9, shape).astype(np.float32)
 
 
 def as_examples(card: ModelCard, feeds: Sequence[Array]) -> Array:

@@ -10,10 +10,10 @@ from numpy.typing import NDArray
 
 from fleetfed.models.export.graph import interpreter_of
 from fleetfed.shared.data import dataset
-from fleetfed.shared.data.arrays import Array
+from fleetfed.shared.data.arrays import Array, join, part_of
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.metric import Score
+from fleetfed.shared.model.card import ModelCard, Task
+from fleetfed.shared.model.metric import Metric, Score
 from fleetfed.shared.model.scores import score_examples
 
 _MOST_EXAMPLES: Final = 2000
@@ -38,15 +38,24 @@ class Comparison:
         chosen = np.random.default_rng(0).permutation(len(data))[:_MOST_EXAMPLES]
         self.x, self._y = data.batch(chosen)
         self._card = card
+        self._first: Array | None = None
 
     def score(self, file: bytes) -> Score:
-        """Return the mean of the card's metric, see `fleetfed.shared.model.metric`."""
-        each = score_examples(self._card, predict(file, self.x), self.x, self._y)
-        return Score(self._card.metric, float(each.mean()))
+        """Return the accuracy or the error of the main output.
+
+        Exported files cannot compute a custom loss. For such a model, the error is the distance from the outputs of the
+        first file that was scored.
+        """
+        card, outputs = self._card, predict(file, self.x)
+        if card.task not in (Task.CUSTOM, Task.NONE):
+            return Score(Metric.for_classes(card.classes), float(score_examples(card, outputs, self.x, self._y).mean()))
+        main = part_of(outputs, card.output.name)
+        self._first = main if self._first is None else self._first
+        return Score(Metric.ERROR, float(np.abs(main - self._first).mean()))
 
 
-def predict(file: bytes, x: Array) -> NDArray[np.float32]:
-    """Outputs of a file with the signature ``infer``, of float32 or of integers.
+def predict(file: bytes, x: Array) -> Array:
+    """Outputs of a file with the signature ``infer``, of float32 or of integers, as `Model.infer` returns them.
 
     Args:
         file: the .tflite.
@@ -54,13 +63,13 @@ def predict(file: bytes, x: Array) -> NDArray[np.float32]:
     """
     runner = interpreter_of(file).get_signature_runner("infer")
     inputs = runner.get_input_details()
-    ((result, output),) = runner.get_output_details().items()
-    outputs = []
+    details, results = runner.get_output_details(), []
     for example in x:
         parts = {name: example if x.dtype.names is None else example[name] for name in inputs}
         fed = {name: _quantized(part, inputs[name])[None] for name, part in parts.items()}
-        outputs.append(_real(runner(**fed)[result][0], output))
-    return np.stack(outputs)
+        results.append(runner(**fed))
+    outputs = {name: _real(np.concatenate([each[name] for each in results]), details[name]) for name in details}
+    return join(outputs) if len(outputs) > 1 else next(iter(outputs.values()))
 
 
 def _quantized(values: Array, detail: dict[str, Any]) -> Array:

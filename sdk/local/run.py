@@ -26,6 +26,7 @@ from fleetfed.sdk.local.layout import COORDINATOR, FleetDirectory, Settings
 from fleetfed.sdk.local.privacy import DemoPrivacy
 from fleetfed.sdk.local.report import Report, RoundFacts
 from fleetfed.sdk.local.topology import Topology
+from fleetfed.sdk.models import targets_of
 from fleetfed.sdk.simulation import datasets
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control import aborts, cohorts
@@ -115,7 +116,7 @@ async def run_fleet(options: Options, screen: Screen, show: Callable[[Report], N
     model, partition = _read_data(model, options, partitioning)
     if keras_source.is_keras_model(options.model) and (found := standardize.needed(model.card, partition.devices)):
         try:
-            model = await asyncio.to_thread(standardize.build, options.model, options.build, found)
+            model = await asyncio.to_thread(standardize.build, options.model, options.build, found, _targets(options))
         except ConfigError as error:
             screen.say(f"Warning: {error}")
         else:
@@ -272,7 +273,7 @@ def read_model(options: Options) -> ZooModel:
     if options.model in zoo.NAMES:
         return zoo.load(options.model, options.seed)
     if keras_source.is_keras_model(options.model):
-        return keras_source.build(options.model, *options.build)
+        return keras_source.build(options.model, *options.build, y=_targets(options))
     source = Path(options.model)
     reject_other_formats(options.model)
     try:
@@ -283,6 +284,10 @@ def read_model(options: Options) -> ZooModel:
             f"({', '.join(zoo.NAMES)}), a .keras file, "
             "file.py:function, or a .tflite with its .card next to it"
         ) from error
+
+
+def _targets(options: Options) -> Any:
+    return targets_of(datasets.first_source(options.data, options.reading))
 
 
 def _read_data(

@@ -36,9 +36,9 @@ def needed(card: ModelCard, devices: Sequence[Examples]) -> Statistics | None:
     return found if largest > _LARGE or 0 < largest < _SMALL else None
 
 
-def build(source: str, options: Sequence[str], found: Statistics) -> ZooModel:
+def build(source: str, options: Sequence[str], found: Statistics, y: object = None) -> ZooModel:
     """Build like `keras_source.build`, with an input that is standardized with these statistics."""
     with tempfile.NamedTemporaryFile("w", suffix=".json") as file:
         json.dump({"mean": found.mean.tolist(), "variance": found.variance.tolist()}, file)
         file.flush()
-        return keras_source.build(source, *options, f"--standardize={file.name}")
+        return keras_source.build(source, *options, f"--standardize={file.name}", y=y)

@@ -161,7 +161,7 @@ def simulate(
     chosen = {"modes": [configured.rounds.mode.value], "minimum_cohort": configured.rounds.minimum_cohort}
     limits = build_policy(chosen | as_toml(policy or {}), where="simulate: policy")
     evaluator, sources = None, [device.data for device in devices]
-    start = pytorch.build(model, sources[0]) if pytorch.is_module(model) else as_run(model, seed=seed)
+    start = pytorch.build(model, sources[0]) if pytorch.is_module(model) else as_run(model, seed=seed, data=sources[0])
     # All tables are read in the order of the first one.
     card = name_columns(start.card, sources[0].config, arrays=sources[0].arrays)
     start = replace(start, card=name_classes(card, (source.config.path for source in sources)))

@@ -38,6 +38,8 @@ def test_what_is_not_a_model_is_named(model: Any, words: str) -> None:
 def test_build_has_every_option_of_the_command() -> None:
     # The seed is for built-in models, which need no building.
     options = {each.name for each in model_commands.build.params} - {"source", "out", "seed", "as_json"}
+    # Python takes the targets as an array instead of a file.
+    options = options - {"data", "targets"} | {"y"}
     assert options <= set(inspect.signature(fleetfed.build).parameters)
 
 

@@ -46,7 +46,7 @@ def main():
         def gradients(x, y, w, model=model):
             with tf.GradientTape() as tape:
                 each = keras.losses.sparse_categorical_crossentropy(y, model(x))
-                loss = tf.reduce_sum(each * w) / tf.reduce_sum(w)
+                loss = tf.reduce_sum(each * w) / np.count_nonzero(w)
             return float(loss), tape.gradient(loss, model.trainable_variables)
 
         load()

@@ -103,6 +103,19 @@ def floor_mod(_: Node, x: Tensor, y: Tensor) -> Tensor:
     return x - y * tf.floor(x / y) if x.dtype.is_floating else x - y * (x // y)
 
 
+@composed("FakeQuantWithMinMaxArgs", "FakeQuantWithMinMaxVars")
+def fake_quant(node: Node, x: Tensor, *limits: Tensor) -> Tensor:
+    """Round to a grid that contains 0. The gradient passes straight through the rounding."""
+    low, high = limits or (tf.constant(node.attribute(name)) for name in ("min", "max"))
+    levels = 2.0 ** node.attribute("num_bits") - 1 - node.attribute("narrow_range")
+    scale = tf.stop_gradient(high - low) / levels
+    start = -tf.floor(tf.clip_by_value(-tf.stop_gradient(low) / scale, 0.0, levels) + 0.5) * scale
+    clipped = tf.minimum(
+        tf.maximum(x, low + tf.stop_gradient(start - low)), high + tf.stop_gradient(start + levels * scale - high)
+    )
+    return clipped + tf.stop_gradient(tf.floor((clipped - start) / scale + 0.5) * scale + start - clipped)
+
+
 @composed("L2Loss")
 def l2_loss(_: Node, x: Tensor) -> Tensor:
     return 0.5 * tf.reduce_sum(x * x)

@@ -49,24 +49,28 @@ def objective(loss, activation="softmax", **options):
 
     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(3, activation=activation)])
     model.compile(loss=loss)
-    return trace_model(model, batch=2, **options).objective
+    return trace_model(model, batch=2, **options).objective.heads[0]
 
 
 @pytest.mark.parametrize("loss", [squared, of_numbers, of_rows])
 def test_each_example_has_the_value_that_the_loss_gives_it_alone(loss):
     found = objective(loss)
-    assert found.task == "classification"
+    assert found.output.task == "classification"
     output = np.random.default_rng(0).dirichlet([1, 1, 1], 5).astype(np.float32)
     y = np.array([0, 2, 1, 1, 0], np.int32)
     target = y if loss is of_numbers else np.eye(3, dtype=np.float32)[y]
     alone = [np.mean(loss(target[i : i + 1], output[i : i + 1])) for i in range(5)]
-    np.testing.assert_allclose(found.losses(output, [y]), alone, rtol=1e-5)
+    np.testing.assert_allclose(found.function(found.target(y, "float32"), output), alone, rtol=1e-5)
 
 
-@pytest.mark.parametrize("loss", [root, with_the_batch])
-def test_a_loss_that_mixes_examples_is_rejected(loss):
-    with pytest.raises(ConfigError, match=r"mean over its examples.*axis=-1"):
-        objective(loss)
+def test_a_loss_of_the_whole_batch_is_marked():
+    assert objective(root).batchwise
+    assert not objective(squared).batchwise
+
+
+def test_a_loss_that_mixes_examples_is_rejected():
+    with pytest.raises(ConfigError, match=r"mixes the examples.*axis=-1"):
+        objective(with_the_batch)
 
 
 def test_a_loss_that_fails_is_named():
@@ -74,7 +78,19 @@ def test_a_loss_that_fails_is_named():
         objective(broken)
 
 
-def test_where_the_output_does_not_tell_the_task_is_asked_for():
-    with pytest.raises(ConfigError, match="--task"):
-        objective(squared, None)
-    assert objective(squared, None, task="regression").target_shape == (3,)
+def test_a_custom_loss_needs_no_task():
+    found = objective(squared, None).output
+    assert (found.task, found.target_shape) == ("custom", (3,))
+    assert objective(of_numbers, None).output.target_shape == ()
+
+
+def test_the_shape_of_the_targets_can_be_given():
+    def nearest(y, output):
+        import keras
+
+        return keras.ops.min(keras.ops.sum(keras.ops.square(y - output[:, None, :]), 2), 1) * y[:, 4, 0]
+
+    with pytest.raises(ConfigError, match=r"--data.*--target-shape"):
+        objective(nearest, None)
+    for options in ({"target_shape": (5, 3)}, {"y": np.zeros((9, 5, 3))}):
+        assert objective(nearest, None, **options).output.target_shape == (5, 3)

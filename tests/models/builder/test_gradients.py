@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 from fleetfed_testing import model_cases
 
+from fleetfed.shared.model.feeds import loss_feeds
 from fleetfed.shared.model.optimizers import MOMENTUM
 
 pytestmark = [
@@ -206,9 +207,7 @@ def expectation(programs: Any, card: Any) -> dict[str, Any]:
     model = programs.interface.model
 
     def gradients(x: Any, y: Any, w: Any, step: int) -> tuple[float, list[Any]]:
-        feeds = [x] if x.dtype.names is None else [x[each.name] for each in card.inputs]
-        feeds += [] if card.output.target_shape is None else [y]
-        return reference.gradients(programs.interface, programs.objective, feeds, w, step=step)
+        return reference.gradients(programs.objective, loss_feeds(card, x, y, w), step=step)
 
     def flat(values: Any) -> Any:
         return np.concatenate([cut([np.asarray(v) for v in values], piece).reshape(-1) for piece in programs.pieces])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import numpy as np
 import pytest
 
 from fleetfed.shared.errors import ConfigError
@@ -23,7 +24,7 @@ def model(outputs: int, activation: str | None = None, inputs: tuple[int, ...] =
 def objective(made: Any, **options: Any) -> Any:
     from fleetfed.models.builder.programs import trace_model
 
-    return trace_model(made, batch=2, **options).objective
+    return trace_model(made, batch=2, **options).objective.outputs[0]
 
 
 @pytest.mark.parametrize(
@@ -36,8 +37,8 @@ def objective(made: Any, **options: Any) -> Any:
         (1, "sigmoid", "binary_crossentropy", "classification", 2, ()),
         (3, "softmax", "mse", "classification", 3, ()),
         (3, "sigmoid", "binary_crossentropy", "multi_label", 3, (3,)),
-        (4, "sigmoid", "binary_crossentropy", "reconstruction", 0, None),
-        (4, None, "mse", "reconstruction", 0, None),
+        (4, "sigmoid", "binary_crossentropy", "regression", 0, (4,)),
+        (4, None, "mse", "regression", 0, (4,)),
         (1, None, "mse", "regression", 0, (1,)),
         (2, None, "mae", "regression", 0, (2,)),
         (2, None, "Huber", "regression", 0, (2,)),
@@ -48,6 +49,21 @@ def test_the_task_follows_from_the_loss(outputs, activation, loss, task, classes
     assert (found.task, found.classes, found.target_shape) == (task, classes, target)
     # The same without compiling, where the loss is named.
     assert loss is None or objective(model(outputs, activation), loss=loss).task == task
+
+
+@pytest.mark.parametrize(
+    ("y", "task", "autoencodes"),
+    [
+        (None, "regression", True),
+        (np.empty((5, 0)), "reconstruction", False),
+        (np.zeros(5), "reconstruction", False),
+        (np.ones((5, 4)), "multi_label", False),
+        (np.full((5, 4), 0.3), "regression", False),
+    ],
+)
+def test_a_model_is_an_autoencoder_only_if_its_data_has_no_target(y, task, autoencodes):
+    found = objective(model(4, "sigmoid", compiled="binary_crossentropy"), y=y)
+    assert (found.task, found.autoencodes) == (task, autoencodes)
 
 
 def test_one_number_in_and_one_out_is_a_regression_not_an_autoencoder():
@@ -73,7 +89,8 @@ def test_a_task_can_be_asked_for():
         (1, "softmax", {"loss": "binary_crossentropy"}, "always 1"),
         (3, "softmax", {"loss": "nonsense"}, "unknown loss 'nonsense'"),
         (3, "softmax", {"task": "guessing"}, "unknown task 'guessing'.*classification"),
-        (3, None, {"loss": lambda y, output: output[:, 0]}, "task cannot be inferred from the loss.*task="),
+        (3, None, {"loss": {"a": "mse", "b": "mse"}}, "entries of `loss` do not match"),
+        (3, None, {"loss": "ctc"}, "CTC loss.*custom trainer"),
         (3, None, {"loss": "mse", "task": "reconstruction"}, "same shape as the input"),
     ],
 )

@@ -9,7 +9,7 @@ import pytest
 from fleetfed_testing.gradient_cases import tf
 from fleetfed_testing.replayed_models import MARKS, L, keras, model_of
 
-from fleetfed.models.builder.penalties import by_example, penalties_of
+from fleetfed.models.builder.penalties import by_example
 
 pytestmark = MARKS
 X = np.array([[1, -2], [3, 0], [0, 4]], np.float32)
@@ -19,18 +19,6 @@ def regularized(**regularizers: Any) -> Any:
     return model_of((2,), L.Dense(2, kernel_initializer="identity", **regularizers))
 
 
-def test_a_model_without_regularizers_has_no_penalty() -> None:
-    model = regularized()
-    model(X)
-    assert penalties_of(model) == []
-
-
-def test_weight_and_activity_penalties_are_added() -> None:
-    model = regularized(kernel_regularizer=keras.regularizers.L2(0.5), activity_regularizer=keras.regularizers.L1(0.3))
-    model(X)
-    assert [float(each) for each in penalties_of(model)] == pytest.approx([0.5 * 2 + 0.3 * 10 / 3])
-
-
 @pytest.mark.parametrize("regularizer", ["l1", "l2", "l1_l2", tf.reduce_max], ids=["l1", "l2", "l1_l2", "custom"])
 def test_the_mean_over_examples_equals_the_penalty_of_keras(regularizer: Any) -> None:
     model = regularized(
@@ -38,8 +26,8 @@ def test_the_mean_over_examples_equals_the_penalty_of_keras(regularizer: Any) ->
     )
     original = model.layers[-1].activity_regularizer
     model(X)
-    expected = float(*penalties_of(model))
+    expected = float(*model.losses)
     with by_example(model):
         model(X)
-        assert float(*penalties_of(model)) == pytest.approx(expected)
+        assert float(*model.losses) == pytest.approx(expected)
     assert model.layers[-1].activity_regularizer is original

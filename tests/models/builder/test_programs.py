@@ -14,11 +14,6 @@ from fleetfed.models.builder.programs import trace_model
 pytestmark = MARKS
 
 
-class Restless(L.Layer):  # type: ignore[misc]  # Keras has no types.
-    def call(self, x):
-        return x + keras.random.normal(keras.ops.shape(x), seed=7)
-
-
 def free():
     return keras.Sequential([keras.Input((None, 3)), L.LSTM(4), L.Dense(3, activation="softmax")])
 
@@ -28,13 +23,15 @@ def swapped():
     return keras.Sequential([keras.Input((3, 8, 8)), convolution, L.Flatten(), L.Dense(2, "softmax")])
 
 
-def restless():
-    return keras.Sequential([keras.Input((5,)), Restless(), L.Dense(3, activation="softmax")])
+def spectral():
+    return keras.Sequential([keras.Input((5,)), L.SpectralNormalization(L.Dense(4)), L.Dense(3, activation="softmax")])
 
 
-def two():
-    inputs = keras.Input((5,))
-    return keras.Model(inputs, [L.Dense(3)(inputs), L.Dense(2)(inputs)])
+def quantized():
+    base = keras.Sequential([keras.Input((5,)), L.Dense(4)])
+    base.quantize("int8")
+    base.trainable = False
+    return keras.Sequential([keras.Input((5,)), base, L.Dense(3, activation="softmax")])
 
 
 def stateful():
@@ -74,8 +71,8 @@ def precise():
     [
         (free, "give it a fixed shape"),
         (swapped, "channels_last"),
-        (restless, "random numbers during inference"),
-        (two, "2 outputs"),
+        (spectral, "SpectralNormalization.*MaxNorm"),
+        (quantized, "quantized to int8.*--frozen int8"),
         (whitened, "layer .*whitened uses Cholesky, which devices cannot compute.*move it into preprocessing"),
         (precise, "weights of type float64"),
         (stateful, "stateful=False"),

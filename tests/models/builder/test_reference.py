@@ -15,29 +15,29 @@ pytestmark = MARKS
 X, Y = np.array([[1, 2], [3, -1]], np.float32), np.array([[1], [5]], np.float32)
 
 
-def summing(*before: Any, **options: Any) -> tuple[Any, Any]:
-    """Return the interface and the objective of a regression that adds its inputs; its errors are 2 and -3."""
+def summing(*before: Any, **options: Any) -> Any:
+    """Return the objective of a regression that adds its inputs; its errors are 2 and -3."""
     dense = L.Dense(1, use_bias=False, kernel_initializer="ones", **options)
     programs = trace_model(keras.Sequential([L.Input((2,)), *before, dense]), batch=2, loss="mse")
-    return programs.interface, programs.objective
+    return programs.objective
 
 
 @pytest.mark.parametrize("precise", [False, True])
 def test_the_loss_is_a_weighted_mean_plus_the_penalties(precise: bool) -> None:
-    interface, objective = summing(kernel_regularizer=keras.regularizers.L2(0.5))
-    loss, (gradient,) = reference.gradients(interface, objective, [X, Y], np.array([3.0, 1.0]), precise=precise)
+    objective = summing(kernel_regularizer=keras.regularizers.L2(0.5))
+    loss, (gradient,) = reference.gradients(objective, {"x": X, "y": Y, "w": np.float32([1.5, 0.5])}, precise=precise)
     assert loss == pytest.approx(0.75 * 4 + 0.25 * 9 + 1)
     assert gradient[:, 0] == pytest.approx(0.75 * 4 * X[0] - 0.25 * 6 * X[1] + 1)
 
 
 def test_the_step_determines_the_dropout_mask() -> None:
-    interface, objective = summing(L.Dropout(0.5))
-    feeds, w = [np.tile(X, (16, 1)), np.tile(Y, (16, 1))], np.arange(32.0)
-    first, again, other = (reference.gradients(interface, objective, feeds, w, step=step)[0] for step in (1, 1, 2))
+    objective = summing(L.Dropout(0.5))
+    feeds = {"x": np.tile(X, (16, 1)), "y": np.tile(Y, (16, 1)), "w": np.arange(32, dtype=np.float32)}
+    first, again, other = (reference.gradients(objective, feeds, step=step)[0] for step in (1, 1, 2))
     assert first == again != other
 
 
 def test_evaluation_runs_without_dropout() -> None:
-    interface, objective = summing(L.Dropout(0.5))
-    output, losses, scores = reference.judgment(interface, objective, [X, Y])
-    assert (output.tolist(), losses.tolist(), scores.tolist()) == ([[3], [2]], [4, 9], [2, 3])
+    objective = summing(L.Dropout(0.5))
+    (output,), loss, score = reference.judgment(objective, {"x": X, "y": Y, "w": np.ones(2, np.float32)})
+    assert (output.tolist(), loss, score) == ([[3], [2]], 4 + 9, 2 + 3)

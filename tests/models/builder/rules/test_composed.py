@@ -18,6 +18,8 @@ EQUATIONS = [
     ("...ab,...bc->...ac", (2, 3, 4), (1, 4, 5)),
 ]
 CASES = [
+    Case("FakeQuantWithMinMaxArgs", lambda x: tf.quantization.fake_quant_with_min_max_args(x, -0.7, 1.1, 4), (3, 4)),
+    Case("FakeQuantWithMinMaxVars", lambda x: tf.quantization.fake_quant_with_min_max_vars(x, -0.7, 1.1, 4), (3, 4)),
     Case("Sinh", tf.sinh, (3, 4)),
     Case("Cosh", tf.cosh, (3, 4)),
     Case("Tan", lambda x: tf.tan(x * 0.4), (3, 4)),

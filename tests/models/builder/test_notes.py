@@ -1,0 +1,30 @@
+"""Whatever devices do differently from Keras is listed."""
+
+from __future__ import annotations
+
+import pytest
+from fleetfed_testing import edge_models
+from fleetfed_testing.replayed_models import MARKS, keras
+
+from fleetfed.models.builder.notes import notes_on
+from fleetfed.models.builder.programs import trace_model
+
+pytestmark = MARKS
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [("vae", "use their means"), ("own_compute_loss", "sample_weight"), ("dice", "one value for a whole batch")],
+)
+def test_a_difference_has_a_note(name, expected):
+    (note,) = notes_on(trace_model(getattr(edge_models, name)()[0], batch=2))
+    assert expected in note
+
+
+def test_the_optimizer_and_the_metrics_have_notes_only_if_they_differ():
+    model = edge_models.falls()[0]
+    assert notes_on(trace_model(model, batch=2)) == []
+    model.compile("rmsprop", "binary_crossentropy", metrics=[keras.metrics.Hinge()])
+    optimizer, metric = notes_on(trace_model(model, batch=2))
+    assert "RMSprop" in optimizer
+    assert "Hinge" in metric
