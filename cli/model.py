@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from pathlib import Path
 
@@ -57,7 +58,9 @@ def _target_options(function: output.F) -> output.F:
 
 
 def _shape(_context: click.Context, _option: click.Parameter, text: str | None) -> tuple[int, ...] | None:
-    return None if text is None else tuple(click.IntRange(1).convert(each, None, None) for each in text.split(","))
+    if text is not None and not re.fullmatch(r"[1-9]\d*(,[1-9]\d*){0,4}", text):
+        raise click.BadParameter("expected up to five sizes separated by commas, such as 5,4")
+    return None if text is None else tuple(map(int, text.split(",")))
 
 
 def _read_targets(data: Path | None, targets: Path | None) -> object:

@@ -80,6 +80,7 @@ def simulate(
     from fleetfed.sdk import models
     from fleetfed.sdk.simulation import datasets
     from fleetfed.sdk.simulation import simulate as simulation
+    from fleetfed.sdk.simulation.data import DataSource
 
     given: dict[str, Any] = {}
     for text in settings:
@@ -87,7 +88,7 @@ def simulate(
     plugins.search_in(Path())
     datasets.require(data)
     reject_partitioning(data)
-    start = models.as_run(model, seed=seed, data=datasets.first_source(data))
+    start = models.as_run(model, seed=seed, data=DataSource(datasets.first_source(data)))
     if out is not None and out.suffix != start.card.suffix:
         raise click.UsageError(f"--out must end in {start.card.suffix}")
     start = replace(start, card=datasets.name_columns(start.card, data, None))

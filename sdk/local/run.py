@@ -28,6 +28,7 @@ from fleetfed.sdk.local.report import Report, RoundFacts
 from fleetfed.sdk.local.topology import Topology
 from fleetfed.sdk.models import targets_of
 from fleetfed.sdk.simulation import datasets
+from fleetfed.sdk.simulation.data import DataSource
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control import aborts, cohorts
 from fleetfed.shared.control.errors import CommandFailedError
@@ -287,7 +288,7 @@ def read_model(options: Options) -> ZooModel:
 
 
 def _targets(options: Options) -> Any:
-    return targets_of(datasets.first_source(options.data, options.reading))
+    return targets_of(DataSource(datasets.first_source(options.data, options.reading)))
 
 
 def _read_data(

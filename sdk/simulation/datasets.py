@@ -17,7 +17,6 @@ from numpy.typing import NDArray
 
 from fleetfed.device.serving.windows import Windows
 from fleetfed.sdk.simulation import schemes
-from fleetfed.sdk.simulation.data import DataSource
 from fleetfed.sdk.simulation.schemes import Indices
 from fleetfed.shared.data import dataset, media, sources, store
 from fleetfed.shared.data.config import SAMPLE_WEIGHT, DataConfig
@@ -175,11 +174,11 @@ def name_columns(card: ModelCard, source: str, reading: DataConfig | None) -> Mo
     return dataset.name_columns(sources.name_classes(card, paths), replace(reading or DataConfig(), path=paths[0]))
 
 
-def first_source(source: str, reading: DataConfig | None = None) -> DataSource:
-    """Return the examples of a source's first device, or all of them if it is a single file."""
+def first_source(source: str, reading: DataConfig | None = None) -> DataConfig:
+    """Return where to read the examples of a source's first device, or of its only file."""
     path = Path(source)
     first = next(iter(files(path).values())) if is_per_device(path) else path
-    return DataSource(replace(reading or DataConfig(), path=first))
+    return replace(reading or DataConfig(), path=first)
 
 
 def require(source: str) -> None:

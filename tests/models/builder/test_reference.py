@@ -25,7 +25,9 @@ def summing(*before: Any, **options: Any) -> Any:
 @pytest.mark.parametrize("precise", [False, True])
 def test_the_loss_is_a_weighted_mean_plus_the_penalties(precise: bool) -> None:
     objective = summing(kernel_regularizer=keras.regularizers.L2(0.5))
-    loss, (gradient,) = reference.gradients(objective, {"x": X, "y": Y, "w": np.float32([1.5, 0.5])}, precise=precise)
+    loss, (gradient,) = reference.gradients(
+        objective, {"x": X, "y": Y, "w": np.array([1.5, 0.5], np.float32)}, precise=precise
+    )
     assert loss == pytest.approx(0.75 * 4 + 0.25 * 9 + 1)
     assert gradient[:, 0] == pytest.approx(0.75 * 4 * X[0] - 0.25 * 6 * X[1] + 1)
 
