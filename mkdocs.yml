@@ -72,6 +72,7 @@ nav:
       - tutorials/local-fleet.md
       - tutorials/your-model.md
       - tutorials/vibration.md
+      - tutorials/wrist.md
       - tutorials/raspberry-pi.md
       - tutorials/from-flower.md
   - How-to guides:

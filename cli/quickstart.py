@@ -10,6 +10,7 @@ import click
 from fleetfed.cli import local_fleet, output
 from fleetfed.cli.model import source_options
 from fleetfed.cli.options import directory_option
+from fleetfed.cli.round import add_setting
 from fleetfed.shared.system.output import command_name
 
 _DIRECTORY: Final = Path("fleet")
@@ -40,6 +41,7 @@ _DIRECTORY: Final = Path("fleet")
     help="Whether a fifth of the devices' files may be pooled as a validation set. Without one, the devices score the "
     "model on their own held-out examples.",
 )
+@click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="Override a [rounds] setting. Repeatable.")
 @directory_option(str(_DIRECTORY), "Directory of the fleet. Existing files are not replaced.")
 @click.option(
     "--host", default="", help="Hostname or address of this machine. Needed if devices on other machines will join."
@@ -53,6 +55,7 @@ def quickstart(
     class_names: tuple[str, ...],
     labels: tuple[str, ...],
     ignore: tuple[str, ...],
+    settings: tuple[str, ...],
     directory: Path,
     **options: Any,
 ) -> int:
@@ -82,6 +85,9 @@ def quickstart(
         )
     if not (options["pooling"] or is_per_device(Path(data))):
         raise click.UsageError("--no-pooling requires DATA to be a directory with one file per device")
+    options["settings"] = {}
+    for text in settings:
+        add_setting(options["settings"], text)
     flags = (("loss", loss), ("task", task), *(("class-name", name) for name in class_names))
     build = tuple(f"--{name}={value}" for name, value in flags if value)
     reading = DataConfig(label=labels[0] if len(labels) == 1 else labels or "label", ignore=ignore)

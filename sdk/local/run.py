@@ -8,10 +8,11 @@ import math
 import signal
 import time
 from collections.abc import AsyncIterator, Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
 
+from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.models import keras_source, zoo
 from fleetfed.models.formats import reject_other_formats
 from fleetfed.models.zoo import ZooModel
@@ -29,6 +30,7 @@ from fleetfed.sdk.local.topology import Topology
 from fleetfed.sdk.models import targets_of
 from fleetfed.sdk.simulation import datasets
 from fleetfed.sdk.simulation.data import DataSource
+from fleetfed.shared import config
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control import aborts, cohorts
 from fleetfed.shared.control.errors import CommandFailedError
@@ -78,6 +80,7 @@ class Options:
     seed: int = 1
     broker: str = "embedded"
     privacy: str = ""
+    settings: Mapping[str, Any] = field(default_factory=dict)
     metrics: bool = False
     open_page: bool = False
     directory: Path = Path("runs/demo")
@@ -102,6 +105,8 @@ async def run_fleet(options: Options, screen: Screen, show: Callable[[Report], N
     extras.require("demo", "matplotlib", purpose="the demo")
     tree = topology.plan(devices=options.devices, gateways=options.gateways, tiers=options.tiers, names=options.names)
     private = privacy.choose(options.privacy, tree, fraction=options.fraction)
+    directory = FleetDirectory(options.directory)
+    config.build(RoundConfig, dict(_settings(options, directory, tree, private).rounds), where="[rounds]")
     if keras_source.is_keras_model(options.model):
         datasets.require(options.data)
         screen.say(f"Building {options.model}. This takes ten seconds to a few minutes, depending on its depth")
@@ -125,7 +130,6 @@ async def run_fleet(options: Options, screen: Screen, show: Callable[[Report], N
             model, partition = _read_data(model, options, partitioning)
     for note in partition.notes[:_MOST_NOTES]:
         screen.say(f"Warning: {note}")
-    directory = FleetDirectory(options.directory)
     directory.prepare()
     try:
         fleet = FleetProcesses(
@@ -308,8 +312,9 @@ def write_data(partition: datasets.Partition, directory: FleetDirectory, tree: T
 
 
 def _settings(options: Options, directory: FleetDirectory, tree: Topology, private: DemoPrivacy) -> Settings:
-    training = {"epochs": options.epochs, "optimizer": options.optimizer, "learning_rate": options.learning_rate}
     validation = directory.role(COORDINATOR) / "validation.npz"
+    flags = {"epochs": options.epochs, "optimizer": options.optimizer, "learning_rate": options.learning_rate}
+    training, given = {name: value for name, value in flags.items() if value}, options.settings.get("training", {})
     return Settings(
         model=directory.role(COORDINATOR) / "model.tflite",
         validation=validation if validation.exists() else None,
@@ -322,8 +327,9 @@ def _settings(options: Options, directory: FleetDirectory, tree: Topology, priva
             "quorum_minimum": max(1, math.floor(options.fraction * len(tree.devices) / 2)),
             "deadline": 240.0,
             "expires": 300.0,
-            "training": {name: value for name, value in training.items() if value},
             **private.rounds(tree),
+            **options.settings,
+            "training": training | given if isinstance(given, dict) else given,
         },
         tables={
             "clips": {"bits": options.bits or 0},
@@ -438,13 +444,13 @@ def report_restarts(screen: Screen) -> Callable[[str], None]:
 
 async def keep_running(fleet: FleetProcesses, screen: Screen) -> None:
     """Keep the fleet running until Ctrl-C."""
-    config, program = _relative(fleet.directory.path / "operator.toml"), command_name()
+    operator, program = _relative(fleet.directory.path / "operator.toml"), command_name()
     screen.say(
         "The fleet keeps running until Ctrl-C. In another terminal:\n"
-        f"  {program} fleet devices --config {config}\n"
-        f"  {program} round start --rounds 5 --config {config}\n"
-        f"  {program} round watch --config {config}\n"
-        f"  {program} dashboard --open --config {config}"
+        f"  {program} fleet devices --config {operator}\n"
+        f"  {program} round start --rounds 5 --config {operator}\n"
+        f"  {program} round watch --config {operator}\n"
+        f"  {program} dashboard --open --config {operator}"
     )
     stopped = asyncio.Event()
     loop = asyncio.get_running_loop()

@@ -107,6 +107,13 @@ def test_an_option_that_a_resumed_fleet_would_ignore_is_rejected(directory, caps
     assert "--epochs applies only to a new fleet" in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("setting", ["privacy.epsilom=8", "training.epoch=2", "training=2"])
+def test_a_wrong_setting_is_rejected_before_anything_is_written(directory, capsys, setting):
+    assert run(["quickstart", "digits", "recordings", "--set", setting]) == 2
+    assert setting.partition("=")[0].rpartition(".")[2] in capsys.readouterr().err
+    assert not (directory / "fleet").exists()
+
+
 def test_a_fleet_that_is_there_is_not_replaced(directory, capsys):
     (directory / "fleet").mkdir()
     (directory / "fleet" / "mine").write_text("x")

@@ -1,0 +1,34 @@
+"""Covers `docs/tutorials/wrist.md`: it leads from raw data to an application in 40 lines."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+from fleetfed_testing.documents import ROOT, File, Reader, steps
+
+pytestmark = [pytest.mark.tensorflow, pytest.mark.slow]
+
+
+def follow(name: str, directory: Path) -> list[str]:
+    """Follow a tutorial; return what its application prints each time."""
+    pytest.importorskip("tensorflow")
+    page = list(steps(ROOT / "docs" / "tutorials" / name))
+    # The first line of a block names its file.
+    assert sum(len(step.text.splitlines()) - 1 for step in page if isinstance(step, File)) <= 40
+    with Reader(directory) as reader:
+        output = [(str(step), reader.follow(step)) for step in page]
+    return [text for line, text in output if line == "python app.py"]
+
+
+def test_watches_learn_activities_within_their_privacy_budget(tmp_path: Path) -> None:
+    pytest.importorskip("dp_accounting")
+    (printed,) = follow("wrist.md", tmp_path)
+    fleet = tmp_path / "fleet"
+    assert json.loads((fleet / "report.json").read_text())["final_accuracy"] > 0.85
+    lines = zip(printed.splitlines(), ("typing", "walking", "running"), strict=True)
+    # The windows of one recording share its posture, so their errors come together.
+    assert sum(line.split().count(activity) for line, activity in lines) >= 9
+    ledger = json.loads((fleet / "watch-0" / "state" / "status.json").read_text())["privacy"]
+    assert (ledger["participations"], ledger["left"]) == (10, 0)
