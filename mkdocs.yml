@@ -73,6 +73,7 @@ nav:
       - tutorials/your-model.md
       - tutorials/vibration.md
       - tutorials/wrist.md
+      - tutorials/robots.md
       - tutorials/raspberry-pi.md
       - tutorials/from-flower.md
   - How-to guides:

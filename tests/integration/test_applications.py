@@ -1,10 +1,12 @@
-"""Covers `docs/tutorials/wrist.md`: it leads from raw data to an application in 40 lines."""
+"""Covers `docs/tutorials/wrist.md` and `robots.md`: each leads from raw data to an application in 40 lines."""
 
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
+import numpy as np
 import pytest
 from fleetfed_testing.documents import ROOT, File, Reader, steps
 
@@ -32,3 +34,11 @@ def test_watches_learn_activities_within_their_privacy_budget(tmp_path: Path) ->
     assert sum(line.split().count(activity) for line, activity in lines) >= 9
     ledger = json.loads((fleet / "watch-0" / "state" / "status.json").read_text())["privacy"]
     assert (ledger["participations"], ledger["left"]) == (10, 0)
+
+
+def test_a_robot_detects_an_obstacle_that_only_others_have_seen(tmp_path: Path) -> None:
+    before, after = (re.findall(r"\[(.*?)\] -> (\w+) \[(.*?)\]", text) for text in follow("robots.md", tmp_path))
+    assert before[-1][1] != "cable"
+    assert [label for _, label, _ in after] == ["crate", "pole", "cable"]
+    boxes = np.array([(true.split(), found.split()) for true, _, found in after], float)
+    assert np.abs(boxes[:, 0] - boxes[:, 1]).mean() < 0.1
