@@ -6,6 +6,7 @@ Then a process with NumPy and a TFLite runtime trains it, and LiteRT's training 
 things still adds 10 to 30 %. Results are kept in --runs: a second call goes on where the first one stopped.
 
     python bench/models.py lenet5 mlperf_resnet8
+    python bench/models.py --keras-io             # only builds: 20 models from keras.io, with no options
     python bench/models.py --tflite .venv-tflite/bin/python --json
 """
 
@@ -27,6 +28,7 @@ import numpy as np
 from model_on_device import random_examples
 
 from fleetfed.models.builder.build import VERSION
+from fleetfed.models.builder.problems import CannotBuildError
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Sgd
@@ -178,6 +180,25 @@ def measure(make: Callable[[], Any], directory: Path, tflite: Path | None) -> di
     return result
 
 
+def try_keras_io() -> int:
+    """Build each model of `architectures.keras_io` with no options, and print the outcome."""
+    from architectures.keras_io import MODELS
+
+    import fleetfed
+
+    built = 0
+    for make in MODELS:
+        try:
+            card = fleetfed.build(make()).card
+        except CannotBuildError as error:
+            print(f"{make.__name__}: rejected: {error}", flush=True)
+        else:
+            built += 1
+            print(f"{make.__name__}: {card.task}, {card.parameters:,} trained parameters", flush=True)
+    print(f"{built} of {len(MODELS)} models build with no options.")
+    return 0
+
+
 def table(results: list[dict[str, Any]]) -> str:
     """The results as Markdown, with their median below."""
     rows = [[title for title, _ in COLUMNS], ["---"] + ["---:"] * (len(COLUMNS) - 1)]
@@ -200,9 +221,12 @@ def main() -> int:
     parser.add_argument("--tflite", type=Path, metavar="PYTHON", help="also train under this one's tflite-runtime")
     parser.add_argument("--runs", type=Path, default=Path("runs/models"), help="where files and results are kept")
     parser.add_argument("--again", action="store_true", help="measure also what was measured with this builder")
+    parser.add_argument("--keras-io", action="store_true", help="build the models of keras_io.py instead")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     os.environ.update(QUIET)
+    if options.keras_io:
+        return try_keras_io()
     from architectures import ARCHITECTURES
 
     unknown = set(options.names) - set(ARCHITECTURES)

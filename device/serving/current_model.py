@@ -130,7 +130,7 @@ class CurrentModel:
         Raises:
             ConfigError: `predict` failed, or the model is not a classifier.
         """
-        about, outputs = self._predict(x)
+        outputs, about = self.predict(x), self.about
         scores = outputs[about["output"]] if isinstance(outputs, dict) else outputs
         if about["task"] != "classification":
             raise ConfigError(f"{about['name']} is a {about['task']} model and has no classes. Use predict()")

@@ -47,7 +47,7 @@ class Interface:
     def packed(self, feeds: Sequence[Tensor]) -> Any:
         """Return one tensor per input in the dtypes and the structure that the model takes."""
         tensors = [tf.cast(feed, spec.dtype) for feed, spec in zip(feeds, self.specs, strict=True)]
-        struct = getattr(self.model, "_inputs_struct", None)
+        struct = getattr(self.model, "input", None)
         if struct is not None and not isinstance(self.model, keras.Sequential):
             return keras.tree.pack_sequence_as(struct, tensors)
         return tensors if len(tensors) > 1 else tensors[0]
@@ -89,7 +89,7 @@ def _specs(model: keras.Model) -> list[Any]:
             for number, each in enumerate(tensors)
         ]
     # A subclassed model knows the shapes that it was built with, and nothing of types.
-    shapes = (getattr(model, "_build_shapes_dict", None) or {}).values()
+    shapes = (model.get_build_config() or {}).values()
     return [
         tf.TensorSpec((None, *shape[1:]), tf.float32, name=f"input_{number}")
         for number, shape in enumerate(_flat_shapes(list(shapes)))

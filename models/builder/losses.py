@@ -23,7 +23,6 @@ import numpy as np
 
 from fleetfed.models.builder import custom_loss
 from fleetfed.models.builder.interface import Interface, identifier
-from fleetfed.models.builder.layers import layers_of
 from fleetfed.models.builder.masks import find_padding
 from fleetfed.models.builder.objective import Head, Objective
 from fleetfed.models.builder.problems import CannotBuildError, Problem
@@ -109,6 +108,7 @@ def choose_objective(interface: Interface, outputs: Mapping[str, Tensor], hints:
         instead = "omit them, and pass examples with --data (y= in Python)"
         raise _problem(model, f"--task and --target-shape apply to one output, but the model has {len(names)}", instead)
     overridden = hints.loss is None and type(model).compute_loss is not keras.Model.compute_loss
+    # Keras's public get_compile_config() fails for a custom loss without get_config(), so it cannot give the weights.
     compiled = getattr(model, "_compile_loss", None)
     losses = _by_output(model, "loss", getattr(model, "loss", None) if hints.loss is None else hints.loss, names)
     weights = _by_output(model, "loss_weights", getattr(compiled, "_user_loss_weights", None), names)
@@ -144,7 +144,9 @@ def _problem(model: keras.Model, what: str, instead: str) -> CannotBuildError:
 
 def _adds_losses(interface: Interface) -> bool:
     interface.call([np.zeros((2, *each.shape), each.dtype) for each in interface.inputs], training=False)
-    return any(layer._losses for layer in layers_of(interface.model))
+    # Each regularized weight also has an entry in `losses`.
+    regularized = sum(each.regularizer is not None for each in interface.model.trainable_weights)
+    return len(interface.model.losses) > regularized
 
 
 def _by_output(model: keras.Model, argument: str, given: Any, names: Sequence[str]) -> list[Any]:
@@ -206,7 +208,7 @@ def _read_loss(model: keras.Model, given: Any, output: Output, weight: float) ->
         weight=weight,
         reduction=reduction,
     )
-    return head, dict(getattr(loss, "_fn_kwargs", {}))
+    return head, loss.get_config() if isinstance(loss, keras.losses.Loss) and not custom else {}
 
 
 def _candidates(

@@ -7,6 +7,7 @@ are also the gradients that backpropagation starts with.
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -103,7 +104,7 @@ class Objective:
             weights = [batch["w"] * batch.get(f"w_{head.output.name}", 1.0) for head in self.heads]
             y, w = (keras.tree.pack_sequence_as(structure, each) for each in (targets, weights))
             # `training` is left out for versions of the method that do not have it.
-            mode = {} if training or not model._compute_loss_has_training_arg else {"training": False}
+            mode = {"training": training} if "training" in inspect.signature(model.compute_loss).parameters else {}
             return outputs, [tf.reshape(model.compute_loss(self.interface.packed(inputs), y, structure, w, **mode), [])]
         terms = [
             tf.reshape(head.function(target, output), [] if head.batchwise else [-1, math.prod(head.output.steps)])

@@ -16,9 +16,8 @@ def prices():
     base = layers.Dense(8, activation="relu", trainable=False)
     return keras.Sequential([keras.Input((5,)), base, layers.BatchNormalization(), layers.Dense(1)])
 
-def two():
-    inputs = keras.Input((5,))
-    return keras.Model(inputs, [layers.Dense(3)(inputs), layers.Dense(2)(inputs)])
+def single():
+    return keras.Sequential([keras.Input((5,)), layers.Dense(1, "softmax")])
 """
 
 
@@ -38,7 +37,7 @@ def test_it_says_what_a_model_learns_and_how_much_of_it_is_trained(capsys):
 
 
 def test_it_says_what_to_do_instead_and_fails(capsys):
-    assert run(["model", "check", "nets.py:two"]) == 2
+    assert run(["model", "check", "nets.py:single"]) == 2
     said = capsys.readouterr().out
-    assert "nets.py:two cannot be built:" in said
-    assert "2 outputs\n  build a model with a single output" in said
+    assert "nets.py:single cannot be built:" in said
+    assert "a softmax over a single output is always 1\n  end the model with a sigmoid" in said

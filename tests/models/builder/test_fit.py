@@ -1,4 +1,4 @@
-"""A device ends within rounding of Keras's own ``fit`` on the same batches."""
+"""Covers the builder's objective: a device ends within rounding of Keras's own ``fit`` on the same batches."""
 
 from __future__ import annotations
 
@@ -53,7 +53,9 @@ def test_training_and_evaluation_equal_those_of_keras(case):
 
 @pytest.mark.parametrize("case", [edge_models.class_and_box, edge_models.box_list], ids=lambda case: case.__name__)
 def test_a_simulation_builds_for_its_data_and_is_judged_by_the_loss(case):
+    keras.utils.set_random_seed(1)
     model, arguments = case()
     run = fleetfed.simulate(model, [tuple(arguments.values())] * 3, 4, progress=False)
     assert run.card.metric == "loss"
-    assert run.history[-1]["holdout_loss"] < run.history[0]["holdout_loss"]
+    # The targets are random, so only the training loss must fall.
+    assert run.history[-1]["training_loss"] < run.history[0]["training_loss"]
