@@ -151,6 +151,8 @@ def _adds_losses(interface: Interface) -> bool:
 
 def _by_output(model: keras.Model, argument: str, given: Any, names: Sequence[str]) -> list[Any]:
     """Return the entry of each output in an argument of ``compile``; None where it has none."""
+    if isinstance(given, Mapping) and "class_name" in given:
+        return [given] * len(names)
     if isinstance(given, Mapping) and len(names) > 1:
         entries = {identifier(key): value for key, value in given.items()}
         if entries.keys() <= set(names):
