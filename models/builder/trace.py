@@ -159,7 +159,8 @@ class Program:
             for spec in self.specs
         ]
         other = Program(self._function, self.variables, larger, self.trainable)
-        return {
+        inputs = {name for name, spec in zip(self.inputs, self.specs, strict=False) if spec.shape.rank}
+        return inputs | {
             tensor.name
             for operation, twin in zip(self.operations, other.operations, strict=True)
             for tensor, grown in zip(operation.outputs, twin.outputs, strict=True)

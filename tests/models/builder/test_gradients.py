@@ -155,6 +155,7 @@ CASES: dict[str, Any] = {
     "norm-batch": classifier(
         IMAGE, layer("Conv2D", 4, 3, use_bias=False), layer("BatchNormalization", momentum=MOMENTUM), layer("ReLU", 6.0)
     ),
+    "norm-batch-first": classifier(IMAGE, layer("BatchNormalization", momentum=MOMENTUM), layer("Conv2D", 4, 3)),
     "norm-group": classifier(IMAGE, layer("Conv2D", 4, 3), layer("GroupNormalization", 2), layer("Activation", "gelu")),
     "recurrent-lstm": chain(SEQUENCE, layer("LSTM", 6), layer("Dense", 3)),
     "recurrent-bidirectional": bidirectional,
