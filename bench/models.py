@@ -28,7 +28,7 @@ import numpy as np
 from model_on_device import random_examples
 
 from fleetfed.models.builder.build import VERSION
-from fleetfed.models.builder.problems import CannotBuildError
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Sgd
@@ -190,7 +190,7 @@ def try_keras_io() -> int:
     for make in MODELS:
         try:
             card = fleetfed.build(make()).card
-        except CannotBuildError as error:
+        except ConfigError as error:
             print(f"{make.__name__}: rejected: {error}", flush=True)
         else:
             built += 1
