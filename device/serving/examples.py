@@ -15,9 +15,11 @@ from __future__ import annotations
 import math
 import sqlite3
 import time
+import warnings
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
-from datetime import datetime
+from datetime import date, datetime
+from numbers import Real
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +33,7 @@ from fleetfed.shared.system.database import transaction
 from fleetfed.shared.system.files import DISK
 
 Arrays = ArrayLike | Mapping[str, ArrayLike]
+_NO_CLASS = "because some examples have no class name, class index or one-hot vector as their label"
 
 
 class Examples:
@@ -47,10 +50,10 @@ class Examples:
         keep_days: The number of days after which an example expires. The device stops using it at once. It is deleted
             when the store is next opened or changed.
         keep_per_class: The maximum number of examples of each class, so that frequent classes do not displace rare
-            ones. It applies to examples whose label is a class name or index.
+            ones. A class is a name, an index or a one-hot vector. Other labels cause a warning.
 
     Raises:
-        ConfigError: A limit is negative.
+        ConfigError: A limit is negative, or is not a number.
         StorageError: The store cannot be written, or is corrupt. All methods raise this.
     """
 
@@ -66,8 +69,8 @@ class Examples:
         given = {"keep": keep, "keep_days": keep_days, "keep_per_class": keep_per_class}
         limits = {name: value for name, value in given.items() if value is not None}
         for name, value in limits.items():
-            if not 0 <= value < math.inf or (name != "keep_days" and value % 1):
-                raise ConfigError(f"{name} = {value} is not a valid limit. Pass a positive number, or 0 for no limit")
+            if not isinstance(value, Real) or not 0 <= float(value) < math.inf or (name != "keep_days" and value % 1):
+                raise ConfigError(f"{name} = {value!r} is not a valid limit. Pass a positive number, or 0 for no limit")
         with self._transaction(create=True) as connection:
             for name, value in limits.items():
                 connection.execute(f"UPDATE retention SET {name} = ?", (float(value),))  # noqa: S608 - constant names
@@ -87,7 +90,8 @@ class Examples:
             weight: The example's sample weight. Pass it for all examples or for none.
 
         Raises:
-            ConfigError: A value is not finite, or the example differs in form from the stored ones.
+            ConfigError: A value is not finite, the weight or a class index is negative, or the example differs in form
+                from the stored ones.
         """
         self._insert([_example(_named(x, label, weight))])
 
@@ -107,25 +111,31 @@ class Examples:
         if examples := [_example(dict(zip(arrays, map(np.asarray, row), strict=True))) for row in rows]:
             self._insert(examples)
 
-    def forget(
-        self, *, before: datetime | None = None, since: datetime | None = None, label: str | int | None = None
-    ) -> int:
+    def forget(self, *, before: date | None = None, since: date | None = None, label: str | int | None = None) -> int:
         """Delete the examples that match all given conditions, or all examples, and overwrite them in the file.
 
         What the fleet's model has already learned from them stays in the model.
 
         Args:
-            before: Only examples that were added before this time.
+            before: Only examples that were added before this ``datetime``. A ``date`` means its start in local time.
             since: Only examples that were added at this time or later.
-            label: Only examples of this class, as it was passed to `add`.
+            label: Only examples of this class, which is a name or an index.
 
         Returns:
             The number of deleted examples.
+
+        Raises:
+            ConfigError: An argument has the wrong type, or ``label`` is given and an example has no class.
         """
-        times = since.timestamp() if since else -math.inf, before.timestamp() if before else math.inf
+        times = _seconds("since", since, -math.inf), _seconds("before", before, math.inf)
+        if not isinstance(label, str | Real | np.bool_ | None):
+            raise ConfigError(f"label: expected a class name or index, got {label!r:.60}. Call forget() for each class")
         which = label if label is None or isinstance(label, str) else float(label)
         with self._transaction() as connection:
             _retain(connection, set())
+            classless = "SELECT 1 FROM examples WHERE time >= ? AND time < ? AND class IS NULL"
+            if label is not None and connection.execute(classless, times).fetchone():
+                raise ConfigError(f"forget(label={label!r}) deleted nothing, {_NO_CLASS}. Omit `label`")
             statement = "DELETE FROM examples WHERE time >= ? AND time < ? AND (? OR class = ?)"
             return connection.execute(statement, (*times, label is None, which)).rowcount
 
@@ -183,12 +193,22 @@ def _retain(connection: sqlite3.Connection, classes: set[str | int | None]) -> N
     """Delete expired examples, then the oldest beyond the limits of these classes and of the store."""
     keep, per_class = connection.execute("SELECT keep, keep_per_class FROM retention").fetchone()
     connection.execute("DELETE FROM examples WHERE time < ?", (store.oldest_kept(connection),))
+    if per_class and None in classes:
+        warnings.warn(f"keep_per_class does not limit the store, {_NO_CLASS}. Set `keep` instead", stacklevel=1)
     for label in classes - {None} if per_class else ():
         surplus = "SELECT id FROM examples WHERE class = ? ORDER BY id DESC LIMIT -1 OFFSET ?"
         connection.execute(f"DELETE FROM examples WHERE id IN ({surplus})", (label, per_class))  # noqa: S608
     if keep:
         surplus = "SELECT id FROM examples ORDER BY id LIMIT max(0, (SELECT count(*) FROM examples) - ?)"
         connection.execute(f"DELETE FROM examples WHERE id IN ({surplus})", (keep,))  # noqa: S608
+
+
+def _seconds(name: str, moment: object, default: float) -> float:
+    if moment is None:
+        return default
+    if not isinstance(moment, date):
+        raise ConfigError(f"{name}: expected a datetime or a date, got {moment!r:.60}. Convert it to a datetime")
+    return (moment if isinstance(moment, datetime) else datetime.combine(moment, datetime.min.time())).timestamp()
 
 
 def _named(x: Arrays, label: Arrays | None, weight: ArrayLike | None) -> dict[str, Array]:
@@ -210,6 +230,13 @@ def _example(arrays: dict[str, Array]) -> dict[str, Array]:
     """Return one example's arrays in the dtypes in which they are stored."""
     stored = {}
     for name, array in arrays.items():
+        if name == "sample_weight" and (array.dtype.kind not in "biuf" or (array < 0).any()):
+            raise ConfigError(
+                f"weight: expected 0 or more, got {array.tolist()!r:.60}. Correct it, or skip the example"
+            )
+        if _is_label(name) and array.dtype.kind == "i" and array.size == 1 and array.item() < 0:
+            remedy = "Skip this example. If the label is a regression target, pass it as a float"
+            raise ConfigError(f"{name}: expected a class index of 0 or more, got {array.item()}. {remedy}")
         if array.dtype.kind == "U" and not array.ndim and str(array).strip():
             stored[name] = array
         elif array.dtype.kind not in "biuf" or not array.size:
@@ -223,15 +250,22 @@ def _example(arrays: dict[str, Array]) -> dict[str, Array]:
     return stored
 
 
+def _is_label(name: str) -> bool:
+    return name == "y" or name.startswith("y_")
+
+
 def _class_of(example: Mapping[str, Array]) -> str | int | None:
-    """Return the first label that is a name or an integer."""
-    for name, array in example.items():
-        if (name == "y" or name.startswith("y_")) and not array.ndim:
+    """Return the first label that is a name or an integer, or else the index of the first one-hot vector."""
+    labels = [array for name, array in example.items() if _is_label(name)]
+    for array in sorted(labels, key=lambda each: (each.size > 1, each.ndim)):
+        if array.size == 1:
             value = array.item()
             if isinstance(value, str):
                 return value
-            if value.is_integer() and 0 <= value < 2**24:
+            if value % 1 == 0 and 0 <= value < 2**24:
                 return int(value)
+        elif array.ndim == 1 and np.count_nonzero(array) == 1 == array.max():
+            return int(array.argmax())
     return None
 
 

@@ -11,7 +11,7 @@ import tempfile
 import time
 from contextlib import closing
 from dataclasses import replace
-from datetime import UTC, datetime
+from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -90,6 +90,7 @@ def test_examples_may_have_several_targets_and_a_weight(tmp_path: Path) -> None:
         ([1, 1e300], "a", "too large"),
         ([1, [2, 3]], "a", "not an array of numbers"),
         ("text", "a", "not an array of numbers"),
+        ([1, 2], -1, "class index of 0 or more, got -1.*as a float"),
         ([1, 2], " ", "expected numbers or one class name"),
     ],
 )
@@ -264,3 +265,34 @@ def test_a_corrupt_store_is_reported_to_both_sides(tmp_path: Path) -> None:
         examples.add([1])
     with pytest.raises(DataError, match="delete the directory"):
         TrainingData(DataConfig(path=tmp_path)).read(None)
+
+
+@pytest.mark.parametrize("labels", [[[0], [1], [1], [1]], np.eye(2, dtype=np.uint8)[[0, 1, 1, 1]]])
+def test_a_column_of_indices_and_one_hot_vectors_are_classes(tmp_path: Path, labels: Any) -> None:
+    examples = Examples(tmp_path, keep_per_class=2)
+    examples.extend(X[:4], labels)
+    assert (examples.counts(), examples.forget(label=1)) == ({0: 1, 1: 2}, 2)
+
+
+def test_what_needs_classes_says_that_there_are_none(tmp_path: Path) -> None:
+    examples = Examples(tmp_path, keep_per_class=2)
+    with pytest.warns(UserWarning, match="keep_per_class"):
+        examples.add([1], -1.0)
+    with pytest.raises(ConfigError, match="no class"):
+        examples.forget(label=1)
+
+
+def test_a_date_is_a_time_and_wrong_arguments_are_explained(tmp_path: Path) -> None:
+    examples = Examples(tmp_path)
+    examples.add([1], 0, weight=0)
+    for weight in (-1, np.nan):
+        with pytest.raises(ConfigError, match="weight"):
+            examples.add([1], 0, weight=weight)
+    wrong: Any
+    for wrong in ({"before": 0}, {"since": "2020-01-01"}, {"label": [0, 1]}):
+        with pytest.raises(ConfigError, match="expected a"):
+            examples.forget(**wrong)
+    wrong = timedelta(days=1)
+    with pytest.raises(ConfigError, match="keep_days"):
+        Examples(tmp_path, keep_days=wrong)
+    assert (examples.forget(before=date(2020, 1, 1)), examples.forget(since=date(2020, 1, 1))) == (0, 1)
