@@ -11,6 +11,7 @@ import keras
 import tensorflow as tf
 
 from fleetfed.models.builder.problems import CannotBuildError, Problem
+from fleetfed.shared.data.arrays import identifier
 from fleetfed.shared.model.card import Input
 from fleetfed.shared.model.table import FLOAT32, INT32
 
@@ -138,8 +139,3 @@ def output_names(model: keras.Model, outputs: Any) -> list[str]:
         return [identifier(name) for name in layers]
     names = ["_".join(map(str, path)) for path in paths]
     return [identifier(name if isinstance(outputs, dict) else f"output_{name}") for name in names]
-
-
-def identifier(name: str) -> str:
-    """Return a name with only the characters that a signature allows."""
-    return re.sub(r"[^a-zA-Z0-9_]+", "_", name)

@@ -32,10 +32,16 @@ def fingerprint(arguments: object, sources: Iterable[DataSource] = ()) -> bytes:
     digest = hashlib.sha256(json.dumps(arguments, sort_keys=True, default=str).encode())
     for source in sources:
         digest.update(repr(source.config).encode())
-        for array in map(np.asarray, source.arrays if isinstance(source.arrays, tuple) else [source.arrays]):
+        for array in map(np.asarray, _leaves(source.arrays)):
             # An array of objects holds their addresses, which differ from process to process.
             digest.update((array.astype(str) if array.dtype == object else array).tobytes())
     return digest.digest()
+
+
+def _leaves(data: object) -> list[object]:
+    parts = list(data.values()) if isinstance(data, dict) else data
+    nested = isinstance(data, tuple | dict) or (isinstance(data, list) and any(map(np.ndim, data[:2])))
+    return [leaf for part in parts for leaf in _leaves(part)] if nested and isinstance(parts, Iterable) else [data]
 
 
 @dataclass(frozen=True, slots=True)

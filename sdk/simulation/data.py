@@ -14,7 +14,7 @@ from numpy.typing import ArrayLike
 from fleetfed.sdk.settings import as_toml
 from fleetfed.sdk.simulation import datasets, schemes
 from fleetfed.shared.config import build
-from fleetfed.shared.data.arrays import Array, join
+from fleetfed.shared.data.arrays import Array, by_position, join
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 
@@ -78,19 +78,20 @@ def _ids(devices: int) -> list[str]:
 
 def partition(
     x: ArrayLike,
-    y: ArrayLike | Mapping[str, ArrayLike],
+    y: ArrayLike | Mapping[str, ArrayLike] | None = None,
     sample_weight: ArrayLike | Mapping[str, ArrayLike] | None = None,
     *,
     devices: int = 0,
     by: str | ArrayLike = "dirichlet",
     alpha: float = 0.5,
     seed: int = 1,
-) -> dict[str, tuple[Array, ...]]:
+) -> dict[str, tuple[Any, ...]]:
     """Partition a dataset across devices, so that each example goes to exactly one device.
 
     Args:
         x: The examples, with shape (n, ...).
-        y: The labels or regression targets, with shape (n, ...). For several outputs, a dictionary of such arrays.
+        y: The labels or regression targets, with shape (n, ...). For several outputs, a list or dictionary of such
+            arrays. None for an autoencoder.
         sample_weight: The sample weights, in the same form as ``y``.
         devices: The number of devices. Omit it if ``by`` is a column.
         by: The partitioning scheme. ``dirichlet`` gives each device a skewed mix of classes (Hsu et al. 2019).
@@ -102,14 +103,18 @@ def partition(
 
     Returns:
         A dictionary that maps each device id to its ``(x, y)`` or ``(x, y, sample_weight)``. A dictionary of arrays
-        becomes a structured array with the same names.
+        becomes a structured array with the same names, and a list becomes one with the names ``0``, ``1`` and so on.
 
     Raises:
         ConfigError: The lengths differ, ``by`` is invalid, or there are too few examples.
     """
     xs, rng = np.asarray(x), np.random.default_rng(seed)
-    ys = _for_each(xs, y, "y")
+    ys = None if y is None else _for_each(xs, y, "y")
     arrays = (xs, ys) if sample_weight is None else (xs, ys, _for_each(xs, sample_weight, "sample_weight"))
+
+    def take(rows: Array) -> tuple[Any, ...]:
+        return tuple(None if each is None else each[rows] for each in arrays)
+
     if not isinstance(by, str):
         column = np.asarray(by)
         if column.shape != (len(xs),):
@@ -121,8 +126,8 @@ def partition(
             raise ConfigError(
                 f"the number of distinct values in `by` is {len(names)}, but `devices` is {devices}. Omit `devices`"
             )
-        return {str(name): tuple(each[column == name] for each in arrays) for name in names}
-    classes = datasets.Examples(xs, ys).kinds
+        return {str(name): take(column == name) for name in names}
+    classes = datasets.Examples(xs, np.empty((len(xs), 0)) if ys is None else ys).kinds
     match by:
         case "dirichlet":
             parts = schemes.dirichlet(classes, devices, rng, alpha=alpha)
@@ -132,11 +137,12 @@ def partition(
             parts = schemes.iid(classes, devices, rng)
         case _:
             raise ConfigError(f"by = {by!r}: expected 'dirichlet', 'shards', 'iid', or the values of a column")
-    return {name: tuple(each[part] for each in arrays) for name, part in zip(_ids(devices), parts, strict=True)}
+    return {name: take(part) for name, part in zip(_ids(devices), parts, strict=True)}
 
 
 def _for_each(x: Array, values: ArrayLike | Mapping[str, ArrayLike], what: str) -> Array:
     """Return targets or sample weights as one array with an entry for each example."""
+    values = by_position(values, len(x))
     given = values.items() if isinstance(values, Mapping) else [("", values)]
     parts = {name: np.asarray(part) for name, part in given}
     for name, part in parts.items():

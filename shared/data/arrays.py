@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import numpy as np
@@ -33,6 +34,29 @@ def join(parts: Mapping[str, Array]) -> Array:
     for name, part in parts.items():
         whole[name] = part
     return whole
+
+
+def identifier(name: str) -> str:
+    """Return a name with only the characters that a signature allows."""
+    return re.sub(r"[^a-zA-Z0-9_]+", "_", name)
+
+
+def by_position(values: Any, examples: int, outputs: int = 0) -> Any:
+    """Return a list with one array per output as a dict with the keys "0", "1" and so on, and anything else as it is.
+
+    A list with as many rows as columns has a row for each example, unless the model has that many ``outputs``.
+    """
+    if not isinstance(values, list | tuple) or any(v is not None and np.shape(v)[:1] != (examples,) for v in values):
+        return values
+    if len(values) == examples and not examples == outputs > 1 and len(set(map(np.shape, values))) < 2:
+        return values
+    return {str(at): part for at, part in enumerate(values) if part is not None}
+
+
+def output_named(key: str, outputs: Sequence[str]) -> str:
+    """Return the name of the output that a key means: a name as Keras has it, or a position from `by_position`."""
+    positions = {str(at): name for at, name in enumerate(outputs) if key not in outputs}
+    return positions.get(key, identifier(key))
 
 
 def part_of(values: Array, name: str) -> Array:

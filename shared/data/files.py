@@ -20,7 +20,7 @@ from typing import IO, Any, Final, NamedTuple, cast
 import numpy as np
 
 from fleetfed.shared.data import fingerprints, unsupported
-from fleetfed.shared.data.arrays import BLOCK_VALUES, Array, join
+from fleetfed.shared.data.arrays import BLOCK_VALUES, Array, join, output_named
 from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import SAMPLE_WEIGHT, DataConfig
 from fleetfed.shared.data.fingerprints import Fingerprints
@@ -222,7 +222,8 @@ def from_arrays(
     """
     y, w = _family(names, config.y), _family(names, config.sample_weight)
     if targets.several and targets.outputs and (y or targets.needed):
-        y = {each.name: _target_name(where, names, each.name, config, targets) for each in targets.outputs}
+        y, w = _by_output(y, targets, where), _by_output(w, targets, where)
+        y = {o.name: y.get(o.name) or _target_name(where, names, o.name, config, targets) for o in targets.outputs}
     elif "" in y or (len(y) == 1 and targets.card is not None):
         y = {"": y[min(y)]}
     elif targets.card is not None:
@@ -243,6 +244,16 @@ def _family(names: Sequence[str], stem: str) -> dict[str, str]:
     """Return the arrays named ``stem_<output>`` by their output, and the one named ``stem`` under the empty name."""
     found = {name.removeprefix(f"{stem}_"): name for name in names if name.startswith(f"{stem}_")}
     return found | ({"": plain} if (plain := _named(names, stem)) else {})
+
+
+def _by_output(family: dict[str, str], targets: Targets, where: str) -> dict[str, str]:
+    """Key a family by the names in the card. A list may leave out the outputs that take no target."""
+    assert targets.card is not None
+    length = max((int(key) + 1 for key in family if key.isdecimal()), default=0)
+    outputs = [each.name for each in (targets.card.outputs if length > len(targets.outputs) else targets.outputs)]
+    if length > len(outputs) and str(length - 1) not in outputs:
+        raise ConfigError(f"{where}: found a list of {length} arrays; provide one for each of {first_names(outputs)}")
+    return {output_named(key, outputs): name for key, name in family.items()}
 
 
 def _read_family(names: dict[str, str], get: Callable[[str], Array], where: str) -> Array | None:

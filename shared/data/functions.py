@@ -1,8 +1,8 @@
 """Load examples through custom functions: sensor sources and preprocessing.
 
 A function returns ``(x, y)``, ``(x, y, sample_weight)``, or a dict with the arrays that an ``.npz`` would have. As in
-Keras, each of the three may be a dict by input or output. A sensor may also yield a sequence of such batches. For an
-autoencoder, ``x`` alone is enough.
+Keras, each of the three may be a dict by input or output, and the last two a list by output. A sensor may also yield a
+sequence of such batches. For an autoencoder, ``x`` alone is enough.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.shared.data.arrays import Array
+from fleetfed.shared.data.arrays import Array, by_position
 from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import MIB, Content, count, from_arrays, size_error
@@ -162,7 +162,9 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
         x = x[list(columns)]
     try:
         arrays = {str(name): np.asarray(part) for name, part in (x.items() if several else [(config.x, x)])}
-        arrays |= _named_parts(config.y, y, targets) | _named_parts(config.sample_weight, w, targets)
+        examples = next((len(part) for part in arrays.values() if part.ndim), 0)
+        for stem, given in ((config.y, y), (config.sample_weight, w)):
+            arrays |= _named_parts(stem, by_position(given, examples, len(targets.outputs)))
     except ValueError as error:
         message = f"{where}: x or y is not an array ({error}); all examples must have the same shape"
         raise DataError(DataProblem.UNREADABLE, message) from error
@@ -172,11 +174,9 @@ def as_content(value: Any, config: DataConfig, targets: Targets, where: str) -> 
         raise DataError(DataProblem.UNREADABLE, str(error)) from error
 
 
-def _named_parts(stem: str, value: Any, targets: Targets) -> dict[str, Array]:
+def _named_parts(stem: str, value: Any) -> dict[str, Array]:
     """Return targets or sample weights under the names that they have in an ``.npz``."""
-    if isinstance(value, list | tuple) and len(value) == len(targets.outputs) > 1 and np.ndim(value[0]):
-        value = {output.name: part for output, part in zip(targets.outputs, value, strict=True)}
-    elif isinstance(value, np.ndarray) and value.dtype.names:
+    if isinstance(value, np.ndarray) and value.dtype.names:
         value = {name: value[name] for name in value.dtype.names}
     if isinstance(value, Mapping):
         return {f"{stem}_{name}": np.asarray(part) for name, part in value.items() if part is not None}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -12,7 +13,9 @@ from fleetfed_testing.simulated_digits import X, Y
 from fleetfed import partition
 from fleetfed.sdk.simulation.data import DataSource, by_device
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.dataset import load
 from fleetfed.shared.errors import ConfigError
+from tests.shared.data.examples import detector
 
 
 @pytest.mark.parametrize("by", ["dirichlet", "shards", "iid", np.arange(300) % 5])
@@ -66,3 +69,22 @@ def test_a_path_is_fixed_before_a_worker_gets_it_and_keeps_its_own_holdout(
     plain = DataSource.of(Path("a.npz"), defaults, name="a").config
     own = DataSource.of({"path": "b.npz", "holdout": 0.1}, defaults, name="b").config
     assert (plain.path, plain.holdout, own.holdout) == (Path.cwd() / "a.npz", 0.3, 0.1)
+
+
+def test_targets_may_be_a_list_by_output_or_have_the_names_that_keras_has() -> None:
+    x, labels, boxes = np.ones((6, 1)), np.arange(6) % 2, np.arange(12.0).reshape(6, 2)
+    card = detector((1,))
+    card = replace(card, outputs=(card.outputs[0], replace(card.outputs[1], name="box_xy")))
+    y: Any
+    for y in ([labels, boxes], (labels, boxes), {"box-xy": boxes, "label": labels}):
+        for arrays in ((x, y), partition(x, y, by=["a"] * 6)["a"]):
+            assert len(load(DataConfig(), arrays=arrays)) == 6, "before there is a model"
+            found = load(DataConfig(), card, arrays=arrays).y
+            assert (found["label"].tolist(), found["box_xy"].tolist()) == (labels.tolist(), boxes.tolist())
+    with pytest.raises(ConfigError, match="a list of 3 arrays"):
+        load(DataConfig(), card, arrays=(x, [labels, boxes, boxes]))
+
+
+@pytest.mark.parametrize("by", ["dirichlet", "shards", "iid"])
+def test_an_autoencoders_examples_need_no_targets(by: str) -> None:
+    assert sum(len(load(DataConfig(), arrays=each)) for each in partition(X, None, devices=5, by=by).values()) == len(X)
