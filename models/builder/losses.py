@@ -22,10 +22,11 @@ import keras
 import numpy as np
 
 from fleetfed.models.builder import custom_loss
-from fleetfed.models.builder.interface import Interface, identifier
+from fleetfed.models.builder.interface import Interface
 from fleetfed.models.builder.masks import find_padding
 from fleetfed.models.builder.objective import Head, Objective
 from fleetfed.models.builder.problems import CannotBuildError, Problem
+from fleetfed.shared.data.arrays import identifier, output_named
 from fleetfed.shared.model.card import Output, Task
 
 Tensor = Any
@@ -48,12 +49,8 @@ _NUMERIC = frozenset(
 )
 _KNOWN = _NUMBERED | _ONE_HOT | _BINARY | _NUMERIC
 _CLASSES = (Task.CLASSIFICATION, Task.MULTI_LABEL)
-_SCORES = frozenset(
-    {
-        *("Add", "AddV2", "BatchMatMulV2", "BiasAdd", "Conv2D", "Einsum", "MatMul"),
-        *("Elu", "LeakyRelu", "Relu", "Relu6", "Selu", "Tanh"),
-    }
-)
+_PRODUCTS = frozenset({"BatchMatMulV2", "Conv2D", "Einsum", "MatMul"})
+_SCORES = _PRODUCTS | {"Add", "AddV2", "BiasAdd", "Elu", "LeakyRelu", "Relu", "Relu6", "Selu", "Tanh"}
 """Operations whose results are no probabilities."""
 _PASSING = frozenset({"Identity", "Reshape", "Squeeze", "ExpandDims", "Cast"})
 
@@ -67,11 +64,20 @@ class Ending(StrEnum):
     OTHER = "other"
 
 
+def _last_operation(output: Tensor) -> Any:
+    return _last_operation(output.op.inputs[0]) if output.op.type in _PASSING else output.op
+
+
+def _may_be_negative(output: Tensor) -> bool:
+    operation = _last_operation(output)
+    if operation.type in ("Add", "AddV2"):
+        return any(_last_operation(each).type in _PRODUCTS for each in operation.inputs)
+    return operation.type in _SCORES - {"Relu", "Relu6"}
+
+
 def ending_of(output: Tensor) -> Ending:
     """Identify the last operation before a traced output."""
-    operation = output.op
-    while operation.type in _PASSING:
-        operation = operation.inputs[0].op
+    operation = _last_operation(output)
     if operation.type in ("Softmax", "Sigmoid"):
         return Ending(operation.type.lower())
     return Ending.SCORES if operation.type in _SCORES else Ending.OTHER
@@ -123,6 +129,9 @@ def choose_objective(interface: Interface, outputs: Mapping[str, Tensor], hints:
             heads.append(Head(output=output))
             continue
         head, options = _read_loss(model, given, output, 1.0 if weights[index] is None else float(weights[index]))
+        if head.output.loss == "poisson" and not (head.output.custom_loss or overridden) and _may_be_negative(tensor):
+            what = "the loss poisson is NaN for a negative output, which the model's last layer can produce"
+            raise _problem(model, what, "end the model with the activation 'exponential' or 'softplus'")
         y = _targets_of(hints.y, names, name)
         candidates = list(_candidates(interface, head, options, ending, replace(hints, y=y)))
         if overridden:
@@ -170,8 +179,8 @@ def _targets_of(y: Any, names: Sequence[str], name: str) -> Any:
     if isinstance(y, list | tuple) and len(y) == len(names) > 1:
         y = dict(zip(names, y, strict=True))
     if fields := list(y) if isinstance(y, Mapping) else getattr(getattr(y, "dtype", None), "names", None):
-        key = fields[0] if len(names) == 1 == len(fields) else name
-        return np.asarray(y[key] if key in fields else [])
+        keys = [key for key in fields if len(names) == 1 == len(fields) or output_named(str(key), names) == name]
+        return np.asarray(y[keys[0]] if keys else [])
     return None if y is None else np.asarray(y)
 
 

@@ -268,6 +268,12 @@ class _Verification:
         return max(errors.items(), key=lambda item: np.inf if np.isnan(item[1]) else item[1])
 
     def _check(self, what: str, found: Any, expected: Any, limit: float = TOLERANCE) -> None:
+        if not np.isfinite(expected).all():
+            raise ConfigError(
+                f"model {self._card.name}: the file cannot be verified, because {what} is NaN or infinite in Keras "
+                "itself for random inputs. Keep the arguments of logarithms, roots and divisions positive, for example "
+                "with a softplus or an epsilon"
+            )
         error = _distance(np.asarray(found), np.asarray(expected), 0.0)
         # Written so that NaN is rejected.
         if not error < limit:

@@ -97,3 +97,11 @@ def test_a_task_can_be_asked_for():
 def test_what_is_not_known_is_asked_for(outputs, activation, options, message):
     with pytest.raises(ConfigError, match=message):
         objective(model(outputs, activation), **options)
+
+
+@pytest.mark.parametrize("outputs", [1, 3])
+def test_poisson_needs_an_output_that_cannot_be_negative(outputs: int) -> None:
+    with pytest.raises(ConfigError, match="NaN for a negative output"):
+        objective(model(outputs, compiled="poisson"))
+    for activation in ("relu", "exponential"):
+        assert objective(model(outputs, activation, compiled="poisson")).loss == "poisson"

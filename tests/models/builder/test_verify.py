@@ -38,3 +38,13 @@ def test_a_file_that_is_wrong_is_not_handed_out(monkeypatch, wrong):
         )
     with pytest.raises(ConfigError, match="the converted file is wrong"):
         build(small(), batch=4)
+
+
+def test_a_loss_that_is_not_finite_in_keras_is_not_blamed_on_the_file():
+    import keras
+
+    from fleetfed.models.builder import build
+
+    model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
+    with pytest.raises(ConfigError, match="NaN or infinite in Keras itself"):
+        build(model, loss=lambda y, predicted: y * keras.ops.log(predicted - 100))
