@@ -157,6 +157,7 @@ def build(
     from fleetfed.shared.model.card import ModelCard
     from fleetfed.shared.system.files import write_atomic
 
+    notes: tuple[str, ...] = ()
     if source in zoo.NAMES:
         describing = (name, class_names, input_range, input_unit, columns)
         if any((*describing, batch, loss, task, data, target_shape, frozen, clip, standardize)):
@@ -190,7 +191,7 @@ def build(
             input_unit=input_unit,
             columns=[each.strip() for each in columns.split(",") if columns],
         )
-        model_file, card_file = paths.model, paths.card
+        model_file, card_file, notes = paths.model, paths.card, paths.notes
     card = ModelCard.decode(card_file.read_bytes())
     facts: dict[str, object] = {
         "model": model_file,
@@ -204,7 +205,7 @@ def build(
         "batch": card.batch,
     }
     if as_json:
-        output.print_json(facts)
+        output.print_json(facts | ({"notes": notes} if notes else {}))
     else:
         output.pairs(facts)
         if not card.inputs[0].range:

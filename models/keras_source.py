@@ -58,4 +58,4 @@ def build(source: str, *options: str, y: Any = None) -> ZooModel:
         if "error" in said:
             raise ConfigError(said["detail"])
         data, card = Path(said["model"]).read_bytes(), Path(said["card"]).read_bytes()
-    return ZooModel(data=data, card=ModelCard.decode(card))
+    return ZooModel(data=data, card=ModelCard.decode(card), notes=tuple(said.get("notes", ())))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -36,7 +37,8 @@ def build(
 ) -> Run:
     """Build a trainable .tflite from a Keras model, with the options of `fleetfed model build`.
 
-    Pass the result to `simulate` or `Fleet.publish`, or write it with `Run.save`.
+    Pass the result to `simulate` or `Fleet.publish`, or write it with `Run.save`. Each note of
+    `fleetfed model check` is issued as a warning.
 
     Args:
         model: A Keras model, the path of a .keras or .h5 file, or ``"file.py:function"``.
@@ -72,7 +74,13 @@ def build(
         if isinstance(model, str | Path)
         else builder.build(model, **options)
     )
+    _warn(built.notes)
     return Run(model=built.data, card=built.card)
+
+
+def _warn(notes: Sequence[str]) -> None:
+    for note in notes:
+        warnings.warn(f"devices differ from Keras: {note}", stacklevel=3)
 
 
 def as_run(model: Any, *, seed: int = 1, data: DataSource | None = None) -> Run:
@@ -99,6 +107,7 @@ def as_run(model: Any, *, seed: int = 1, data: DataSource | None = None) -> Run:
             if keras_source.is_keras_model(source)
             else zoo.load(source, seed)
         )
+        _warn(ready.notes)
         return Run(model=ready.data, card=ready.card)
     if not (hasattr(model, "layers") or is_module(model)):
         raise ConfigError(f"model: expected a Keras model, a name, a path or a Run, got {type(model).__name__}")

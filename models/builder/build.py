@@ -36,18 +36,20 @@ DEFAULT_BATCH = 16
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BuiltModel:
-    """A .tflite that infers and trains, and its card."""
+    """A .tflite that infers and trains, its card, and the notes of `check`."""
 
     data: bytes
     card: ModelCard
+    notes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class BuiltPaths:
-    """Where `build_to_directory` put its files."""
+    """Where `build_to_directory` put its files, and the notes of `check`."""
 
     model: Path
     card: Path
+    notes: tuple[str, ...] = ()
 
 
 def build(
@@ -124,7 +126,7 @@ def build(
             programs = trace_model(model, batch=batch, **hints)
         name = name or sources.valid_name(model.name)
         _check_names(name, class_names, main_output(programs.objective.outputs).classes)
-        for note in notes_on(programs):
+        for note in (notes := tuple(notes_on(programs))):
             tell(f"Note: {note}")
         operations = len(programs.train.operations)
         tell(f"Converting {name}: {operations:,} operations and their gradients …")
@@ -145,11 +147,11 @@ def build(
     flat = np.concatenate([cut(values, piece).astype(np.float32).reshape(-1) for piece in programs.pieces])
     built = _with_weights(data, card, flat)
     if frozen == "float32":
-        return built
+        return replace(built, notes=notes)
     data, slots = store(data, slots, frozen)
     smaller = _with_weights(data, replace(card, **file_fields(data, slots)), flat)
     verify_equal(built.data, built.card, smaller.data, smaller.card, what=f"storing frozen weights as {frozen}")
-    return smaller
+    return replace(smaller, notes=notes)
 
 
 def _describe_input(
@@ -247,4 +249,4 @@ def build_to_directory(source: str, directory: Path, **options: Any) -> BuiltPat
     paths = BuiltPaths(model=directory / f"{built.card.name}.tflite", card=directory / f"{built.card.name}.card")
     write_atomic(paths.model, built.data)
     write_atomic(paths.card, built.card.encode())
-    return paths
+    return replace(paths, notes=built.notes)

@@ -90,13 +90,13 @@ def replaced(uniform: Callable[[Tensor], Tensor], normal: Callable[[Tensor], Ten
 
 
 @contextlib.contextmanager
-def averaged() -> Iterator[list[float]]:
-    """Replace every random number by its mean, so that inference is deterministic. Yields one entry for each draw."""
-    means: list[float] = []
+def averaged() -> Iterator[list[Tensor]]:
+    """Replace every random number by its mean, so that inference is deterministic. Yields each draw's tensor."""
+    means: list[Tensor] = []
 
     def constant(mean: float, shape: Tensor) -> Tensor:
-        means.append(mean)
-        return tf.fill(shape, mean)
+        means.append(tf.fill(shape, mean))
+        return means[-1]
 
     with replaced(lambda shape: constant(0.5, shape), lambda shape: constant(0.0, shape)):
         yield means

@@ -51,7 +51,9 @@ class Programs:
         self.infer = infer
         with noise.averaged() as draws:
             self.judge = self._trace(self._judge, None)
-        self.samples = bool(draws)
+        # Recurrent layers draw dropout masks that inference does not use. Draws in nested functions always count.
+        graph = self.judge.outputs[0].graph
+        self.samples = any(each.graph is not graph or each.name in self.judge.uses for each in draws)
 
     @cached_property
     def pieces(self) -> tuple[Piece, ...]:

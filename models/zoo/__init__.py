@@ -24,10 +24,11 @@ NAMES = ("digits", "fedkeeper_cnn", "fedkeeper_dense", "wrist")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ZooModel:
-    """A .tflite and its card."""
+    """A .tflite and its card, with the builder's notes if it was just built from Keras."""
 
     data: bytes
     card: ModelCard
+    notes: tuple[str, ...] = ()
 
 
 def load_card(name: str) -> ModelCard:

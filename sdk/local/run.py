@@ -111,6 +111,8 @@ async def run_fleet(options: Options, screen: Screen, show: Callable[[Report], N
         datasets.require(options.data)
         screen.say(f"Building {options.model}. This takes ten seconds to a few minutes, depending on its depth")
     model = await asyncio.to_thread(read_model, options)
+    for note in model.notes:
+        screen.say(f"Note: {note}")
     partitioning = datasets.PartitionConfig(
         devices=options.devices,
         scheme=options.partition,

@@ -42,10 +42,10 @@ def test_a_missing_file_is_named_before_tensorflow_is_needed(tmp_path: Path) -> 
 
 def test_the_options_reach_the_builder_and_its_files_come_back(builder: Callable[[str], None], tmp_path: Path) -> None:
     model = write_model(tmp_path)
-    answer = json.dumps({"model": str(model), "card": str(model.with_suffix(".card"))})
+    answer = json.dumps({"model": str(model), "card": str(model.with_suffix(".card")), "notes": ["a note"]})
     builder(f"echo \"$@\" > '{tmp_path}/arguments'; echo '{answer}'")
     built = keras_source.build("nets:make", "--batch", "4")
-    assert (built.data, built.card) == small_model()
+    assert (built.data, built.card, built.notes) == (*small_model(), ("a note",))
     assert re.search(r"model build nets:make --out .* --json --batch 4$", (tmp_path / "arguments").read_text())
 
 

@@ -6,6 +6,7 @@ import pytest
 from fleetfed_testing import edge_models
 from fleetfed_testing.replayed_models import MARKS, keras
 
+import fleetfed
 from fleetfed.models.builder.notes import notes_on
 from fleetfed.models.builder.programs import trace_model
 
@@ -28,3 +29,15 @@ def test_the_optimizer_and_the_metrics_have_notes_only_if_they_differ():
     optimizer, metric = notes_on(trace_model(model, batch=2))
     assert "RMSprop" in optimizer
     assert "Hinge" in metric
+
+
+def test_dropout_masks_that_inference_does_not_use_have_no_note():
+    model = keras.Sequential([keras.Input((4, 2)), keras.layers.GRU(3, dropout=0.1, recurrent_dropout=0.2)])
+    assert notes_on(trace_model(model, batch=2, loss="mse")) == []
+
+
+def test_a_build_in_python_warns_with_the_notes():
+    model = keras.Sequential([keras.Input((2,)), keras.layers.Dense(1)])
+    model.compile("rmsprop", "mse")
+    with pytest.warns(UserWarning, match="differ from Keras.*RMSprop"):
+        fleetfed.build(model)
