@@ -53,10 +53,11 @@ class Targets:
         """Return whether a label names a class; else labels are numbers, one or several for each example."""
         return self._output is None or self._output.task is Task.CLASSIFICATION
 
-    def number(self, label: object) -> float:
+    def number(self, label: object, *, remedy: str = "") -> float:
         """Return the class of one label: an integer, also as ``5.0``, or a class's name.
 
-        Without a model it may be any other number too, which is returned as it is.
+        Without a model it may be any other number too, which is returned as it is. ``remedy`` replaces the advice for
+        an index that is out of range.
 
         Raises:
             ValueError: the model has no such class. The message lists its classes.
@@ -71,7 +72,11 @@ class Targets:
         if value != value or not value.is_integer():
             raise ValueError(f"the label {text!r} is not an integer; labels must be class indices")
         if not 0 <= value < self._classes and value != self._ignored:
-            remedy = "if your labels start at 1, subtract 1 from each"
+            remedy = remedy or (
+                "if your labels start at 1, subtract 1 from each"
+                if value == self._classes
+                else "correct it, or remove the example"
+            )
             raise ValueError(f"the label {text} is not one of the model's classes (0 to {self._classes - 1}); {remedy}")
         return int(value)
 

@@ -44,7 +44,7 @@ def class_weights(setting: Setting, card: ModelCard, data: Dataset | None = None
         targets = Targets(card, output)
         for label, weight in setting.items():
             try:
-                weights[int(targets.number(label))] = weight
+                weights[int(targets.number(label, remedy="correct it, or remove its weight"))] = weight
             except ValueError as error:
                 raise ConfigError(f"training.class_weight: {error}") from error
     elif data is not None:

@@ -133,6 +133,7 @@ def test_numbered_columns_stand_in_their_order(tmp_path: Path) -> None:
         ),
         ("label,a,b\n,2,3\n", "line 2, column 'label': the label is missing"),
         ("label,a,b\n3,2,3\n", "line 2, column 'label': the label 3 is not one .*0 to 2.; if your labels start at 1"),
+        ("label,a,b\n-1,2,3\n", "the label -1 is not one .*0 to 2.; correct it"),
         ("label,a,b\n0.5,2,3\n", "the label '0.5' is not an integer"),
         ('label,a,b\n1,"2,3\n1,2,3\n1,2,3\n', "line 2: a closing quotation mark is missing"),
         ('label,a,b\n1,2,"3\n1,2,3\n1,2,3', "line 2: a closing quotation mark is missing"),
