@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
@@ -10,6 +11,7 @@ import click
 
 from fleetfed.cli import output
 from fleetfed.cli.control import control_options
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console
 
 if TYPE_CHECKING:
@@ -36,6 +38,8 @@ def data() -> None:
     "--class-name", "class_names", multiple=True, help="Name of a class, if the labels are strings. Repeat for each."
 )
 @click.option("--label", "labels", multiple=True, metavar="NAME=VALUE", help="Use only devices with this label.")
+@click.option("--target", "targets", multiple=True, metavar="COLUMN", help="Label column of the tables in DIRECTORY.")
+@click.option("--ignore", multiple=True, metavar="COLUMN", help="Column of the tables in DIRECTORY that is no input.")
 @control_options
 @output.json_option
 def describe(
@@ -43,6 +47,8 @@ def describe(
     bins: int,
     class_names: tuple[str, ...],
     labels: tuple[str, ...],
+    targets: tuple[str, ...],
+    ignore: tuple[str, ...],
     config: Path,
     timeout: float,
     as_json: bool,
@@ -53,16 +59,24 @@ def describe(
     model. To describe local data instead, pass a DIRECTORY with one file per device.
     """
     from fleetfed.sdk.fleet import Fleet
+    from fleetfed.sdk.simulation.data import by_device
     from fleetfed.sdk.statistics import statistics
 
     if directory is None:
+        if targets or ignore:
+            raise click.UsageError("--target and --ignore need a DIRECTORY. Devices set their columns under [data].")
         selected = dict(label.partition("=")[::2] for label in labels)
         fleet = Fleet(config, timeout=timeout)
         found = fleet.statistics(bins=bins, class_names=class_names, labels=selected, progress=not as_json)
     elif labels:
         raise click.UsageError("--label selects devices of a running fleet. Omit it, or omit DIRECTORY.")
     else:
-        found = statistics(directory, bins=bins, class_names=class_names)
+        columns = {"ignore": list(ignore)} | ({"label": list(targets)} if targets else {})
+        tables = {name: {"path": path, **columns} for name, path in by_device(directory).items()}
+        try:
+            found = statistics(tables, bins=bins, class_names=class_names)
+        except ConfigError as error:
+            raise ConfigError(re.sub(r"set ignore = \[(.+)\]", r"pass --ignore \1", str(error))) from error
     if as_json:
         facts = asdict(found) | {"class_shares": found.class_shares}
         output.print_json({name: each if isinstance(each, int) else each.tolist() for name, each in facts.items()})
@@ -90,7 +104,8 @@ def _show(found: Statistics, class_names: tuple[str, ...]) -> None:
         rows = ((names.get(number, number), int(count), f"{share:.1%}") for number, (count, share) in classes)
         output.table(("class", "labels>", "share>"), rows)
     if found.other_labels:
-        print(f"\n{found.other_labels:,} labels are in no class. If they are strings, name them with --class-name.")
+        print(f"\n{found.other_labels:,} targets are not counted by class.")
+        print("That is normal for regression and for several outputs. To count class names, pass --class-name.")
 
 
 def _bars(counts: Counts, low: float, high: float) -> str:

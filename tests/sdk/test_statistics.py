@@ -82,3 +82,11 @@ def test_the_command_counts_the_empty_cells_of_tables(tmp_path: Path) -> None:
     shown = CliRunner().invoke(cli, arguments).output
     assert "3 examples on 2 devices" in shown
     assert "66.7%" in shown
+
+
+def test_the_command_chooses_the_columns_of_local_tables(tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("time,a,rain\nMonday,1,0.5\nTuesday,3,1.5\n")
+    arguments = ["data", "describe", str(tmp_path), "--target", "rain"]
+    failed = CliRunner().invoke(cli, arguments)
+    assert "pass --ignore 'time'" in f"{failed.output}{failed.exception}"
+    assert "normal for regression" in CliRunner().invoke(cli, [*arguments, "--ignore", "time"]).output
