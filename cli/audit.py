@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import tempfile
 import tomllib
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any, Final
 import click
 
 from fleetfed.cli import output
+from fleetfed.cli.options import operator_option
 from fleetfed.shared.audit.check import check_anchor, read_logs
 from fleetfed.shared.audit.log import LOG, AuditEntry, AuditReport
 from fleetfed.shared.errors import ConfigError
@@ -60,6 +62,7 @@ def parse_time(text: str, *, now: datetime) -> datetime:
 @click.command(
     epilog=output.example(
         "fleetfed audit --since monday",
+        "fleetfed audit --config viewer.toml",
         "fleetfed audit --since 2026-12-01 --who alice --match round.abort",
         "fleetfed audit --verify /etc/fleetfed/coordinator.toml --anchors anchors",
     )
@@ -79,6 +82,7 @@ def parse_time(text: str, *, now: datetime) -> datetime:
     type=click.Path(path_type=Path, file_okay=False),
     help="Directory in which to save each log's signed head. Later checks against it detect removed entries.",
 )
+@operator_option("and without LOG, the coordinator's log is downloaded and verified here")
 @output.json_option
 def audit(
     logs: tuple[Path, ...],
@@ -88,6 +92,7 @@ def audit(
     text: str,
     verify: bool,
     anchors: Path | None,
+    operator: Path | None,
     as_json: bool,
 ) -> int:
     """Show and verify the log of enrollments, revocations and commands.
@@ -109,10 +114,12 @@ def audit(
         )
 
     reports: dict[Path, AuditReport] = {}
-    for path, identity in _find(logs).items():
-        reports |= read_logs(path, identity, since=since or 0, wanted=wanted)
-    if anchors is not None:
-        reports = {path: check_anchor(path, report, anchors) for path, report in reports.items()}
+    with tempfile.TemporaryDirectory() as copy:
+        for path, identity in (_download(operator, Path(copy)) if operator and not logs else _find(logs)).items():
+            reports |= read_logs(path, identity, since=since or 0, wanted=wanted)
+        if anchors is not None:
+            reports = {path: check_anchor(path, report, anchors) for path, report in reports.items()}
+    reports = {Path(path.name) if path.is_relative_to(copy) else path: report for path, report in reports.items()}
     entries = sorted((entry for report in reports.values() for entry in report.entries), key=lambda entry: entry.at)
     tampered = any(report.problem for report in reports.values())
     if as_json:
@@ -145,6 +152,17 @@ def _verdict(path: Path, report: AuditReport) -> str:
             f"from a backup, so entries may be missing before entry {', '.join(map(str, report.gaps))}"
         )
     return f"{path}: {report.count} entries, none changed, removed or cut off; signed by {report.key}"
+
+
+def _download(operator: Path, directory: Path) -> dict[Path, Identity | None]:
+    """Copy the coordinator's logs to ``directory``; return the current one with the operator's identity."""
+    # Imported late, because reading a local log needs no MQTT client.
+    from fleetfed.cli.control import connected
+    from fleetfed.sdk.client.audit import download_audit_log
+    from fleetfed.sdk.client.control import OperatorConfig
+
+    connected(operator, lambda client: download_audit_log(client, directory))
+    return {directory / LOG: Identity.load(OperatorConfig.load(operator).identity)}
 
 
 def _find(named: tuple[Path, ...]) -> dict[Path, Identity | None]:

@@ -255,6 +255,10 @@ class KnownFleet:
         found = ((gateway, device) for gateway, each in self.lists.items() for device in each.devices)
         return next(((gateway, device) for gateway, device in found if device.id == name), None)
 
+    def site_of(self, name: str) -> str | None:
+        """Return a device's site, as its gateway reports it; None if no gateway lists the device."""
+        return found[1].site if (found := self.device(name)) else None
+
 
 def _total(counts: Iterable[int]) -> int:
     """Return the sum of counts that gateways claim, limited to what its field on the wire can hold."""

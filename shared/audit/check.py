@@ -20,6 +20,7 @@ from fleetfed.shared.clock import format_time
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import certificates
+from fleetfed.shared.trust.certificates import OPERATORS, Role
 from fleetfed.shared.trust.identity import Identity
 
 
@@ -30,7 +31,8 @@ def read_logs(
 
     Args:
         path: the current log.
-        identity: the identity of the service that writes it. None leaves the signers unchecked.
+        identity: the identity of the service that writes it, or an operator's for a coordinator's log. None leaves the
+            signers unchecked.
         since: unix milliseconds before which a break or a missing earlier log is not a problem.
         wanted: whether to return an entry.
 
@@ -40,10 +42,15 @@ def read_logs(
     Raises:
         ConfigError: a log cannot be read.
     """
-    report = read_log(path, key=identity.key.public if identity else None, wanted=wanted)
+    own = identity is not None and identity.certificate.role not in OPERATORS
+    report = read_log(path, key=identity.key.public if identity and own else None, wanted=wanted)
     earlier = {each.name: each for each in path.parent.glob(f"{path.stem}-*{path.suffix}")}
     reports: dict[Path, AuditReport] = {}
     while True:
+        if report.head is not None and identity is not None and not _is_certified(report.head, identity):
+            report = _fail(
+                replace(report, entries=()), f"the log's signer, {report.key}, was not certified by the authority"
+            )
         breaks = (each for each in report.own if each.what == BROKEN and each.at >= since)
         if (found := next(breaks, None)) is not None:
             report = _fail(
@@ -64,10 +71,6 @@ def read_logs(
         named = begin.about.get("key"), begin.about.get("hash")
         if report.head is not None and "key" in begin.about and named != (report.key, report.head.hash):
             report = _fail(report, "the log was replaced or truncated: the next log refers to a different last entry")
-        if report.head is not None and identity is not None and not _is_certified(report.head, identity):
-            report = _fail(
-                replace(report, entries=()), f"the log's signer, {report.key}, was not certified by the authority"
-            )
     stray = AuditReport((), 0, None, "no later log refers to this log, so its entries are not shown")
     return reports | dict.fromkeys(sorted(earlier.values()), stray)
 
@@ -97,13 +100,15 @@ def check_anchor(path: Path, report: AuditReport, anchors: Path) -> AuditReport:
 
 def _is_certified(head: Head, identity: Identity) -> bool:
     """Return whether the authority issued a head's key to this service's role, even if it has expired since."""
-    if head.key == identity.key.public:
+    own = identity.certificate
+    role = Role.COORDINATOR if own.role in OPERATORS else own.role
+    if head.key == identity.key.public and role is own.role:
         return True
     try:
-        found, own = certificates.verify(head.certificate, identity.authority_key), identity.certificate
+        found = certificates.verify(head.certificate, identity.authority_key)
     except RemoteProtocolError:
         return False
-    return (found.public_key, found.role, found.fleet) == (head.key, own.role, own.fleet)
+    return (found.public_key, found.role, found.fleet) == (head.key, role, own.fleet)
 
 
 def _fail(report: AuditReport, problem: str) -> AuditReport:

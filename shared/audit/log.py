@@ -25,6 +25,7 @@ import hashlib
 import json
 import logging
 import os
+import re
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
@@ -39,6 +40,8 @@ from fleetfed.shared.trust.keys import SigningKey, signature_is_good
 _log = logging.getLogger(__name__)
 
 LOG: Final = "audit.jsonl"
+FILE_NAME: Final = re.compile(r"audit(-[0-9]+)?\.(jsonl|head)")
+"""The names of the current log, the earlier logs, and their heads."""
 RESTORE: Final = "coordinator.restore"
 CATCH_UP: Final = "coordinator.catch_up"
 """Entries that mark a gap: a restored log lacks what was done between its backup and the restore."""
@@ -132,6 +135,10 @@ class AuditLog:
         self._key = key
         self._certificate = certificate
         self.anchor = b""
+
+    def files(self) -> list[Path]:
+        """Return the current log, the earlier logs, and their heads."""
+        return sorted(path for path in self._path.parent.iterdir() if FILE_NAME.fullmatch(path.name))
 
     def append(self, *entries: AuditEntry, now: int, anchor: bytes = b"") -> None:
         """Add entries; they are durable when this returns. Without any, only begin, check or repair the log.

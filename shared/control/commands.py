@@ -79,7 +79,7 @@ class Operation(Generic[R]):
 
 
 class Query(Operation[R]):
-    """A command that only reads."""
+    """A command that only reads. Viewers may send it too."""
 
 
 class Change(Operation[R]):
@@ -369,6 +369,15 @@ class UnquarantineDevice(Change[replies.QuarantineChange]):
 
     command = Command.FLEET_UNQUARANTINE
     id: Text
+
+
+@dataclass(frozen=True, kw_only=True)
+class ListAudit(Query[replies.AuditPart]):
+    """Return the names of the audit log's files, or the part of ``file`` that begins at ``offset``."""
+
+    command = Command.AUDIT_LIST
+    file: Text = ""
+    offset: Count = 0
 
 
 # --- Keys -------------------------------------------------------------------------------------------------------------

@@ -17,6 +17,14 @@ class Empty(Reply):
     """A reply without data."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class AuditPart(Reply):
+    """The names of the audit log's files, or a part of one, which is empty at the file's end."""
+
+    files: tuple[str, ...] = ()
+    data: bytes = b""
+
+
 # --- Keys -------------------------------------------------------------------------------------------------------------
 
 

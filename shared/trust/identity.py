@@ -25,7 +25,7 @@ from typing import Final
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import certificates
-from fleetfed.shared.trust.certificates import Certificate, Role
+from fleetfed.shared.trust.certificates import OPERATORS, Certificate, Role
 from fleetfed.shared.trust.keys import ISSUE_AGAIN, SigningKey, unreadable
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.trust.verifier import Authority, Verifier
@@ -66,7 +66,7 @@ class Identity:
 
     @classmethod
     def load(cls, directory: Path, *, role: Role | None = None) -> Identity:
-        """Read an identity directory and check that its parts fit each other.
+        """Read an identity directory and check that its parts fit each other. A viewer counts as an operator.
 
         Raises:
             ConfigError: a file is missing, corrupt, of another key, or not of the wanted ``role``.
@@ -91,7 +91,7 @@ class Identity:
             raise ConfigError(f"{directory / CERTIFICATE_FILE}: {error}; {ISSUE_AGAIN}") from error
         if certificate.public_key != key.public:
             raise ConfigError(f"{directory}: the certificate does not match the key; issue the identity again")
-        if role is not None and certificate.role is not role:
+        if role is not None and certificate.role not in (OPERATORS if role is Role.OPERATOR else {role}):
             raise ConfigError(
                 f"{directory}: {certificate.id} has the {certificate.role.name.lower()} role, but this command needs "
                 f"{role.name.lower()} credentials"

@@ -20,7 +20,7 @@ from typing import Final, TypeVar
 from fleetfed.shared.clock import format_time
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import certificates
-from fleetfed.shared.trust.certificates import Certificate, Role
+from fleetfed.shared.trust.certificates import OPERATORS, Certificate, Role
 from fleetfed.shared.trust.keys import signature_is_good
 from fleetfed.shared.trust.policy import UNRESTRICTED, Policy, check_plan
 from fleetfed.shared.wire import codec
@@ -52,7 +52,7 @@ ALLOWED_SENDERS: Final[dict[MessageKind, frozenset[Role]]] = {
     MessageKind.PLAN: frozenset({Role.COORDINATOR}),
     MessageKind.ROUND_END: frozenset({Role.COORDINATOR}),
     MessageKind.DEVICE_COUNT: frozenset({Role.GATEWAY}),
-    MessageKind.REQUEST: frozenset({Role.OPERATOR}),
+    MessageKind.REQUEST: OPERATORS,
     MessageKind.RESPONSE: frozenset({Role.COORDINATOR}),
     MessageKind.STATUS: frozenset({Role.COORDINATOR}),
     MessageKind.REVOCATIONS: frozenset({Role.AUTHORITY, Role.ENROLLER}),

@@ -780,6 +780,7 @@ class Command(StrEnum):
     FLEET_UNQUARANTINE = "fleet.unquarantine"
     KEYS_REVOKE = "keys.revoke"
     KEYS_PUBLISH = "keys.publish"
+    AUDIT_LIST = "audit.list"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

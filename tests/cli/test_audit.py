@@ -10,6 +10,7 @@ import pytest
 
 from fleetfed.cli.app import run
 from fleetfed.cli.audit import parse_time
+from fleetfed.shared.audit.check import read_logs
 from fleetfed.shared.audit.log import BROKEN, LOG, RESTORE, AuditEntry, AuditLog, Head
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
@@ -193,3 +194,11 @@ def test_a_rejected_command_is_not_taken_for_the_programs_own_entry(settings: Pa
     restarted.append(AuditEntry(who="mallory", what=RESTORE, rejected="unknown_command"), now=NOW + 2)
     restarted.append(now=NOW + 3, anchor=log.anchor)
     assert run(["audit"]) == 1
+
+
+@pytest.mark.parametrize(("signer", "believed"), [("coordinator", True), ("operator", False)])
+def test_an_operator_believes_only_a_coordinators_log(settings: Path, signer: str, believed: bool) -> None:
+    log_of(Path("copy"), signer).append(now=NOW)
+    reader = Identity.load(Path("keys/identities/operator"))
+    (report,) = read_logs(Path("copy") / LOG, reader, since=0, wanted=lambda _: True).values()
+    assert (not report.problem, bool(report.entries)) == (believed, believed)

@@ -49,12 +49,12 @@ def inventory_of(keyring: Keyring, *, sites: Collection[str] | None = None, list
             members[member.id] = BrokerMember(MemberKind.DEVICE, member.site)
         elif member.role is MemberRole.HELPER and CLOUD_SITE in nodes:
             members[member.id] = BrokerMember(MemberKind.HELPER, CLOUD_SITE)
-    operators = tuple(m.id for m in live if m.role is MemberRole.OPERATOR) if CLOUD_SITE in nodes else ()
+    operators = tuple(m.id for m in live if m.role.is_operator) if CLOUD_SITE in nodes else ()
     admitted = {*nodes.values(), *operators, *members, *bridges}
     if not any(member.kind is MemberKind.DEVICE for member in members.values()):
         admitted |= {member.id for member in live if member.role is MemberRole.DEVICE}
     denied = [member for member in keyring.members if member.id not in admitted and not member.role.is_server]
-    slots = [name for member in denied if member.role is MemberRole.OPERATOR for name in slot_names(member.id)]
+    slots = [name for member in denied if member.role.is_operator for name in slot_names(member.id)]
     return Inventory(
         fleet=keyring.fleet,
         sites=nodes,

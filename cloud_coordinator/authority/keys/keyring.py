@@ -57,8 +57,8 @@ class NewMember:
     Attributes:
         id: id in the fleet; also the common name, user name and client id.
         role: role of the member.
-        site: where a device sends its updates, which site a gateway serves, or whose broker a bridge belongs to; ``_``
-            for the others.
+        site: where a device sends its updates, which site a gateway serves, or whose broker a bridge belongs to; the
+            site that an operator is limited to; ``_`` for the others.
         upstream: the site that a gateway is a member of: ``_``, or the site of the gateway above it.
         owner: person or organization responsible for it; may be empty.
         days: validity in days.
@@ -92,7 +92,7 @@ class NewMember:
         sited = self.role in (MemberRole.DEVICE, MemberRole.GATEWAY, MemberRole.BRIDGE)
         if sited and self.site == CLOUD_SITE:
             raise ConfigError(f"{self.id}: a {self.role} must belong to a site; specify --site NAME")
-        if not sited and self.site != CLOUD_SITE:
+        if not sited and self.role is not MemberRole.OPERATOR and self.site != CLOUD_SITE:
             raise ConfigError(
                 f"{self.id}: {self.role} identities always belong to the site {CLOUD_SITE!r}; omit --site"
             )

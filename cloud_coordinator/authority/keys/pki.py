@@ -51,7 +51,7 @@ from fleetfed.shared.errors import ConfigError, LocalProtocolError, StorageError
 from fleetfed.shared.mqtt.slots import member_of, slot_certificate, slot_names
 from fleetfed.shared.mqtt.tls import TlsFiles
 from fleetfed.shared.system.files import write_atomic
-from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.certificates import OPERATORS, Role
 from fleetfed.shared.wire.topics import check_id
 
 CRL_DAYS: Final = 90
@@ -64,6 +64,7 @@ class MemberRole(StrEnum):
     DEVICE = "device"
     GATEWAY = "gateway"
     OPERATOR = "operator"
+    VIEWER = "viewer"
     COORDINATOR = "coordinator"
     BROKER = "broker"
     """A broker's TLS server certificate; it signs no messages."""
@@ -78,6 +79,11 @@ class MemberRole(StrEnum):
     def certified(self) -> Role | None:
         """The role in the fleet certificate; None for brokers and bridges, which have no such certificate."""
         return None if self in (MemberRole.BROKER, MemberRole.BRIDGE) else Role[self.name]
+
+    @property
+    def is_operator(self) -> bool:
+        """Whether brokers treat it as an operator."""
+        return self.certified in OPERATORS
 
     @property
     def is_server(self) -> bool:
@@ -197,7 +203,7 @@ class Pki:
         authority = _DEVICES if role is MemberRole.DEVICE else _INFRA
         unit = "server" if role.is_server else role.value
         files = TlsFiles(ca=directory / "ca.pem", cert=directory / "cert.pem", key=directory / "key.pem")
-        slots = slot_names(name) if role is MemberRole.OPERATOR else []
+        slots = slot_names(name) if role.is_operator else []
         paths = {each: slot_certificate(files.cert, each) for each in slots} | {name: files.cert}
         issued = {
             each: self._authorities[authority].issue(each, unit, key.public_key(), now=now, days=days, hosts=hosts)

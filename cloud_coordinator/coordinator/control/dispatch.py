@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from fleetfed.cloud_coordinator.coordinator.control.audit import audit_part
 from fleetfed.cloud_coordinator.coordinator.control.costs import CostCommands
 from fleetfed.cloud_coordinator.coordinator.control.fleet import FleetCommands
 from fleetfed.cloud_coordinator.coordinator.control.keys import KeyCommands
@@ -14,6 +15,7 @@ from fleetfed.cloud_coordinator.coordinator.control.quarantine import Quarantine
 from fleetfed.cloud_coordinator.coordinator.control.releases import ReleaseCommands
 from fleetfed.cloud_coordinator.coordinator.control.rounds import RoundCommands
 from fleetfed.cloud_coordinator.coordinator.control.status import StatusReporter
+from fleetfed.shared.audit.log import AuditLog
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.tables import Reply
 
@@ -30,6 +32,7 @@ class Dispatcher:
     fleet: FleetCommands
     quarantine: QuarantineCommands
     keys: KeyCommands
+    audit: AuditLog
 
     async def answer(self, command: commands.Operation[Any], operator: str) -> Reply:
         """Execute a command that needs no transaction."""
@@ -64,6 +67,8 @@ class Dispatcher:
                 return await self.fleet.devices(command)
             case commands.ShowMember():
                 return self.fleet.member(command)
+            case commands.ListAudit():
+                return audit_part(self.audit, command)
         raise AssertionError(f"{command.command} has no handler")
 
     async def prepare(self, command: commands.Operation[Any], operator: str) -> Callable[[], Reply]:

@@ -19,6 +19,7 @@ def command_handler(coordinator: Coordinator) -> CommandHandler:
     """Return the handler of a coordinator's commands."""
     return CommandHandler(
         dispatcher=_dispatcher(coordinator),
+        fleet=coordinator.fleet,
         store=coordinator.store,
         verifier=coordinator.verifier,
         profile=coordinator.config.broker.profile,
@@ -72,6 +73,7 @@ def _dispatcher(coordinator: Coordinator) -> Dispatcher:
     )
     return Dispatcher(
         status=status,
+        audit=coordinator.audit,
         rounds=RoundCommands(
             defaults=config.rounds,
             machine=machine,

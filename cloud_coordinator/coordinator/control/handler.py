@@ -16,15 +16,18 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.control.dispatch import Dispatcher
+from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.outbox import Outbox
 from fleetfed.cloud_coordinator.coordinator.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.shared.audit.log import AuditEntry
+from fleetfed.shared.control.access import check_access
 from fleetfed.shared.control.commands import OPERATIONS, Change, Operation, Query
 from fleetfed.shared.control.errors import CLOCK, UNKNOWN_COMMAND, CommandError
 from fleetfed.shared.control.tables import Reply, to_table
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.mqtt.profiles import QUOTAS, Profile
+from fleetfed.shared.trust.certificates import Certificate
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import limits
@@ -39,7 +42,7 @@ _MAX_LIFETIME: Final = 24 * 3600 * 1000
 
 @dataclass(kw_only=True)
 class CommandHandler:
-    """Verifies requests, protects against replays, and signs the responses.
+    """Verifies requests, checks the sender's role, protects against replays, and signs the responses.
 
     Attributes:
         dispatcher: Executes the commands.
@@ -47,6 +50,7 @@ class CommandHandler:
     """
 
     dispatcher: Dispatcher
+    fleet: KnownFleet
     store: CoordinatorStore
     verifier: Verifier
     profile: Profile
@@ -61,7 +65,7 @@ class CommandHandler:
         Raises:
             RemoteProtocolError: The request cannot be verified.
         """
-        request, header = self._open(operator, message)
+        request, header, sender = self._open(operator, message)
         stored = self.store.response(header.fields.message_id)
         if stored is not None:
             self._send(operator, stored)
@@ -70,9 +74,13 @@ class CommandHandler:
         kind = OPERATIONS.get(request.command, Change)
         try:
             if issubclass(kind, Change):
-                await self._change(operator, request, header)
+                self._check_expiry(header)
+            command = _decode(request)
+            check_access(sender, command, self.fleet.site_of)
+            if isinstance(command, Change):
+                await self._change(operator, request, header, command)
             else:
-                self._send(operator, self._success(header, await self.dispatcher.answer(_decode(request), operator)))
+                self._send(operator, self._success(header, await self.dispatcher.answer(command, operator)))
         except (CommandError, ConfigError) as error:
             rejection = error if isinstance(error, CommandError) else CommandError("invalid", str(error))
             response = self._failure(header, rejection.label, rejection.detail)
@@ -84,13 +92,11 @@ class CommandHandler:
                 self._log(operator, request, rejected=rejection.label)
             self._send(operator, response)
 
-    def _open(self, operator: str, message: bytes) -> tuple[Request, SignedHeader]:
+    def _open(self, operator: str, message: bytes) -> tuple[Request, SignedHeader, Certificate]:
         if len(message) > limits.MAX_SMALL_MESSAGE:
             raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the request is too large ({len(message)} bytes)")
         try:
-            request, header, _ = self.verifier.open(
-                message, Request, kind=MessageKind.REQUEST, now=self.clock(), sender=operator
-            )
+            return self.verifier.open(message, Request, kind=MessageKind.REQUEST, now=self.clock(), sender=operator)
         except RemoteProtocolError as error:
             if error.reason is RejectReason.EXPIRED:
                 # Only its age is wrong: the operator's clock is behind, or the message was delivered too late.
@@ -98,12 +104,13 @@ class CommandHandler:
                 stored = self.store.response(header.fields.message_id)
                 self._send(operator, stored or self._failure(header, CLOCK, error.detail))
             raise
-        return request, header
 
-    async def _change(self, operator: str, request: Request, header: SignedHeader) -> None:
+    def _check_expiry(self, header: SignedHeader) -> None:
         if not header.fields.expires_at or header.fields.expires_at - self.clock() > _MAX_LIFETIME:
             raise CommandError("no_expiry", "a command that changes state must expire within 24 hours")
-        apply = await self.dispatcher.prepare(_decode(request), operator)
+
+    async def _change(self, operator: str, request: Request, header: SignedHeader, command: Change[Any]) -> None:
+        apply = await self.dispatcher.prepare(command, operator)
         revoked_before = self.verifier.revocations.serials
         with self.outbox.transaction():
             response = self._success(header, apply())

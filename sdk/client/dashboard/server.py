@@ -40,6 +40,7 @@ from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.dashboard import page
 from fleetfed.sdk.client.dashboard.feed import Feed
 from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.control.access import controls_fleet
 from fleetfed.shared.control.errors import NoAnswerError, RejectedError
 from fleetfed.shared.control.tables import Table
 from fleetfed.shared.errors import ConfigError, FleetFedError
@@ -99,7 +100,8 @@ class Dashboard:
     Args:
         client: a connected client.
         port: the port to listen on, or 0 for any free one.
-        read_only: whether the page has no buttons, and commands are rejected.
+        read_only: whether the page has no buttons, and commands are rejected. That is always so for a viewer or a
+            site operator.
         config: the configuration file that the commands shown on the page must name, or empty if they need none.
 
     Attributes:
@@ -108,7 +110,7 @@ class Dashboard:
 
     def __init__(self, client: ControlClient, *, port: int = 0, read_only: bool = False, config: str = "") -> None:
         self.feed = Feed(client)
-        self.read_only = read_only
+        self.read_only = read_only or not controls_fleet(client.identity.certificate)
         self.token = secrets.token_urlsafe(24)
         self._client = client
         self._port = port
@@ -117,7 +119,7 @@ class Dashboard:
         )
         self._changes = Changes()
         self._redirects: list[Path] = []
-        self._fixed = {"read_only": read_only, "config": config}
+        self._fixed = {"read_only": self.read_only, "config": config}
 
     async def __aenter__(self) -> Self:
         """Begin to follow the fleet and to serve the page.

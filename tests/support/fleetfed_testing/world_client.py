@@ -9,6 +9,7 @@ from typing import Any
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.control.tables import Table
+from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire.messages import Command, Status
 from fleetfed.shared.wire.topics import Broadcast
 from fleetfed_testing.coordinator_harness import World
@@ -23,6 +24,7 @@ class WorldClient(ControlClient):
 
     def __init__(self, world: World) -> None:
         self.id, self.topics, self.away = "op", world.topics, False
+        self.identity = world.fleet.identity("op", Role.OPERATOR, "_")
         self._world, self._turn = world, asyncio.Lock()
 
     @property

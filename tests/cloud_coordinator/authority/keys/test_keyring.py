@@ -152,7 +152,7 @@ def test_a_revoked_id_may_be_issued_again_once_its_directory_is_gone(keyring: Ke
     [
         (device("D 1"), "1 to 48"),
         (device("d-1", site="_"), "must belong to a site"),
-        (NewMember(id="op", role=MemberRole.OPERATOR, site="north"), "omit --site"),
+        (NewMember(id="op", role=MemberRole.VIEWER, site="north"), "omit --site"),
         (NewMember(id="b", role=MemberRole.BROKER), "--host"),
         (NewMember(id="g", role=MemberRole.GATEWAY, site="north", upstream="north"), "upstream of itself"),
         (NewMember(id="g-2", role=MemberRole.GATEWAY, site="taken"), "served by g-1"),

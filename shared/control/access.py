@@ -1,0 +1,52 @@
+"""Decide which commands a certificate allows. The rule follows a command's class, so a new command needs no entry.
+
+=============  ==========================  ===============================================
+viewer         `Role.VIEWER`               every `Query`
+site operator  `Role.OPERATOR` of a site   also the quarantine of that site's devices
+operator       `Role.OPERATOR`             every command
+=============  ==========================  ===============================================
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from fleetfed.shared.control.commands import Operation, QuarantineDevice, Query, UnquarantineDevice
+from fleetfed.shared.control.errors import CommandError
+from fleetfed.shared.trust.certificates import Certificate, Role
+from fleetfed.shared.wire.topics import CLOUD_SITE
+
+NOT_ALLOWED: Final = "not_allowed"
+"""Error label of a command that the sender's role does not allow."""
+
+
+def controls_fleet(certificate: Certificate) -> bool:
+    """Return whether a certificate allows every command."""
+    return certificate.role is Role.OPERATOR and certificate.site == CLOUD_SITE
+
+
+def check_access(sender: Certificate, command: Operation[Any], site_of: Callable[[str], str | None]) -> None:
+    """Reject a command that the sender may not give.
+
+    Args:
+        sender: The verified certificate of an operator or a viewer.
+        command: The decoded command.
+        site_of: Returns a device's site, or None if no gateway lists the device.
+
+    Raises:
+        CommandError: The sender's role does not allow the command.
+    """
+    if isinstance(command, Query) or controls_fleet(sender):
+        return
+    role = f"an operator of site {sender.site}"
+    if sender.role is not Role.OPERATOR:
+        reason = f"{sender.id} is a viewer, and may only read"
+    elif not isinstance(command, QuarantineDevice | UnquarantineDevice):
+        reason = f"{sender.id} is {role}, and may change only the quarantine of its devices"
+    elif (site := site_of(command.id)) != sender.site:
+        found = f"no gateway lists {command.id}" if site is None else f"{command.id} is at site {site}"
+        reason = f"{sender.id} is {role}, but {found}"
+    else:
+        return
+    raise CommandError(NOT_ALLOWED, f"{command.command} is not allowed: {reason}. Ask an operator of the whole fleet.")

@@ -1,0 +1,100 @@
+"""Covers what viewers, site operators and operators may do, for every command."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from fleetfed_testing.coordinator_harness import World, facts
+from fleetfed_testing.scripted_gateway import ScriptedGateway
+
+from fleetfed.shared.audit.log import LOG, read_log
+from fleetfed.shared.control.access import NOT_ALLOWED
+from fleetfed.shared.control.commands import OPERATIONS
+from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.wire.envelope import MessageKind
+from fleetfed.shared.wire.messages import Command, Request
+
+ROLES = {"viewer": (Role.VIEWER, "_"), "site operator": (Role.OPERATOR, "north"), "operator": (Role.OPERATOR, "_")}
+ALL, SITE, FLEET = {*ROLES}, {"site operator", "operator"}, {"operator"}
+ALLOWED: dict[str, tuple[set[str], dict[str, Any]]] = {
+    "round.start": (FLEET, {}),
+    "round.check": (ALL, {}),
+    "round.evaluate": (FLEET, {}),
+    "round.pause": (FLEET, {}),
+    "round.resume": (FLEET, {}),
+    "round.abort": (FLEET, {}),
+    "round.status": (ALL, {}),
+    "round.list": (ALL, {}),
+    "round.contributors": (ALL, {"round": 1}),
+    "round.costs": (ALL, {}),
+    "data.query": (FLEET, {}),
+    "data.result": (ALL, {"round": 1}),
+    "model.upload": (FLEET, {"name": "model", "size": 1, "offset": 0, "data": b"x"}),
+    "model.download": (ALL, {"version": 1, "name": "card", "offset": 0}),
+    "model.publish": (FLEET, {"upload": "00"}),
+    "model.list": (ALL, {}),
+    "model.show": (ALL, {}),
+    "model.metrics": (ALL, {}),
+    "model.rollback": (FLEET, {"version": 1}),
+    "release.list": (ALL, {}),
+    "release.promote": (FLEET, {"site": "north"}),
+    "release.rollback": (FLEET, {}),
+    "release.hold": (FLEET, {}),
+    "fleet.list": (ALL, {}),
+    "fleet.show": (ALL, {"id": "a"}),
+    "fleet.devices": (ALL, {}),
+    "fleet.quarantine": (SITE, {"id": "a"}),
+    "fleet.unquarantine": (SITE, {"id": "a"}),
+    "keys.revoke": (FLEET, {"revocations": b"x"}),
+    "keys.publish": (FLEET, {"bundle": b"x"}),
+    "audit.list": (ALL, {}),
+}
+"""The roles that may give each command, and arguments that it decodes."""
+
+
+def test_every_command_has_an_entry() -> None:
+    assert {*ALLOWED} == {*Command} == {*OPERATIONS}
+
+
+@pytest.mark.parametrize("role", ROLES)
+async def test_each_role_is_allowed_or_rejected(world: World, north: ScriptedGateway, role: str) -> None:
+    world.fleet.signer("op", *ROLES[role])
+    for command, (roles, arguments) in ALLOWED.items():
+        OPERATIONS[command].from_arguments(arguments)
+        await world.pass_time(200)
+        before = facts(world), world.coordinator.quarantine.current
+        answer = await world.ask(command, **arguments)
+        assert (answer.error != NOT_ALLOWED) == (role in roles), command
+        if role not in roles:
+            assert (facts(world), world.coordinator.quarantine.current) == before
+    logged = [entry.what for entry in read_log(world.config.state / LOG).entries if entry.rejected == NOT_ALLOWED]
+    assert logged == [command for command, (roles, _) in ALLOWED.items() if role not in roles]
+    assert (world.config.state / "uploads").exists() == (role == "operator")
+
+
+@pytest.mark.parametrize("command", ["fleet.quarantine", "fleet.unquarantine"])
+@pytest.mark.parametrize(("device", "words"), [("a", "a is at site north"), ("z", "no gateway lists z")])
+async def test_a_site_operator_cannot_reach_other_devices(
+    world: World, north: ScriptedGateway, command: str, device: str, words: str
+) -> None:
+    world.fleet.signer("op", Role.OPERATOR, "south")
+    answer = await world.ask(command, id=device)
+    assert (answer.error, words in answer.detail) == (NOT_ALLOWED, True)
+    assert not world.coordinator.quarantine.devices
+
+
+async def test_a_copy_of_a_rejected_command_fails_after_the_device_is_listed(world: World) -> None:
+    body = Request(command="fleet.quarantine", arguments={"id": "a"})
+    signer = world.fleet.signer("op", Role.OPERATOR, "north")
+    message = signer.sign(MessageKind.REQUEST, body, now=world.clock.now, lifetime=60_000)
+    assert (await world.ask_again(message)).error == NOT_ALLOWED
+    await world.join(ScriptedGateway(world.fleet, "north", ["a"]))
+    assert (await world.ask_again(message)).error == NOT_ALLOWED
+    assert (await world.ask("fleet.quarantine", id="a")).result["quarantined"]
+
+
+@pytest.mark.parametrize("name", ["coordinator.db", "../state/audit.jsonl"])
+async def test_audit_list_serves_no_other_file(world: World, name: str) -> None:
+    assert (await world.ask("audit.list")).result == {"files": ["audit.head", "audit.jsonl"]}
+    assert (await world.ask("audit.list", file=name)).error == "no_such_file"
