@@ -106,6 +106,7 @@ nav:
           - how-to/members.md
           - how-to/audit.md
           - how-to/backup.md
+          - how-to/standby.md
           - how-to/upgrade.md
           - how-to/troubleshoot.md
       - Runbooks: runbooks/README.md

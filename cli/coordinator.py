@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 import click
@@ -158,13 +159,17 @@ def _minimum_cohort(identity: Path) -> int:
     "--once", is_flag=True, help="Run the rounds that are due, then exit. Intended for timers and batch jobs."
 )
 @click.option("--wait", default=WAIT, show_default=True, metavar="SECONDS", help=f"With --once: {WAIT_HELP}.")
-def run(config_path: Path, log_level: str | None, log_format: str | None, once: bool, wait: float) -> int:
+@click.option("--standby", is_flag=True, help="Wait until no other coordinator uses the PostgreSQL database.")
+def run(
+    config_path: Path, log_level: str | None, log_format: str | None, once: bool, wait: float, standby: bool
+) -> int:
     """Run the coordinator.
 
     Stop it with SIGTERM or Ctrl-C. On the next start, it resumes where it left off.
     """
     from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
     from fleetfed.cloud_coordinator.coordinator.runtime import Runtime, run_coordinator
+    from fleetfed.cloud_coordinator.coordinator.standby import stand_by
     from fleetfed.shared.system import plugins
     from fleetfed.shared.system.logs import configure_logging
 
@@ -172,7 +177,11 @@ def run(config_path: Path, log_level: str | None, log_format: str | None, once: 
     plugins.search_in(config_path.parent)
     config = CoordinatorConfig.load(config_path)
     configure_logging("coordinator", log_level or config.log_level, log_format=log_format or config.log_format)
-    run_coordinator(config, lambda: Runtime(config).once(wait if once else None))
+    serve = partial(run_coordinator, config, lambda: Runtime(config).once(wait if once else None))
+    if standby:
+        stand_by(config, serve)
+    else:
+        serve()
     return 0
 
 

@@ -23,6 +23,7 @@ from fleetfed.cloud_coordinator.coordinator.outbox import Outgoing
 from fleetfed.cloud_coordinator.coordinator.recovery.catch_up import CatchUpStatus
 from fleetfed.cloud_coordinator.coordinator.recovery.fast_forward import PAUSED
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
+from fleetfed.cloud_coordinator.coordinator.standby import watch_lock
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import open_blobs
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, database_file
 from fleetfed.shared.audit.log import watch_log
@@ -189,6 +190,7 @@ class Runtime(Service):
             self._run_timers(),
             self._watch_clocks(),
             watch_log(self._check_audit_log),
+            watch_lock(self._store),
             self._watch_steps(),
         ]
 

@@ -17,6 +17,8 @@ data:
     [storage]
     # The password is in a file. libpq requires that only its owner can read it.
     database = "postgresql+psycopg://fleetfed@postgres/fleetfed?passfile=/run/fleetfed/identity/pgpass"
+    # For a standby (docs/how-to/standby.md):
+    # blobs = "file:///var/lib/fleetfed-objects/fleet"
 
     [model]
     file = "/run/fleetfed/model/model.tflite"
@@ -50,7 +52,7 @@ metadata:
   namespace: fleetfed
   labels: {app.kubernetes.io/name: fleetfed, app.kubernetes.io/component: coordinator}
 spec:
-  # Always one replica. Two with the same identity could sign conflicting messages.
+  # One replica, unless standby/patch.yaml makes a second one wait for PostgreSQL's lock.
   # A StatefulSet never starts a new pod before the old one is gone.
   replicas: 1
   serviceName: coordinator

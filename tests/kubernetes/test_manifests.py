@@ -20,6 +20,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
+from fleetfed.cli.coordinator import run as run_coordinator
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole
 from fleetfed.cloud_coordinator.authority.keys.policy import first_policy
@@ -190,6 +191,22 @@ def test_the_settings_are_those_of_the_role(role: str, tmp_path: Path) -> None:
     assert settings.monitoring.listen == f"0.0.0.0:{container['ports'][0]['containerPort']}"
     mounts = {mount["mountPath"] for mount in container["volumeMounts"]}
     assert {str(settings.identity), str(settings.state), "/etc/fleetfed"} <= mounts
+
+
+def test_the_standby_patch_fits_the_coordinator() -> None:
+    (claim,), (patch,) = read("standby/objects.yaml"), read("standby/patch.yaml")
+    settings, _, document = copy.deepcopy(read("coordinator.yaml"))
+    (container,), (added,) = pod(document)["containers"], pod(patch)["containers"]
+    assert added["name"] == container["name"]
+    container |= added | {"volumeMounts": container["volumeMounts"] + added["volumeMounts"]}
+    pod(document).update(pod(patch), containers=[container], volumes=pod(document)["volumes"] + pod(patch)["volumes"])
+    for each in (claim, document):
+        kubernetes_validate.validate(each, VERSIONS[-1], strict=True)
+    (volume,), (mount,) = pod(patch)["volumes"], added["volumeMounts"]
+    assert volume == {"name": mount["name"], "persistentVolumeClaim": {"claimName": claim["metadata"]["name"]}}
+    storage = tomllib.loads(settings["data"]["coordinator.toml"].replace("# blobs", "blobs"))["storage"]
+    assert storage["blobs"].startswith(f"file://{mount['mountPath']}/")
+    assert run_coordinator.make_context("run", added["args"][2:]).params["standby"]
 
 
 def test_the_rounds_are_those_that_the_first_policy_enforces() -> None:

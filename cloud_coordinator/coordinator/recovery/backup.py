@@ -31,10 +31,11 @@ from fleetfed.cloud_coordinator.coordinator.events import DesiredState, RunReque
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
 from fleetfed.cloud_coordinator.coordinator.retained import PLAN
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import open_blobs
+from fleetfed.cloud_coordinator.coordinator.storage.shared_log import TRUST, fetch_files, open_audit_log
 from fleetfed.cloud_coordinator.coordinator.storage.store import NOISE, RUN, CoordinatorStore, database_file
 from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST
 from fleetfed.shared import schema
-from fleetfed.shared.audit.log import LOG, RESTORE, AuditEntry, AuditLog, signed_part
+from fleetfed.shared.audit.log import LOG, RESTORE, AuditEntry, signed_part
 from fleetfed.shared.clock import format_time
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.schema import SchemaError
@@ -49,7 +50,6 @@ from fleetfed.shared.wire.envelope import digest
 
 _ABOUT: Final = "backup.json"
 _DATABASE: Final = "coordinator.db"
-_TRUST: Final = "trust.bin"
 _ATTEMPTS: Final = 3
 """Snapshots to try: the running coordinator may delete an object of a snapshot before it is copied."""
 
@@ -112,6 +112,9 @@ def _write(
 ) -> Backup:
     with closing(CoordinatorStore(f"sqlite:///{copy}", blobs)) as store:
         store.replace_content(config.database_url)
+        # A standby's own files may be out of date.
+        files = store.files() or _local_files(config.state)
+        store.drop_files()
         last = _make_restorable(store, blobs, now)
         latest, names = store.latest_version(), store.references()
         # Parts of the manifest before the latest may be gone since a repair; the coordinator runs without them.
@@ -135,11 +138,14 @@ def _write(
     for name in sorted(names):
         if name not in optional or blobs.has(name):
             add(f"blobs/{name.hex()}", blobs.get(name))
-    for path, content in signed_part(config.state / LOG).items():
-        add(path.name, content)
-    if (config.state / _TRUST).exists():
-        add(_TRUST, (config.state / _TRUST).read_bytes())
+    for file in sorted(files.keys() & {"audit.head", LOG, TRUST}):
+        add(file, files[file])
     return about
+
+
+def _local_files(state: Path) -> dict[str, bytes]:
+    found = signed_part(state / LOG) | {path: path.read_bytes() for path in state.glob(TRUST)}
+    return {path.name: content for path, content in found.items()}
 
 
 def _make_restorable(store: CoordinatorStore, blobs: BlobStore, now: int) -> int:
@@ -184,14 +190,15 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[
             blobs.put(path.read_bytes())
         replaced = _set_aside(config, blobs, state / f"replaced-{now}")
         with closing(CoordinatorStore(config.database_url, blobs)) as store:
+            fetch_files(state, store)
             store.replace_content(f"sqlite:///{unpacked / _DATABASE}")
-        for names in ((_TRUST,), ("audit.head", LOG)):
-            if not (state / names[-1]).exists():
-                for name in (name for name in names if (unpacked / name).exists()):
-                    write_atomic(state / name, (unpacked / name).read_bytes())
-        facts = {"created": format_time(about.created), "version": about.version, "round": about.round}
-        log = AuditLog(state, identity.key, identity.encoded_certificate)
-        log.append(AuditEntry(who=getpass.getuser(), what=RESTORE, about=facts), now=now)
+            for names in ((TRUST,), ("audit.head", LOG)):
+                if not (state / names[-1]).exists():
+                    for name in (name for name in names if (unpacked / name).exists()):
+                        write_atomic(state / name, (unpacked / name).read_bytes())
+            facts = {"created": format_time(about.created), "version": about.version, "round": about.round}
+            log = open_audit_log(state, identity, store)
+            log.append(AuditEntry(who=getpass.getuser(), what=RESTORE, about=facts), now=now)
     return about, replaced
 
 

@@ -55,9 +55,9 @@ _COPIED: Final = 50
 """Rows that are copied at once; one can have megabytes."""
 _BATCH: Final = 500
 """Ids per query: PostgreSQL and SQLite both limit the parameters of a statement."""
-_CLAIM: Final = int.from_bytes(b"fleetfed", "big")
+CLAIM: Final = int.from_bytes(b"fleetfed", "big")
 """The advisory lock in PostgreSQL that the running coordinator holds."""
-_ALIVE: Final = (
+ALIVE: Final = (
     "SET tcp_keepalives_idle = 20; SET tcp_keepalives_interval = 10; SET tcp_keepalives_count = 3; "
     "SET tcp_user_timeout = 50000"
 )
@@ -88,15 +88,15 @@ def _claim_postgresql(connection: Any, _record: Any) -> None:
     SQLAlchemy calls this function again when it reconnects.
     """
     with connection.cursor() as cursor:
-        cursor.execute(_ALIVE)
-        cursor.execute("SELECT pg_try_advisory_lock(%s)", (_CLAIM,))
+        cursor.execute(ALIVE)
+        cursor.execute("SELECT pg_try_advisory_lock(%s)", (CLAIM,))
         (free,) = cursor.fetchone()
     connection.commit()
     if not free:
         connection.close()
         raise StorageError(
             "another coordinator is using this database, possibly from a different machine. Stop that coordinator "
-            "first. If its machine has crashed, the lock expires within a minute."
+            "first, or wait for it with --standby. If its machine has crashed, the lock expires within a minute."
         )
 
 
@@ -225,6 +225,15 @@ class CoordinatorStore:
         self._engine.dispose()
 
     @property
+    def is_shared(self) -> bool:
+        """Whether a coordinator on another machine could take over this database."""
+        return self._engine.dialect.name == "postgresql"
+
+    def ping(self) -> None:
+        """Raise `StorageError` if the connection is lost."""
+        self._read(sa.select(1))
+
+    @property
     def in_transaction(self) -> bool:
         """Whether a transaction is open, so that the last writes are not durable yet."""
         return self._depth > 0
@@ -346,6 +355,26 @@ class CoordinatorStore:
     def delete_document(self, name: str) -> None:
         """Delete the value of ``name``, if there is one."""
         self._write(sa.delete(tables.documents).where(tables.documents.c.name == name))
+
+    # --- Copies of files ----------------------------------------------------------------------------------------------
+
+    def files(self) -> dict[str, bytes]:
+        """Return the content of each copied file, by its name."""
+        parts: dict[str, list[bytes]] = {}
+        for row in self._read(sa.select(tables.files).order_by(tables.files.c.start)):
+            parts.setdefault(row["name"], []).append(row["data"])
+        return {name: b"".join(each) for name, each in parts.items()}
+
+    def put_file(self, name: str, data: bytes, *, start: int = 0) -> None:
+        """Replace a file's copy from ``start`` on, which is 0 or the end of an earlier write."""
+        t = tables.files
+        with self.transaction():
+            self._write(sa.delete(t).where(t.c.name == name, t.c.start >= start))
+            self._write(sa.insert(t).values(name=name, start=start, data=data))
+
+    def drop_files(self) -> None:
+        """Delete the copies of all files."""
+        self._write(sa.delete(tables.files))
 
     # --- Versions -----------------------------------------------------------------------------------------------------
 

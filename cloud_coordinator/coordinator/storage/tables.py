@@ -474,3 +474,12 @@ published = Table(
     Column("ref", Encoded(BlobRef), nullable=False),
 )
 """Objects whose chunks the broker may hold."""
+
+files = Table(
+    "files",
+    metadata,
+    Column("name", String(64), primary_key=True),
+    Column("start", BigInteger, primary_key=True, autoincrement=False),
+    Column("data", LargeBinary, nullable=False),
+)
+"""Copies of the audit log and the trust metadata, in parts that begin at byte ``start``. Empty in SQLite."""

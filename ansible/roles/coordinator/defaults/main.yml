@@ -7,5 +7,6 @@ coordinator_model: ""
 coordinator_validation: ""
 coordinator_settings: {}
 coordinator_database_password: ""
+coordinator_standby: false
 coordinator_metrics: ""
 coordinator_memory: 2G

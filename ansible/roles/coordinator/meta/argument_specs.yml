@@ -39,6 +39,12 @@ argument_specs:
         description: >-
           Written to C(/etc/fleetfed/pgpass) if you use PostgreSQL. Keep it in the vault. The URL in
           O(coordinator_settings) names that file with C(?passfile=).
+      coordinator_standby:
+        type: bool
+        default: false
+        description: >-
+          Wait while another host's coordinator is active. Set it for all hosts of the group. It needs
+          C(storage.database) and C(storage.blobs) in O(coordinator_settings).
       coordinator_metrics:
         type: str
         default: ""

@@ -1,4 +1,10 @@
 ---
+- name: Check that only one coordinator can be active
+  ansible.builtin.assert:
+    that: coordinator_standby | bool or groups['coordinators'] | default([]) | length <= 1
+    fail_msg: The group coordinators has several hosts. Set coordinator_standby to true (docs/how-to/standby.md).
+    quiet: true
+
 - name: Create the account
   ansible.builtin.include_role:
     name: fleetfed.fleet.common
@@ -91,7 +97,9 @@
       description: FleetFed coordinator
       user: fleetfed-coordinator
       after: fleetfed-broker.service
-      exec: "{{ common_prefix }}/current/bin/fleetfed coordinator run --config /var/lib/fleetfed-coordinator/coordinator.toml"
+      exec: >-
+        {{ common_prefix }}/current/bin/fleetfed coordinator run
+        --config /var/lib/fleetfed-coordinator/coordinator.toml{{ ' --standby' if coordinator_standby | bool else '' }}
       memory: "{{ coordinator_memory }}"
       notify: Restart the coordinator
 

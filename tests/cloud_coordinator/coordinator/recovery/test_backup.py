@@ -49,6 +49,7 @@ async def test_a_backup_of_a_running_coordinator_restores_into_either_database(
     if target == "pg":
         with pytest.raises(StorageError, match="another coordinator is using"):
             restore_backup(second.config, file, now=T0)
+    second.store.drop_files()
     await second.close()
     (second.config.state / LOG).unlink()
     _, replaced = restore_backup(second.config, file, now=T0 + 1)
@@ -65,6 +66,25 @@ async def test_a_backup_of_a_running_coordinator_restores_into_either_database(
     assert not (await second.ask(Command.ROUND_START)).error
     await train(second, 1)
     assert second.manifest().version == 4
+
+
+@pytest.mark.slow
+async def test_a_machine_without_the_log_backs_up_and_keeps_the_databases_copy(
+    start: Start, tmp_path: Path, server: PostgreSQL
+) -> None:
+    world, file = start("active", storage=StorageConfig(database=server.new_database())), tmp_path / "fleet.tar"
+    log = world.config.state / LOG
+    content = log.read_bytes()
+    log.unlink()
+    write_backup(world.config, file, now=T0)
+    with tarfile.open(file) as archive:
+        assert archive.getmember(LOG).size == len(content)
+    log.write_bytes(content)
+    await world.ask(Command.FLEET_QUARANTINE, id="c")
+    await world.close()
+    log.unlink()
+    restore_backup(world.config, file, now=T0 + 1)
+    assert [each.what for each in read_log(log).entries] == ["log.begin", "fleet.quarantine", "coordinator.restore"]
 
 
 async def test_a_file_that_is_no_intact_backup_of_the_fleet_changes_nothing(start: Start, tmp_path: Path) -> None:

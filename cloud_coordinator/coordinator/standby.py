@@ -1,0 +1,146 @@
+"""Wait until no other coordinator uses the PostgreSQL database. Its lock decides, so there is no election.
+
+A standby holds a second lock, `_NEXT`, from the time it is next in line until it exits. So only one standby at a time
+tries to take over.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine
+from typing import Any, Final
+
+import sqlalchemy as sa
+from sqlalchemy.exc import SQLAlchemyError
+
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.storage.store import ALIVE, CLAIM, CoordinatorStore
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.monitoring import common_metrics
+from fleetfed.shared.monitoring.catalog import MetricSource
+from fleetfed.shared.monitoring.samples import Samples
+from fleetfed.shared.system.service import Service, run_program
+from fleetfed.shared.system.systemd import Notifier
+from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.identity import Identity
+
+_log = logging.getLogger(__name__)
+
+_NEXT: Final = CLAIM + (1 << 32)
+_IS_FREE: Final = sa.text(
+    f"SELECT CASE WHEN NOT pg_try_advisory_lock({_NEXT}) THEN false "
+    f"WHEN pg_try_advisory_lock({CLAIM}) THEN pg_advisory_unlock({CLAIM}) ELSE false END"
+)
+_POLL: Final = 0.5
+"""Seconds between two checks of the lock, by the standby and by the active coordinator."""
+_FREE_POLLS: Final = 4
+"""Consecutive checks that must find the lock free. Meanwhile, a coordinator that lost its lock notices and exits."""
+_TIMEOUTS: Final = {"connect_timeout": 5, "tcp_user_timeout": 20_000}
+
+
+class Standby(Service):
+    """A coordinator that only waits and answers health checks. It connects to no broker and signs nothing.
+
+    Attributes:
+        takes_over: Whether `run` returned because the database is free.
+    """
+
+    def __init__(self, config: CoordinatorConfig, is_free: Callable[[], bool]) -> None:
+        certificate = Identity.load(config.identity, role=Role.COORDINATOR).certificate
+        super().__init__("coordinator", certificate, config.state, config.monitoring)
+        self.takes_over = False
+        self._is_free = is_free
+        self._problem = "connecting to the database"
+
+    async def start(self) -> list[Coroutine[Any, Any, None]]:
+        """Return the task that watches the lock."""
+        _log.info("standing by until no other coordinator uses the database")
+        return [self._watch()]
+
+    async def _watch(self) -> None:
+        free = 0
+        while free < _FREE_POLLS:
+            try:
+                free, problem = free + 1 if await asyncio.to_thread(self._is_free) else 0, ""
+            except SQLAlchemyError as error:
+                free, problem = 0, f"cannot reach the database: {getattr(error, 'orig', error)}".splitlines()[0]
+            if problem != self._problem:
+                self._problem = problem
+                self.update_status()
+                if problem:
+                    _log.error("%s", problem)
+            self.systemd.ready(problem or "standby")
+            await asyncio.sleep(_POLL)
+        _log.warning("no other coordinator uses the database; taking over")
+        # The process continues, so systemd must not hear that it is stopping.
+        self.takes_over, self.systemd = True, Notifier({})
+        super().stop()
+
+    def stop(self) -> None:
+        """Ask `run` to return without a takeover."""
+        self.takes_over = False
+        super().stop()
+
+    async def say_goodbye(self) -> None:
+        """Do nothing, because the fleet does not know a standby."""
+
+    async def close(self) -> None:
+        """Do nothing, because the database connection outlives the wait."""
+
+    def not_ready_reason(self) -> str:
+        """Return why this standby could not take over now; empty if it could."""
+        return self._problem
+
+    def status(self) -> dict[str, object]:
+        """Return the standby's part of ``status.json``."""
+        return {"state": "standby"}
+
+    def collect(self) -> Samples:
+        """Return the metrics of identity and readiness."""
+        samples = Samples(MetricSource.COORDINATOR)
+        common_metrics.add_identity(samples, self.certificate, ready=self._problem)
+        return samples
+
+
+def stand_by(config: CoordinatorConfig, take_over: Callable[[], None]) -> None:
+    """Call ``take_over`` once no other coordinator uses the database. Return without it on SIGTERM or SIGINT.
+
+    Raises:
+        ConfigError: The state is not shared, or as `run_program`.
+    """
+    if not config.database_url.startswith("postgresql") or not config.storage.blobs:
+        raise ConfigError(
+            "--standby needs state that another machine can use. Set storage.database to a PostgreSQL URL, and "
+            "storage.blobs to an object store. See docs/how-to/standby.md"
+        )
+    try:
+        # The pool keeps its one connection, and so `_NEXT`, between the checks. It reconnects after a failure.
+        engine = sa.create_engine(config.database_url, pool_size=1, connect_args=_TIMEOUTS)
+    except (SQLAlchemyError, ModuleNotFoundError) as error:
+        raise ConfigError(f"storage.database: {error}. Check the URL and `pip install 'fleetfed[postgres]'`") from error
+
+    def is_free() -> bool:
+        with engine.begin() as connection:
+            connection.exec_driver_sql(ALIVE)
+            return bool(connection.scalar(_IS_FREE))
+
+    made: list[Standby] = []
+
+    def make() -> Standby:
+        made.append(Standby(config, is_free))
+        return made[0]
+
+    try:
+        run_program(config.state, make, replaceable=None)
+        if made[0].takes_over:
+            take_over()
+    finally:
+        engine.dispose()
+
+
+async def watch_lock(store: CoordinatorStore) -> None:
+    """Fail with a `StorageError` as soon as a shared database's connection, which holds the lock, is lost."""
+    while store.is_shared:
+        store.ping()
+        await asyncio.sleep(_POLL)

@@ -1,0 +1,79 @@
+"""Copy the audit log and the trust metadata to a shared database, from which another machine continues them.
+
+The files in the state directory remain the log. An entry's copy is written in the transaction of its action. Trust
+metadata is copied along with the entry of the command that changed it.
+"""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.shared.audit.log import FILE_NAME, LOG, AuditEntry, AuditLog, Head, missing_entries, signed_part
+from fleetfed.shared.errors import StorageError
+from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.trust.identity import Identity
+
+_log = logging.getLogger(__name__)
+
+TRUST: Final = "trust.bin"
+
+
+class SharedLog(AuditLog):
+    """An `AuditLog` that keeps the database's copy of its files up to date."""
+
+    def __init__(self, state: Path, identity: Identity, store: CoordinatorStore) -> None:
+        super().__init__(state, identity.key, identity.encoded_certificate)
+        self._state, self._store = state, store
+        self._copied = Head()
+        self._others: dict[str, bytes] = {}
+
+    def append(self, *entries: AuditEntry, now: int, anchor: bytes = b"") -> None:
+        """Add entries as `AuditLog.append` does, and copy what has changed to the database."""
+        super().append(*entries, now=now, anchor=anchor)
+        try:
+            self._copy(Head.decode(self.anchor, "the anchor"))
+        except OSError as error:
+            raise StorageError(f"cannot copy {error.filename} to the database: {error.strerror}") from error
+
+    def _copy(self, head: Head) -> None:
+        log, paths = self._state / LOG, (*self.files(), *self._state.glob(TRUST))
+        # Earlier logs never change, so their names are enough to compare.
+        others = {path.name: b"" if path.suffix == ".jsonl" else path.read_bytes() for path in paths}
+        if others == self._others:
+            return
+        grown = others.keys() == self._others.keys() and not missing_entries(log, head, self._copied)
+        start = self._copied.size if grown else 0
+        with self._store.transaction(), log.open("rb") as file:
+            if not grown:
+                self._store.drop_files()
+            file.seek(start)
+            self._store.put_file(LOG, file.read(head.size - start), start=start)
+            for path in paths:
+                if path != log and (not grown or others[path.name] != self._others[path.name]):
+                    self._store.put_file(path.name, path.read_bytes())
+        self._copied, self._others = head, others
+
+
+def fetch_files(state: Path, store: CoordinatorStore) -> None:
+    """Write the database's copies to the state directory, unless the log there continues the copied one."""
+    files = store.files()
+    local, copied = signed_part(state / LOG).get(state / LOG, b""), files.get(LOG, b"")
+    if local != copied and local.startswith(copied):
+        return
+    if not copied.startswith(local):
+        _log.warning("the database has a different audit log; keeping this machine's as %s.replaced", state / LOG)
+        write_atomic(state / f"{LOG}.replaced", local)
+    for name, content in files.items():
+        if name == TRUST or FILE_NAME.fullmatch(name):
+            write_atomic(state / name, content)
+
+
+def open_audit_log(state: Path, identity: Identity, store: CoordinatorStore) -> AuditLog:
+    """Return the coordinator's audit log. Call this before the trust metadata is read."""
+    if not store.is_shared:
+        return AuditLog(state, identity.key, identity.encoded_certificate)
+    fetch_files(state, store)
+    return SharedLog(state, identity, store)

@@ -1,0 +1,62 @@
+"""Two machines continue one audit log through the database."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from fleetfed_testing.signed_fleet import SignedFleet
+
+from fleetfed.cloud_coordinator.coordinator.storage.shared_log import TRUST, open_audit_log
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.shared.audit.check import read_logs
+from fleetfed.shared.audit.log import LOG, AuditEntry
+from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.identity import Identity
+
+pytestmark = pytest.mark.parametrize("url", ["postgresql"], indirect=True)
+
+FLEET = SignedFleet()
+OLD, NEW = (FLEET.identity(name, Role.COORDINATOR, "_") for name in ("old", "new"))
+
+
+def write(state: Path, store: CoordinatorStore, *names: str, identity: Identity = OLD) -> list[str]:
+    """Start on a machine and log commands; return all commands of its verified logs."""
+    state.mkdir(exist_ok=True)
+    log = open_audit_log(state, identity, store)
+    log.append(now=1)
+    for name in names:
+        log.append(AuditEntry(who="alice", what=name), now=2)
+    reports = read_logs(state / LOG, identity, since=0, wanted=lambda entry: entry.who == "alice").values()
+    assert not any(report.problem for report in reports)
+    return sorted(entry.what for report in reports for entry in report.entries)
+
+
+def test_logs_and_trust_metadata_follow_the_active_machine(tmp_path: Path, store: CoordinatorStore) -> None:
+    assert write(tmp_path / "a", store, "1", "2") == ["1", "2"]
+    assert write(tmp_path / "b", store, "3", identity=NEW) == ["1", "2", "3"]
+    log = open_audit_log(tmp_path / "b", NEW, store)
+    for policy in (b"old policy", b"new policy"):
+        (tmp_path / "b" / TRUST).write_bytes(policy)
+        log.append(now=3)
+    assert write(tmp_path / "a", store, "4", identity=NEW) == ["1", "2", "3", "4"]
+    assert (tmp_path / "a" / TRUST).read_bytes() == b"new policy"
+
+
+def test_an_entry_of_an_undone_action_yields_to_the_other_machines(tmp_path: Path, store: CoordinatorStore) -> None:
+    write(tmp_path / "a", store, "1")
+    with pytest.raises(KeyError), store.transaction():  # noqa: PT012
+        write(tmp_path / "a", store, "undone")
+        raise KeyError
+    write(tmp_path / "b", store, "2")
+    assert write(tmp_path / "a", store) == ["1", "2"]
+    assert "undone" in (tmp_path / "a" / f"{LOG}.replaced").read_text()
+
+
+def test_a_database_from_an_older_dump_does_not_shorten_the_log(tmp_path: Path, store: CoordinatorStore) -> None:
+    write(tmp_path / "a", store, "1")
+    dump = store.files()
+    write(tmp_path / "a", store, "2")
+    for name, content in dump.items():
+        store.put_file(name, content)
+    assert write(tmp_path / "a", store) == write(tmp_path / "b", store) == ["1", "2"]

@@ -1,0 +1,52 @@
+"""Covers a standby coordinator, with real processes and a real PostgreSQL server."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import sqlalchemy as sa
+from fleetfed_testing import takeovers
+from fleetfed_testing.postgresql import PostgreSQL
+from fleetfed_testing.waiting import eventually
+
+from fleetfed.cli.app import run
+from fleetfed.shared.wire.messages import Command
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[PostgreSQL]:
+    with contextlib.closing(PostgreSQL()) as started:
+        yield started
+
+
+async def test_rounds_and_audit_log_survive_a_takeover_and_the_one_back(tmp_path: Path, server: PostgreSQL) -> None:
+    assert (await takeovers.run(tmp_path, server.new_database(), kills=2)).wrong == []
+
+
+async def test_an_idle_coordinator_that_lost_its_lock_exits(tmp_path: Path, server: PostgreSQL) -> None:
+    database, (first, second) = server.new_database(), takeovers.NAMES
+    async with takeovers.pair(tmp_path, database, members=False) as both:
+        supervisor = both.fleet.fleet.supervisor
+        await both.stand_by(second)
+        await supervisor.stop([second])
+        assert not (both.state(second) / "blobs").exists(), "a standby that is stopped does not take over"
+        await both.stand_by(second)
+        with sa.create_engine(database, poolclass=sa.NullPool).connect() as connection:
+            connection.exec_driver_sql("SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory'")
+        await eventually(supervisor.failed.done)
+        assert (supervisor.failed.result().name, supervisor.failed.result().code) == (first, 3)
+        assert (await both.fleet.ask(Command.ROUND_STATUS))["version"] == 1
+
+
+def test_a_standby_needs_shared_state(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert run(["coordinator", "init"]) == 0
+    assert run(["coordinator", "run", "--standby"]) == 2
+    assert "storage.blobs" in capsys.readouterr().err
