@@ -20,11 +20,13 @@ from fleetfed.cloud_coordinator.authority.keys.provision import make_trust, upda
 from fleetfed.shared import config
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.policy import MINIMUM_COHORT
 from fleetfed.shared.wire import limits
 
 F = TypeVar("F", bound=Callable[..., Any])
 
+_FILE = click.Path(path_type=Path, dir_okay=False, exists=True)
 _COLUMNS = ("id", "role", "site", "owner", "valid until", "revoked")
 
 
@@ -40,6 +42,7 @@ def keys() -> None:
 
 
 keys.add_command(keys_policy.policy)
+keys.add_command(keys_trust.set_passphrase)
 for _command in (keys_trust.sign, keys_trust.renew, keys_trust.rotate, keys_trust.publish, keys_trust.status):
     keys.add_command(_command)
 
@@ -79,6 +82,8 @@ def _keys_option(name: str, text: str) -> Callable[[F], F]:
 )
 @_keys_option("--root-keys", "Signature threshold and number of root keys.")
 @_keys_option("--targets-keys", "Signature threshold and number of targets keys.")
+@keys_trust.passphrase_option
+@click.option("--coordinator-key", default="", metavar="URI", help="Use this PKCS#11 key for the coordinator.")
 @dir_option
 @output.json_option
 def init(
@@ -88,6 +93,8 @@ def init(
     allow_plain: bool,
     root_keys: tuple[int, int],
     targets_keys: tuple[int, int],
+    passphrase: bool,
+    coordinator_key: str,
     directory: Path,
     as_json: bool,
 ) -> None:
@@ -99,15 +106,19 @@ def init(
     The initial policy enforces secure aggregation. Use `fleetfed keys policy` to view or change it.
     """
     first = first_policy(model=model, minimum_cohort=minimum_cohort, allow_plain=allow_plain)
-    keyring = Keyring.create(directory, fleet, now=unix_ms())
+    if coordinator_key:
+        # A wrong URI must not leave half a key directory.
+        SigningKey.open(coordinator_key)
+    secret = keys_trust.new_passphrase(passphrase)
+    keyring = Keyring.create(directory, fleet, now=unix_ms(), passphrase=secret)
     members = keyring.issue(
         [
-            NewMember(id="coordinator", role=MemberRole.COORDINATOR),
+            NewMember(id="coordinator", role=MemberRole.COORDINATOR, key=coordinator_key),
             NewMember(id="operator", role=MemberRole.OPERATOR),
         ],
         now=unix_ms(),
     )
-    owners = make_trust(keyring, now=unix_ms(), policy=first, root=root_keys, targets=targets_keys)
+    owners = make_trust(keyring, now=unix_ms(), policy=first, root=root_keys, targets=targets_keys, passphrase=secret)
     if as_json:
         output.print_json(
             {
@@ -122,7 +133,8 @@ def init(
     _table(members)
     rounds = "plain rounds (in which gateways can read updates) and" if allow_plain else "only"
     print(f"\nThe policy allows {rounds} secure sums of {minimum_cohort} or more devices per site.")
-    print(f"\n{len(owners.offline_keys)} offline keys are in {owners.offline_keys[0].parent}, without passphrases.")
+    protection = "with one passphrase (`fleetfed keys passphrase` changes it)" if passphrase else "without passphrases"
+    print(f"\n{len(owners.offline_keys)} offline keys are in {owners.offline_keys[0].parent}, {protection}.")
     print(
         "Give each key to a different person on separate storage, and leave none on this machine.\nChanging the "
         f"owners takes {root_keys[0]} of {root_keys[1]} root keys. Changing the policy takes {targets_keys[0]} of "
@@ -165,6 +177,7 @@ def init(
     type=click.Choice([listener.value for listener in BrokerPort]),
     help="Clients that the broker's port serves. Devices may connect to a site listener, but not to a cloud listener.",
 )
+@click.option("--key", metavar="URI", help="Certify this PKCS#11 key instead of generating a key file.")
 @click.option("--count", type=click.IntRange(1, 100_000), help="Issue this many identities: ID-1, ID-2, …")
 @click.option(
     "--csv",
@@ -183,6 +196,7 @@ def issue(
     days: int,
     hosts: tuple[str, ...],
     listener: str | None,
+    key: str | None,
     count: int | None,
     table: Path | None,
     directory: Path,
@@ -193,8 +207,10 @@ def issue(
         raise click.UsageError("specify either an ID or --csv FILE")
     if table is not None and count is not None:
         raise click.UsageError("--count requires an ID and cannot be combined with --csv")
+    if key is not None and (table is not None or count is not None):
+        raise click.UsageError("--key applies to a single identity and cannot be combined with --count or --csv")
     defaults: dict[str, object] = {"owner": owner, "days": days, "hosts": list(hosts)}
-    chosen = {"role": role, "site": site, "upstream": upstream, "listener": listener}
+    chosen = {"role": role, "site": site, "upstream": upstream, "listener": listener, "key": key}
     defaults |= {name: value for name, value in chosen.items() if value is not None}
     if table is not None:
         wanted = read_members(table, defaults)
@@ -282,6 +298,33 @@ def crl(days: int, directory: Path, as_json: bool) -> None:
         return
     for listener, path in files.items():
         print(f"{path}: for {listener} brokers, valid for {days} days")
+
+
+@keys.command(name="add-ca", epilog=output.example("fleetfed keys add-ca acme --chain acme.pem --crl acme.crl"))
+@click.argument("name")
+@click.option("--chain", type=_FILE, required=True, help="The CA's certificate and those above it, in PEM format.")
+@click.option("--crl", "revoked", type=_FILE, required=True, help="The CA's current revocation list.")
+@click.option(
+    "--listener",
+    type=click.Choice([listener.value for listener in BrokerPort]),
+    default=BrokerPort.SITE.value,
+    show_default=True,
+    help="The brokers that accept the CA's certificates.",
+)
+@dir_option
+@output.json_option
+def add_ca(name: str, chain: Path, revoked: Path, listener: str, directory: Path, as_json: bool) -> None:
+    """Accept TLS client certificates from your own CA.
+
+    Run the command again with the same name whenever the CA publishes a new revocation list.
+    """
+    keyring, port = Keyring.load(directory), BrokerPort(listener)
+    keyring.add_ca(name, chain, revoked, port, now=unix_ms())
+    files = {"ca": directory / "tls" / f"bundle-{port}.crt", "crl": keyring.crl_file(port)}
+    if as_json:
+        output.print_json(files)
+    else:
+        print(f"Copy {files['ca']} and {files['crl']} to the {port} brokers as ca.pem and crl.pem, and restart them.")
 
 
 @keys.command(name="list", epilog=output.example("fleetfed keys list --site north"))

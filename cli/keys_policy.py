@@ -59,7 +59,7 @@ _publish_option = operator_option("the policy is published as soon as it has eno
 @dir_option
 @output.json_option
 def set_(
-    changes: tuple[str, ...], keys: tuple[Path, ...], operator: Path | None, directory: Path, as_json: bool
+    changes: tuple[str, ...], keys: tuple[str, ...], operator: Path | None, directory: Path, as_json: bool
 ) -> None:
     """Change policy settings, or replace the policy with FILE.
 
@@ -86,7 +86,7 @@ def set_(
 @dir_option
 @output.json_option
 def allow_model(
-    models: tuple[Path, ...], keys: tuple[Path, ...], operator: Path | None, directory: Path, as_json: bool
+    models: tuple[Path, ...], keys: tuple[str, ...], operator: Path | None, directory: Path, as_json: bool
 ) -> None:
     """Allow a new architecture or externally trained weights.
 
@@ -107,12 +107,12 @@ def allow_model(
 
 
 def _sign(
-    keyring: Keyring, owners: Owners, wanted: Policy, keys: Sequence[Path], operator: Path | None, as_json: bool
+    keyring: Keyring, owners: Owners, wanted: Policy, keys: Sequence[str], operator: Path | None, as_json: bool
 ) -> None:
     """Stage and sign a policy, and publish it once it is complete; repeating this changes nothing."""
     from fleetfed.sdk.client.trust_exchange import deliver_bundle
 
-    signers, staged = [SigningKey.load(path) for path in keys], owners.next_policy
+    signers, staged = [SigningKey.open(name) for name in keys], owners.next_policy
     rightful, before = tuf.keys_of(owners.root.signed, tuf.Targets.type), owners.policy
     for path, key in zip(keys, signers, strict=True):
         if key.id not in rightful and owners.staged(tuf.Root) is None:

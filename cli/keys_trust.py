@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,7 @@ from fleetfed.cloud_coordinator.authority.keys.trust_status import RoleStatus, l
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.replies import Empty, TrustStatus
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.keystore.passphrase import VARIABLE, choose
 from fleetfed.shared.system import console
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust import tuf
@@ -37,9 +39,19 @@ key_option = click.option(
     "--key",
     "keys",
     multiple=True,
-    type=click.Path(path_type=Path, dir_okay=False, exists=True),
-    help="Additional key file from outside the key directory. Repeatable.",
+    metavar="FILE|URI",
+    help="Additional key from outside the key directory: a file or a PKCS#11 URI. Repeatable.",
 )
+passphrase_option = click.option(
+    "--passphrase",
+    is_flag=True,
+    help=f"Encrypt the new offline keys. Asks for a passphrase, or reads it from the file in ${VARIABLE}.",
+)
+
+
+def new_passphrase(wanted: bool) -> str:
+    """Return the passphrase for new offline keys; empty if none is wanted."""
+    return choose(os.environ.get(VARIABLE)) if wanted else ""
 
 
 def open_owners(directory: Path) -> tuple[Keyring, Owners]:
@@ -108,7 +120,7 @@ def sign(
     request: Path | None,
     back: Path | None,
     discard: bool,
-    keys: tuple[Path, ...],
+    keys: tuple[str, ...],
     directory: Path,
     as_json: bool,
 ) -> None:
@@ -121,7 +133,7 @@ def sign(
     """
     if sum((out is not None, request is not None, back is not None, discard)) > 1:
         raise click.UsageError("--export, --file, --import and --discard are mutually exclusive")
-    held = [SigningKey.load(path) for path in keys]
+    held = [SigningKey.open(name) for name in keys]
     if request is not None:
         if not held:
             raise click.UsageError("--file needs --key FILE")
@@ -164,14 +176,14 @@ def sign(
 @key_option
 @dir_option
 @output.json_option
-def renew(role: str, days: int | None, keys: tuple[Path, ...], directory: Path, as_json: bool) -> None:
+def renew(role: str, days: int | None, keys: tuple[str, ...], directory: Path, as_json: bool) -> None:
     """Renew the root or targets metadata before it expires."""
     keyring, owners = open_owners(directory)
     if role == tuf.Root.type:
         owners.stage_root(now=unix_ms(), days=days or ROOT_DAYS)
     else:
         owners.stage_targets(now=unix_ms(), days=days or TARGETS_DAYS)
-    finish(keyring, owners, owners.sign([SigningKey.load(path) for path in keys]), as_json)
+    finish(keyring, owners, owners.sign([SigningKey.open(name) for name in keys]), as_json)
 
 
 @click.command(
@@ -181,10 +193,20 @@ def renew(role: str, days: int | None, keys: tuple[Path, ...], directory: Path, 
 @click.option(
     "--replace", "names", multiple=True, help="Replace only this key. Repeatable.  [default: all keys of the role]"
 )
+@click.option("--new-key", metavar="FILE|URI", help="Use this existing key instead of generating one. Needs --replace.")
+@passphrase_option
 @key_option
 @dir_option
 @output.json_option
-def rotate(role: str, names: tuple[str, ...], keys: tuple[Path, ...], directory: Path, as_json: bool) -> None:
+def rotate(
+    role: str,
+    names: tuple[str, ...],
+    new_key: str | None,
+    passphrase: bool,
+    keys: tuple[str, ...],
+    directory: Path,
+    as_json: bool,
+) -> None:
     """Replace a role's keys with new ones.
 
     This creates new root metadata, which must be signed by a threshold of both the old and the new keys.
@@ -193,16 +215,35 @@ def rotate(role: str, names: tuple[str, ...], keys: tuple[Path, ...], directory:
     old key with `fleetfed keys revoke`.
     """
     keyring, owners = open_owners(directory)
-    made = owners.stage_root(now=unix_ms(), rotate=role, remove=names)
+    successor = SigningKey.open(new_key) if new_key else None
+    made = owners.stage_root(
+        now=unix_ms(), rotate=role, remove=names, successor=successor, passphrase=new_passphrase(passphrase)
+    )
     if role == tuf.Targets.type:
         owners.stage_targets(now=unix_ms())
-    missing = owners.sign([SigningKey.load(path) for path in keys])
+    missing = owners.sign([SigningKey.open(name) for name in keys])
     place = owners.directory / ("offline" if role in OFFLINE else "online")
-    finish(keyring, owners, missing, as_json, new_keys=", ".join(str(place / f"{name}.key") for name in made))
+    paths = made if new_key else [str(place / f"{name}.key") for name in made]
+    finish(keyring, owners, missing, as_json, new_keys=", ".join(paths))
     if not as_json and role not in OFFLINE:
         print(
             f"Copy {keyring.directory}/identities/ID/trust to the coordinator's identity directory before you publish."
         )
+
+
+@click.command(name="passphrase", epilog=output.example("fleetfed keys passphrase /media/stick/targets-2.key"))
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False, exists=True))
+@click.option("--new-passphrase-file", metavar="FILE", help="Read the new passphrase from this file instead of asking.")
+@output.json_option
+def set_passphrase(file: Path, new_passphrase_file: str | None, as_json: bool) -> None:
+    """Add or change the passphrase of a key file.
+
+    The command does not need a key directory. Existing copies of the file keep their old protection.
+    """
+    key = SigningKey.load(file)
+    key.unlock()
+    key.encrypted(choose(new_passphrase_file)).save(file)
+    output.print_json({"file": file}) if as_json else print(f"Encrypted {file}. A lost passphrase cannot be recovered.")
 
 
 @click.command(

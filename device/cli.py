@@ -157,6 +157,8 @@ def _parser() -> argparse.ArgumentParser:
         default="",
         help="hardware identifier, such as a serial number (default: a hash of /etc/machine-id)",
     )
+    enroll.add_argument("--tpm", action="store_true", help="seal the signing key to this machine's TPM 2.0")
+    add("tpm", _tpm, "print the TPM's public identity, to request a token", "example: fleetfed-device tpm > d-7.tpm")
     renew = add("renew", _renew, "renew the device certificate", _RENEW)
     renew.add_argument("--force", action="store_true", help="renew even if the renewal is not due yet")
     for command in (enroll, renew):
@@ -182,6 +184,13 @@ def _enroll(options: argparse.Namespace) -> int:
     from fleetfed.device.enrollment.commands import enroll_device
 
     return enroll_device(options)
+
+
+def _tpm(_: argparse.Namespace) -> int:
+    from fleetfed.shared.keystore import tpm
+
+    print(tpm.describe(), end="")
+    return 0
 
 
 def _renew(options: argparse.Namespace) -> int:

@@ -1,5 +1,5 @@
 ---
-# Run this weekly from a timer. It renews the revocation lists, and any trust metadata that expires soon.
+# `site` schedules this weekly. It renews the revocation lists, and any trust metadata that expires soon.
 # -e rotate=g-north replaces the keys of gateways, brokers or operators. Use their original ids, separated by commas.
 # Devices renew automatically and keep their keys. To replace a device's keys, revoke and re-enroll it.
 - name: Write new lists and identities

@@ -461,22 +461,48 @@ def token() -> None:
     help="Participations to record as already spent in the privacy ledger. Use 'all' if the hardware was enrolled "
     "before, and 0 otherwise.",
 )
+@click.option(
+    "--tpm",
+    type=click.Path(path_type=Path, dir_okay=False, exists=True),
+    help="Encrypt the token for one TPM. This file is the output of `fleetfed-device tpm`.",
+)
+@click.option(
+    "--tpm-ca",
+    type=click.Path(path_type=Path, dir_okay=False, exists=True),
+    help="The manufacturers' CA certificates, one of which must have issued the TPM's endorsement certificate.",
+)
 @_dir_option
 @output.json_option
 def create_token(
-    owner: str, site: str, expires: int, device: str, count: int, spent: int | None, directory: Path, as_json: bool
+    owner: str,
+    site: str,
+    expires: int,
+    device: str,
+    count: int,
+    spent: int | None,
+    tpm: Path | None,
+    tpm_ca: Path | None,
+    directory: Path,
+    as_json: bool,
 ) -> None:
     """Create a one-time enrollment token.
 
     Each token enrolls one device for the given owner and site. The token is shown only once and is not stored.
     """
+    from fleetfed.cloud_coordinator.authority.enrollment.endorsement import EndorsedTpm
+
     if device and count > 1:
         raise click.UsageError("--id applies to a single token and cannot be combined with --count")
+    if (tpm is None) != (tpm_ca is None) or (tpm and count > 1):
+        raise click.UsageError("--tpm and --tpm-ca need each other, and cannot be combined with --count")
+    endorsed = EndorsedTpm(tpm, tpm_ca) if tpm and tpm_ca else None
     with open_enroller(directory) as enroller:
         made = [
             enroller.create_token(owner=owner, site=site, lifetime=expires, now=unix_ms(), device=device, spent=spent)
             for _ in range(count)
         ]
+    if endorsed is not None:
+        made = [dataclasses.replace(each, text=endorsed.bind(each.text)) for each in made]
     if as_json:
         output.print_json({"tokens": [{"token": each.text, **_token_row(each.token)} for each in made]})
         return

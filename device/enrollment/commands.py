@@ -41,7 +41,7 @@ def enroll_device(options: argparse.Namespace) -> int:
         raise ConfigError("--url requires --ca FILE, the CA certificate used to verify the service")
     token = sys.stdin.readline() if options.token == "-" else options.token  # noqa: S105 - not a password
     config = EnrollmentConfig(url=options.url or "", hardware=options.hardware)
-    request = first_request(options.identity, token, config=config, now=unix_ms())
+    request = first_request(options.identity, token, config=config, now=unix_ms(), seal=options.tpm)
     if options.request is not None:
         return _write_request(options, request)
     try:

@@ -15,6 +15,7 @@ Messages that were signed before carry the old certificate and stay valid until 
 
 from __future__ import annotations
 
+import base64
 import hashlib
 import http.client
 import json
@@ -28,6 +29,7 @@ from urllib.parse import urlsplit
 from fleetfed.device.enrollment import csr
 from fleetfed.device.enrollment.config import CONFIG_FILE, EnrollmentConfig
 from fleetfed.shared.errors import ConfigError, FleetFedError, RejectReason, RemoteProtocolError
+from fleetfed.shared.keystore import tpm
 from fleetfed.shared.mqtt import network
 from fleetfed.shared.mqtt.network import ProxyConfig
 from fleetfed.shared.system.files import write_atomic
@@ -75,7 +77,7 @@ def hardware_name(given: str = "") -> str:
 # --- Requests --------------------------------------------------------------------------------------------------------
 
 
-def first_request(directory: Path, token: str, *, config: EnrollmentConfig, now: int) -> bytes:
+def first_request(directory: Path, token: str, *, config: EnrollmentConfig, now: int, seal: bool = False) -> bytes:
     """Make the device's keys and a request to enroll it with a token; both are durable when this returns.
 
     Args:
@@ -83,24 +85,25 @@ def first_request(directory: Path, token: str, *, config: EnrollmentConfig, now:
         token: the one-time token, as the user entered it.
         config: stored in the directory, for renewals.
         now: unix milliseconds.
+        seal: whether to seal the signing key to the TPM. A token for a TPM implies it.
 
     Raises:
-        ConfigError: the directory holds an identity already, or the token is malformed.
+        ConfigError: the directory holds an identity already, the token is malformed, or the TPM fails.
     """
     if (directory / FLEET_FILE).exists():
         raise ConfigError(
             f"{directory} already has an identity. Run `fleetfed-device renew`, or choose an empty directory"
         )
-    try:
-        owner, secret = parse_token(token)
-    except ValueError as error:
-        raise ConfigError(str(error)) from error
+    owner, secret = _open_token(token)
     hardware = hardware_name(config.hardware)
+    directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+    if seal or tpm.TOKEN_MARK in token:
+        path = directory / KEY_FILE
+        (SigningKey.load(path) if path.exists() else SigningKey.generate()).sealed().save(path)
     kept = _pending(directory)
     if kept is not None and (kept.token, kept.hardware) == (secret, hardware):
         # The answer to this request was lost; the same bytes get the same answer.
         return (directory / PENDING).read_bytes()
-    directory.mkdir(parents=True, exist_ok=True, mode=0o700)
     key, tls_seed = _keys(directory)
     request = REQUEST.close(
         EnrollRequest(
@@ -148,6 +151,15 @@ def renewal_request(directory: Path, *, now: int) -> bytes:
     )
     write_atomic(directory / PENDING, request, mode=0o600)
     return request
+
+
+def _open_token(token: str) -> tuple[str, bytes]:
+    """Return the owner and the secret of a token, which may be encrypted for this TPM."""
+    owner, bound, wrapped = token.strip().partition(tpm.TOKEN_MARK)
+    try:
+        return (owner, tpm.unwrap(base64.urlsafe_b64decode(wrapped))) if bound else parse_token(token)
+    except ValueError as error:
+        raise ConfigError("the token is incomplete; copy the whole token" if bound else str(error)) from error
 
 
 def _pending(directory: Path) -> EnrollRequest | None:

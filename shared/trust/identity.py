@@ -4,7 +4,7 @@
 
     identity/
       fleet.toml        fleet name, member id, role, site, authority public key (hex); who else may certify devices
-      signing.key       Ed25519 seed, 0600
+      signing.key       Ed25519 key, 0600; see `fleetfed.shared.trust.keys`
       certificate.bin   the fleet certificate of that key
       tls/ca.pem  tls/cert.pem  tls/key.pem      for the broker's TLS
       tls/slots/*.pem           operators only: a certificate for each process that is connected at the same time
@@ -136,7 +136,12 @@ class Identity:
         write_atomic(directory / FLEET_FILE, "\n".join((*lines, "")).encode())
 
     def signer(self, *, sequence: Callable[[], int], randomness: Callable[[int], bytes]) -> Signer:
-        """Return a signer in this identity's name."""
+        """Return a signer in this identity's name.
+
+        Raises:
+            ConfigError: the key is protected, and cannot be unlocked.
+        """
+        self.key.unlock()
         return Signer(self.key, self.certificate, self.encoded_certificate, sequence=sequence, randomness=randomness)
 
     def verifier(self) -> Verifier:

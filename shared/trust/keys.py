@@ -1,10 +1,20 @@
-"""Ed25519 keys (RFC 8032) as files that only their owner can read."""
+"""Ed25519 keys (RFC 8032) as files that only their owner can read.
+
+A file holds either the bare seed, or two lines of text: the kind of protection with the public key, and then the
+encrypted seed or a PKCS#11 URI. See `fleetfed.shared.keystore`.
+"""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+import os
+import re
+import string
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Final
+from urllib.parse import quote
 
 from nacl.exceptions import BadSignatureError
 from nacl.signing import SigningKey as _SodiumSigningKey
@@ -14,7 +24,11 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.wire.envelope import KeyId, key_id
 
+_Sign = Callable[[bytes], bytes]
+
 _SEED_SIZE = 32
+_PROTECTED: Final = re.compile(rb"fleetfed-key (passphrase|pkcs11|tpm) ([0-9a-f]{64})\n([ -~]+)\n?")
+_PROBE: Final = b"fleetfed/1 key check"
 ISSUE_AGAIN: Final = "issue the identity again with `fleetfed keys issue`"
 """The remedy for a corrupt identity."""
 
@@ -27,11 +41,18 @@ def unreadable(path: Path, error: OSError) -> ConfigError:
     return ConfigError(f"{path}: {error.strerror}; {remedy}")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True, unsafe_hash=True)
 class SigningKey:
-    """An Ed25519 key pair; its seed never appears in a repr or a log."""
+    """An Ed25519 key pair; its seed never appears in a repr or a log.
 
-    _key: _SodiumSigningKey
+    Attributes:
+        public: the public key, 32 bytes.
+    """
+
+    public: bytes
+    _stored: bytes = field(compare=False)
+    _open: Callable[[], _Sign] = field(compare=False)
+    _sign: _Sign | None = field(default=None, compare=False)
 
     def __repr__(self) -> str:
         return f"SigningKey({self.id.hex()})"
@@ -39,39 +60,81 @@ class SigningKey:
     @classmethod
     def generate(cls) -> SigningKey:
         """Return a new key from the operating system's randomness."""
-        return cls(_SodiumSigningKey.generate())
+        return cls.from_seed(os.urandom(_SEED_SIZE))
 
     @classmethod
     def from_seed(cls, seed: bytes) -> SigningKey:
         """Return the key derived from a 32-byte seed."""
-        return cls(_SodiumSigningKey(seed))
+        key = _SodiumSigningKey(seed)
+        return cls(bytes(key.verify_key), seed, partial(_InMemory, key), _InMemory(key))
+
+    @classmethod
+    def open(cls, name: str) -> SigningKey:
+        """Return the key that a PKCS#11 URI or a path names.
+
+        Raises:
+            ConfigError: there is no such key.
+        """
+        if not name.startswith("pkcs11:"):
+            return cls.load(Path(name))
+        from fleetfed.shared.keystore.hsm import TokenKey
+
+        key = TokenKey(name)
+        public = key.public()
+        return cls(public, _encode("pkcs11", public, quote(name, safe=string.punctuation)), lambda: key.sign)
 
     @classmethod
     def load(cls, path: Path) -> SigningKey:
-        """Read a key that `save` wrote.
+        """Read a key that `save` wrote. A passphrase, token or TPM is not needed until `unlock` or `sign`.
 
         Raises:
             ConfigError: it is missing, not a key, or readable by others.
         """
         try:
-            seed = path.read_bytes()
+            stored = path.read_bytes()
             mode = path.stat().st_mode
         except OSError as error:
             raise unreadable(path, error) from error
-        if len(seed) != _SEED_SIZE:
-            raise ConfigError(f"{path}: expected a key of {_SEED_SIZE} bytes, found {len(seed)}; {ISSUE_AGAIN}")
+        if len(stored) == _SEED_SIZE:
+            key = cls.from_seed(stored)
+        elif found := _PROTECTED.fullmatch(stored):
+            kind, public, data = (each.decode() for each in found.groups())
+            key = cls(bytes.fromhex(public), stored, partial(_open_protected, kind, data, path))
+        else:
+            raise ConfigError(f"{path}: expected a key of {_SEED_SIZE} bytes, found {len(stored)}; {ISSUE_AGAIN}")
         if mode & 0o077:
             raise ConfigError(f"{path}: other users can read this key; run `chmod 600 {path}`")
-        return cls.from_seed(seed)
+        return key
 
     def save(self, path: Path) -> None:
-        """Write the seed, readable by its owner alone; an existing file is replaced atomically."""
-        write_atomic(path, bytes(self._key), mode=0o600)
+        """Write the key with its protection, readable by its owner alone; an existing file is replaced atomically."""
+        write_atomic(path, self._stored, mode=0o600)
 
-    @property
-    def public(self) -> bytes:
-        """The public key, 32 bytes."""
-        return bytes(self._key.verify_key)
+    def encrypted(self, secret: str) -> SigningKey:
+        """Return this key, to be saved with a passphrase."""
+        from fleetfed.shared.keystore import passphrase
+
+        data = passphrase.encrypt(self._seed(), secret)
+        return replace(self, _stored=_encode("passphrase", self.public, data.hex()))
+
+    def sealed(self) -> SigningKey:
+        """Return this key, to be saved in a form that only this machine's TPM can open."""
+        from fleetfed.shared.keystore import tpm
+
+        return replace(self, _stored=_encode("tpm", self.public, tpm.seal(self._seed()).hex()))
+
+    def unlock(self) -> _Sign:
+        """Get access to the private key, unless that has been done; return the function that signs.
+
+        Raises:
+            ConfigError: the passphrase, token or TPM is wrong or unavailable.
+        """
+        if self._sign is None:
+            sign = self._open()
+            if not signature_is_good(self.public, _PROBE, sign(_PROBE)):
+                raise ConfigError(f"the private key does not match the public key {self.id.hex()}; {ISSUE_AGAIN}")
+            self._sign = sign
+        return self._sign
 
     @property
     def id(self) -> KeyId:
@@ -80,7 +143,40 @@ class SigningKey:
 
     def sign(self, data: bytes) -> bytes:
         """Return the signature of ``data``, 64 bytes."""
-        return self._key.sign(data).signature
+        return self.unlock()(data)
+
+    def _seed(self) -> bytes:
+        sign = self.unlock()
+        if not isinstance(sign, _InMemory):
+            raise ConfigError(f"key {self.id.hex()} is in a PKCS#11 token, which protects it; change its PIN instead")
+        return bytes(sign.key)
+
+
+@dataclass(frozen=True, slots=True, repr=False)
+class _InMemory:
+    key: _SodiumSigningKey
+
+    def __call__(self, data: bytes) -> bytes:
+        return self.key.sign(data).signature
+
+
+def _encode(kind: str, public: bytes, data: str) -> bytes:
+    return f"fleetfed-key {kind} {public.hex()}\n{data}\n".encode()
+
+
+def _open_protected(kind: str, data: str, path: Path) -> _Sign:
+    # Imported late, because most members need none of these.
+    if kind == "pkcs11":
+        from fleetfed.shared.keystore.hsm import TokenKey
+
+        return TokenKey(data).sign
+    from fleetfed.shared.keystore import passphrase, tpm
+
+    try:
+        encrypted = bytes.fromhex(data)
+    except ValueError as error:
+        raise ConfigError(f"{path} is corrupt; restore it from a backup") from error
+    return _InMemory(_SodiumSigningKey((tpm.unseal if kind == "tpm" else passphrase.decrypt)(encrypted, path)))
 
 
 def signature_is_good(public_key: bytes, data: bytes, signature: bytes) -> bool:

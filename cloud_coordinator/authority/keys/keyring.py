@@ -64,6 +64,7 @@ class NewMember:
         days: validity in days.
         hosts: names and addresses for the server certificate of a broker or an enrollment service.
         listener: kind of clients that a broker's port serves.
+        key: PKCS#11 URI or file of an existing signing key; empty to generate one.
     """
 
     id: str
@@ -74,6 +75,7 @@ class NewMember:
     days: Annotated[int, Range(1, 36_500)] = DEFAULT_DAYS
     hosts: Annotated[tuple[str, ...], Length(0, 64)] = ()
     listener: BrokerPort = BrokerPort.SITE
+    key: str = ""
 
     def check(self) -> Self:
         """Return the request if it is valid.
@@ -102,6 +104,8 @@ class NewMember:
             raise ConfigError(f"{self.id}: only a gateway can have an upstream site; omit --upstream")
         if self.role.is_server and not self.hosts:
             raise ConfigError(f"{self.id}: a server certificate needs a hostname; specify --host NAME")
+        if self.key and self.role.certified is None:
+            raise ConfigError(f"{self.id}: a {self.role} has no signing key; omit --key")
         if not 1 <= self.days <= 36_500:
             raise ConfigError(f"{self.id}: the validity period must be between 1 and 36500 days, not {self.days}")
         return self
@@ -146,13 +150,14 @@ class Keyring:
         self._register: tuple[bytes, tuple[IssuedIdentity, ...]] | None = None
 
     @classmethod
-    def create(cls, directory: Path, fleet: str, *, now: int) -> Self:
+    def create(cls, directory: Path, fleet: str, *, now: int, passphrase: str = "") -> Self:
         """Create an authority with its TLS authorities in a directory that has none.
 
         Args:
             directory: made where it is missing.
             fleet: the fleet's name.
             now: unix milliseconds.
+            passphrase: encrypts the authority's key, unless it is empty.
 
         Raises:
             ConfigError: the directory has keys already, or the name is not allowed in a topic.
@@ -170,7 +175,7 @@ class Keyring:
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
         except OSError as error:
             raise ConfigError(f"cannot write to {directory}: {error.strerror}") from error
-        authority = SigningKey.generate()
+        authority = SigningKey.generate().encrypted(passphrase) if passphrase else SigningKey.generate()
         authority.save(directory / "authority.key")
         certificate = Certificate(
             serial=0,
@@ -230,6 +235,15 @@ class Keyring:
         with self._locked():
             Pki.open(self.directory / "tls").write_crl(now=now, days=days)
 
+    def add_ca(self, name: str, chain: Path, crl: Path, listener: BrokerPort, *, now: int) -> None:
+        """Make brokers accept the TLS certificates of an external CA, or replace its revocation list.
+
+        Raises:
+            ConfigError: the name or a file is invalid; nothing has changed.
+        """
+        with self._locked():
+            Pki.open(self.directory / "tls").add_ca(name, chain, crl, listener, now=now)
+
     @property
     def members(self) -> tuple[IssuedIdentity, ...]:
         """Return all identities ever issued, in the order of their serial numbers.
@@ -271,6 +285,8 @@ class Keyring:
         with self._locked():
             members = self.members
             self._check_free(requests, members)
+            keys = {request.id: SigningKey.open(request.key) for request in requests if request.key}
+            self._authority.unlock()
             serial = max((member.serial for member in members), default=0) + 1
             issued = tuple(
                 IssuedIdentity(
@@ -290,7 +306,7 @@ class Keyring:
             enrollers = tuple(each.public_key for each in self._online(MemberRole.ENROLLER, members))
             for member, request in zip(issued, requests, strict=True):
                 directory = self.identity_directory(member.id)
-                self._write_signing_identity(member, directory, enrollers)
+                self._write_signing_identity(member, directory, enrollers, keys.get(member.id))
                 files = authorities.issue(
                     request.id, request.role, directory / TLS_DIRECTORY, hosts=request.hosts, now=now, days=request.days
                 )
@@ -347,6 +363,7 @@ class Keyring:
             ConfigError: a name is unknown, or all of its certificates are revoked already.
             StorageError: the registry is corrupt.
         """
+        self._authority.unlock()
         with self._locked():
             members, authorities = self.members, Pki.open(self.directory / "tls")
             # A crash between registry and lists may have left the lists outdated.
@@ -450,11 +467,13 @@ class Keyring:
             if request.role is MemberRole.BRIDGE:
                 bridged[request.site] = request.id
 
-    def _write_signing_identity(self, member: IssuedIdentity, directory: Path, enrollers: tuple[bytes, ...]) -> None:
+    def _write_signing_identity(
+        self, member: IssuedIdentity, directory: Path, enrollers: tuple[bytes, ...], key: SigningKey | None
+    ) -> None:
         role = member.role.certified
         if role is None:
             return
-        key = SigningKey.generate()
+        key = key or SigningKey.generate()
         certificate = Certificate(
             serial=member.serial,
             role=role,

@@ -104,6 +104,7 @@ class Owners:
         root: tuple[int, int] = (2, 3),
         targets: tuple[int, int] = (2, 3),
         targets_days: int = TARGETS_DAYS,
+        passphrase: str = "",
     ) -> Self:
         """Generate keys and the first metadata.
 
@@ -114,6 +115,7 @@ class Owners:
             policy: the first policy.
             root, targets: required signatures and number of keys.
             targets_days: validity of the targets.
+            passphrase: encrypts the offline keys, unless it is empty.
 
         Raises:
             ConfigError: there is metadata already, or a threshold that cannot be met.
@@ -125,15 +127,16 @@ class Owners:
                 raise ConfigError(
                     f"{role}: the threshold ({threshold}) must be between 1 and the number of keys ({count})"
                 )
-        made = {
-            role: [cls._new_key(directory, "offline", f"{role}-{number}") for number in range(1, count + 1)]
+        names = {role: [role] for role in ROLES} | {
+            role: [f"{role}-{number}" for number in range(1, count + 1)]
             for role, (_, count) in zip(OFFLINE, (root, targets), strict=True)
         }
-        made |= {role: [cls._new_key(directory, "online", role)] for role in (Snapshot.type, Timestamp.type)}
+        private = {name: _new_key(directory, name, passphrase) for role in ROLES for name in names[role]}
+        made = {role: [Ed25519Key.of(private[name].public, name) for name in names[role]] for role in ROLES}
         thresholds = {Root.type: root[0], Targets.type: targets[0]}
         signers = {role: Signers(keys=made[role], threshold=thresholds.get(role, 1)) for role in ROLES}
         first = authoring.root(1, now + ROOT_DAYS * DAY, signers)
-        tuf.sign(first, *_keys_in(directory).values())
+        tuf.sign(first, *(private[name] for name in names[Root.type]))
         named = _files(policy, online.authorities)
         word = authoring.targets(
             1,
@@ -142,13 +145,12 @@ class Owners:
             rounds=_public(online.coordinators),
             devices=_public(online.enrollers),
         )
-        wanted = {key.id for key in made[Targets.type]}
-        tuf.sign(word, *(key for key in _keys_in(directory).values() if key.id in wanted))
+        tuf.sign(word, *(private[name] for name in names[Targets.type]))
         for path, data in named.items():
             write_atomic(directory / path, data)
         write_atomic(directory / "targets.json", word.to_bytes())
         # This file comes last because opening the directory reads it first.
-        write_atomic(directory / "roots" / "1.json", _only(first, made[Root.type]).to_bytes())
+        write_atomic(directory / "roots" / "1.json", first.to_bytes())
         return cls(directory)
 
     # --- What is active -----------------------------------------------------------------------------------------------
@@ -221,7 +223,16 @@ class Owners:
         same = self._staged_or(files.AUTHORITIES) == files.render_authorities(dict(online.authorities)).encode()
         return ids == listed and same
 
-    def stage_root(self, *, now: int, rotate: str = "", remove: Sequence[str] = (), days: int = ROOT_DAYS) -> list[str]:
+    def stage_root(
+        self,
+        *,
+        now: int,
+        rotate: str = "",
+        remove: Sequence[str] = (),
+        days: int = ROOT_DAYS,
+        successor: SigningKey | None = None,
+        passphrase: str = "",
+    ) -> list[str]:
         """Stage the next root; return the names of new keys.
 
         Args:
@@ -229,11 +240,17 @@ class Owners:
             rotate: role whose keys are replaced; empty to only renew the root.
             remove: names of the keys to replace; empty for all of the role.
             days: validity.
+            successor: an existing key that replaces the one offline key in ``remove``; None to generate keys.
+            passphrase: encrypts generated offline keys, unless it is empty.
 
         Raises:
-            ConfigError: the role or a key does not exist.
+            ConfigError: the role or a key does not exist, or ``successor`` does not fit.
         """
         before = (self.staged(Root) or self.root).signed
+        if successor is not None and (rotate not in OFFLINE or len(remove) != 1):
+            raise ConfigError("--new-key replaces exactly one root or targets key; name that key with --replace")
+        if successor is not None and successor.id.hex() in before.keys:
+            raise ConfigError(f"the root already lists the key {successor.id.hex()}; use a new key")
         roles, made = {}, []
         for role in ROLES:
             held = list(tuf.keys_of(before, role).values())
@@ -243,7 +260,7 @@ class Owners:
                     raise ConfigError(
                         f"the {role} role has no key {unknown[0]!r}; its keys are {', '.join(k.name for k in held)}"
                     )
-                new = [self._renamed(key, before.version + 1) for key in gone]
+                new = [self._renamed(key, before.version + 1, successor, passphrase) for key in gone]
                 made += [key.name for key in new]
                 held = [key for key in held if key not in gone] + new
             roles[role] = Signers(keys=held, threshold=before.roles[role].threshold)
@@ -312,17 +329,10 @@ class Owners:
 
     # --- Small things -------------------------------------------------------------------------------------------------
 
-    @staticmethod
-    def _new_key(directory: Path, place: str, name: str) -> Ed25519Key:
-        key = SigningKey.generate()
-        key.save(directory / place / f"{name}.key")
-        return Ed25519Key.of(key.public, name)
-
-    def _renamed(self, key: Ed25519Key, version: int) -> Ed25519Key:
-        base = key.name.split(".")[0]
-        place = "online" if base in (Snapshot.type, Timestamp.type) else "offline"
+    def _renamed(self, key: Ed25519Key, version: int, successor: SigningKey | None, passphrase: str) -> Ed25519Key:
+        name = f"{key.name.split('.')[0]}.{version}"
         # The old file stays until it is moved away, because the old key has to sign once more.
-        return self._new_key(self.directory, place, f"{base}.{version}")
+        return Ed25519Key.of((successor or _new_key(self.directory, name, passphrase)).public, name)
 
     def _staged_or(self, path: str) -> bytes:
         staged = self.directory / "staged" / path
@@ -357,10 +367,12 @@ def _keys_in(directory: Path) -> dict[str, SigningKey]:
     return {path.stem: SigningKey.load(path) for path in sorted((directory / "offline").glob("*.key"))}
 
 
-def _only(metadata: Metadata[Root], keys: Sequence[Ed25519Key]) -> Metadata[Root]:
-    wanted = {key.keyid for key in keys}
-    metadata.signatures = {name: each for name, each in metadata.signatures.items() if name in wanted}
-    return metadata
+def _new_key(directory: Path, name: str, passphrase: str) -> SigningKey:
+    offline, key = name.startswith(OFFLINE), SigningKey.generate()
+    if offline and passphrase:
+        key = key.encrypted(passphrase)
+    key.save(directory / ("offline" if offline else "online") / f"{name}.key")
+    return key
 
 
 def _sign_rightful(metadata: Metadata[tuf.S], by: Sequence[Root], role: str, keys: Sequence[SigningKey]) -> None:

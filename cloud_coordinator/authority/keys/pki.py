@@ -16,6 +16,7 @@ Files below the directory::
 
     infra.crt  infra.key  devices.crt  devices.key     the authorities; keys are 0600 and never overwritten
     ledger.jsonl                                       one line per certificate issued or revoked
+    external/site/NAME.crt  NAME.crl  external/cloud/…  other CAs that a listener trusts, see `Pki.add_ca`
     bundle-site.crt  bundle-cloud.crt                  what a listener trusts
     crl-site.pem  crl-cloud.pem                        what it rejects, once `Pki.write_crl` has run
 
@@ -39,6 +40,7 @@ from typing import Final, Self
 
 from cryptography.hazmat.primitives import serialization
 
+from fleetfed.cloud_coordinator.authority.keys.external_ca import read_authority
 from fleetfed.cloud_coordinator.authority.keys.tls_authority import (
     CA_DAYS,
     RevokedCertificate,
@@ -164,8 +166,6 @@ class Pki:
             for name in (_INFRA, _DEVICES)
         }
         pki = cls(directory, authorities, {})
-        for port, trusted in _TRUSTED.items():
-            write_atomic(pki.bundle(port), b"".join(authorities[each].pem for each in trusted))
         pki.write_crl(now=now)
         return pki
 
@@ -242,7 +242,7 @@ class Pki:
         self._append(*({"revoked": f"{each.serial:x}", "at": at} for each in valid))
 
     def write_crl(self, *, now: int, days: int = CRL_DAYS) -> None:
-        """Write the revocation list of every broker port; a broker reads it when it reloads."""
+        """Write the CA bundle and the revocation lists of every broker port, including those of external CAs."""
         lists = {}
         for name, authority in self._authorities.items():
             # RFC 5280 section 3.3: an expired certificate may leave the list; its date is rejected anyway.
@@ -253,7 +253,27 @@ class Pki:
             ]
             lists[name] = authority.revocation_list(revoked, now=now, days=days)
         for port, trusted in _TRUSTED.items():
-            write_atomic(self.crl(port), b"".join(lists[each] for each in trusted))
+            external = sorted((self.directory / "external" / port).glob("*.crt"))
+            crls = (path.with_suffix(".crl").read_bytes() for path in external)
+            write_atomic(self.crl(port), *(lists[each] for each in trusted), *crls)
+            own = (self._authorities[each].pem for each in trusted)
+            write_atomic(self.bundle(port), *own, *(path.read_bytes() for path in external))
+
+    def add_ca(self, name: str, chain: Path, crl: Path, port: BrokerPort, *, now: int) -> None:
+        """Store an external CA's chain and revocation list for a broker port, and call `write_crl`.
+
+        Raises:
+            ConfigError: the name or a file is invalid.
+        """
+        try:
+            check_id(name, "CA name")
+        except LocalProtocolError as error:
+            raise ConfigError(str(error)) from error
+        certificates, revoked = read_authority(chain, crl, now=now)
+        # The list comes first, because `write_crl` expects one for each chain.
+        write_atomic(self.directory / "external" / port / f"{name}.crl", revoked)
+        write_atomic(self.directory / "external" / port / f"{name}.crt", certificates)
+        self.write_crl(now=now)
 
     def bundle(self, port: BrokerPort) -> Path:
         """Return the path of the authorities that a broker's port trusts."""

@@ -46,6 +46,7 @@ def make_trust(
     policy: Policy | None = None,
     root: tuple[int, int] = (2, 3),
     targets: tuple[int, int] = (2, 3),
+    passphrase: str = "",
 ) -> Owners:
     """Create the owners' part for a new fleet, and copy it into the existing identity directories.
 
@@ -54,13 +55,20 @@ def make_trust(
         now: unix milliseconds.
         policy: the first policy, which becomes version 1; `Policy`'s defaults if None.
         root, targets: required signatures and number of keys.
+        passphrase: encrypts the offline keys, unless it is empty.
 
     Raises:
         ConfigError: the fleet has trust metadata already, or a threshold cannot be met.
     """
     first = replace(policy or Policy(), version=1)
     owners = Owners.create(
-        trust_directory(keyring), online_of(keyring), now=now, policy=first, root=root, targets=targets
+        trust_directory(keyring),
+        online_of(keyring),
+        now=now,
+        policy=first,
+        root=root,
+        targets=targets,
+        passphrase=passphrase,
     )
     provision_identities(keyring, owners, keyring.members)
     return owners

@@ -1,0 +1,55 @@
+"""Read and verify the certificates and revocation lists of CAs outside the fleet."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from cryptography import x509
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from fleetfed.shared.clock import format_time
+from fleetfed.shared.errors import ConfigError
+
+
+def read_certificates(path: Path) -> list[x509.Certificate]:
+    """Return the certificates in a PEM file.
+
+    Raises:
+        ConfigError: the file has none.
+    """
+    try:
+        return x509.load_pem_x509_certificates(path.read_bytes())
+    except ValueError as error:
+        raise ConfigError(f"{path} contains no valid certificate; expected CA certificates in PEM format") from error
+
+
+def is_issued_by(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
+    """Return whether ``issuer`` signed ``certificate``."""
+    try:
+        certificate.verify_directly_issued_by(issuer)
+    except (ValueError, TypeError, InvalidSignature):
+        return False
+    return True
+
+
+def read_authority(chain: Path, crl: Path, *, now: int) -> tuple[bytes, bytes]:
+    """Return a CA's certificate chain and its revocation list (PEM or DER), both as PEM.
+
+    Raises:
+        ConfigError: the chain has no root, or the list is invalid, has expired or is from another CA.
+    """
+    certificates, data = read_certificates(chain), crl.read_bytes()
+    if not any(each.issuer == each.subject for each in certificates):
+        raise ConfigError(f"{chain} has no root certificate, which brokers need; append the rest of the chain")
+    try:
+        revoked = x509.load_pem_x509_crl(data) if b"-----BEGIN" in data else x509.load_der_x509_crl(data)
+    except ValueError as error:
+        raise ConfigError(f"{crl} is not a revocation list; expected PEM or DER format") from error
+    issuers = (each.public_key() for each in certificates if each.subject == revoked.issuer)
+    if not any(revoked.is_signature_valid(key) for key in issuers):  # type: ignore[arg-type]
+        raise ConfigError(f"{crl} was not signed by a CA in {chain}; use the list of the CA that issues to members")
+    until = int(revoked.next_update_utc.timestamp() * 1000) if revoked.next_update_utc else 0
+    if until <= now:
+        raise ConfigError(f"{crl} is valid only until {format_time(until)}; get the CA's current list")
+    return b"".join(each.public_bytes(Encoding.PEM) for each in certificates), revoked.public_bytes(Encoding.PEM)

@@ -1,0 +1,62 @@
+"""Covers keys with a passphrase, from the key file to the `fleetfed keys` commands."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from fleetfed_testing.command_line import call
+
+from fleetfed.cli.app import run
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.keystore.passphrase import VARIABLE
+from fleetfed.shared.trust.keys import SigningKey
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    path = tmp_path / "passphrase"
+    path.write_text("correct horse\n")
+    monkeypatch.setenv(VARIABLE, str(path))
+    return path
+
+
+def test_an_encrypted_key_signs_only_with_its_passphrase(tmp_path: Path, secret: Path) -> None:
+    seed, path, new = bytes(range(32)), tmp_path / "a.key", tmp_path / "new"
+    key = SigningKey.from_seed(seed)
+    key.save(path)
+    new.write_text("battery staple")
+    assert run(["keys", "passphrase", str(path), "--new-passphrase-file", str(new)]) == 0
+    assert seed not in path.read_bytes()
+    assert seed.hex() not in path.read_text()
+    with pytest.raises(ConfigError, match="the passphrase is wrong"):
+        SigningKey.load(path).sign(b"data")
+    secret.write_text("battery staple\n")
+    assert SigningKey.load(path).sign(b"data") == key.sign(b"data")
+    path.write_text(path.read_text().replace(key.public.hex(), SigningKey.generate().public.hex()))
+    with pytest.raises(ConfigError, match="does not match the public key"):
+        SigningKey.load(path).sign(b"data")
+
+
+def test_only_commands_that_sign_need_the_passphrase(
+    tmp_path: Path, secret: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keys = tmp_path / "keys"
+    init = "init", "--fleet", "demo", "--root-keys", "1/1", "--targets-keys", "1/1", "--passphrase"
+    assert call(capsys, "keys", *init, "--dir", keys)[0] == 0
+    assert call(capsys, "keys", "rotate", "root", "--passphrase", "--dir", keys)[1]["active"]
+    offline = [keys / "authority.key", *(keys / "trust" / "offline").iterdir()]
+    assert [path.read_text().split()[1] for path in offline] == ["passphrase"] * 4
+    monkeypatch.delenv(VARIABLE)
+    for command in ("crl", "list", "status"):
+        assert call(capsys, "keys", command, "--dir", keys)[0] == 0
+    registry = (keys / "members.json").read_bytes()
+    issue = ["keys", "issue", "d-1", "--role", "device", "--site", "north", "--dir", str(keys)]
+    for arguments in (issue, ["keys", "revoke", "operator", "--dir", str(keys)]):
+        assert run(arguments) == 2
+        assert VARIABLE in capsys.readouterr().err
+        assert (keys / "members.json").read_bytes() == registry
+    monkeypatch.setenv(VARIABLE, str(secret))
+    assert run(issue) == 0
