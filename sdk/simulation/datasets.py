@@ -15,7 +15,6 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.device.serving.windows import Windows
 from fleetfed.sdk.simulation import schemes
 from fleetfed.sdk.simulation.schemes import Indices
 from fleetfed.shared.data import dataset, media, sources, store
@@ -402,6 +401,9 @@ def _windows(samples: NDArray[np.uint8]) -> NDArray[np.float32]:
     """Cut samples into half-overlapping windows of `WINDOW` samples, in g; shape (n, WINDOW, 3)."""
     # The sensor's 6-bit codes represent -1.5 g to 1.5 g.
     g = (-1.5 + 3.0 * samples.astype(np.float32) / 63.0).astype(np.float32)
+    # Imported late, because `Fleet` needs this module, and the coordinator's image has no device package.
+    from fleetfed.device.serving.windows import Windows
+
     return Windows(WINDOW, _STRIDE).push(g)
 
 
