@@ -44,7 +44,9 @@ CIRCUMSTANCES = re.compile(
             r"(\.npz|\.zip|\.safetensors|\.key|\.request|\.answer|next\.json|\*/device\.toml|inventory\.toml|helper\.toml"
             r"|/gateway/identity|fleet\.tar|model\.tflite)\W+(No such file|is not there|does not exist)",
             "a token has the form OWNER|3b6a…|5e884898da",
+            r"host='localhost', port=5000",
             # The state of this fleet.
+            "fewer updates than minimum_cohort|no metrics for site 'north'",
             "in use by another process|the check would disconnect it|there is no fleet yet",
             "no round is open|no rounds are running|round \\d+ was aborted: .* labels",
             r"there is no version \d+|no canary release|no earlier release",
