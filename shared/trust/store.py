@@ -211,19 +211,21 @@ def _open(path: Path, identity: Identity, pinned: bytes) -> TrustSet:
 
 
 def import_tuf() -> None:
-    """Import TUF's reader without `cryptography`, unless the process has that already.
+    """Import TUF's reader without its optional libraries, unless the process has `cryptography` already.
 
-    securesystemslib would import it where it is installed, and libsodium checks our signatures, so it would waste 7 MB.
+    securesystemslib would import them where they are installed. libsodium checks our signatures, so they would only
+    waste memory: 7 MB for `cryptography` alone.
     """
-    unwanted = "cryptography"
-    if unwanted in sys.modules:
+    if "cryptography" in sys.modules:
         return
+    unwanted = {"cryptography", "asn1crypto", "pkcs11"} - sys.modules.keys()
     # An entry of None is how Python records that a module cannot be imported.
-    sys.modules[unwanted] = None  # type: ignore[assignment]
+    sys.modules.update(dict.fromkeys(unwanted))  # type: ignore[arg-type]
     try:
         importlib.import_module("securesystemslib.signer")
     finally:
-        del sys.modules[unwanted]
+        for name in unwanted:
+            del sys.modules[name]
 
 
 def _same_fleet(kept: _SavedTrust, identity: Identity, pinned: bytes) -> bool:
