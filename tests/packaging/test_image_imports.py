@@ -1,0 +1,13 @@
+"""Covers what the coordinator's image can import, since it has neither the device nor the gateway package."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+
+def test_the_fleet_client_needs_neither_device_nor_gateway() -> None:
+    hide = "sys.modules['fleetfed.device'] = sys.modules['fleetfed.gateway'] = None"
+    code = f"import sys; {hide}; import fleetfed.sdk.fleet"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
