@@ -88,7 +88,8 @@ def topic_tables() -> str:
     notes = _enum_docs(topics, "Broadcast")
     broadcasts = [(f"`ff1/{{fleet}}/{{site}}/b/{what}`", "1", "yes", notes[what.name]) for what in topics.Broadcast]
     blob = ("`ff1/{fleet}/{site}/b/blob/{hash}/{index}`", "1", "yes", "One chunk of a content-addressed object.")
-    return table(("Topic", "QoS", "Retained", "Contents"), [*members, *broadcasts, blob])
+    micro = ("`ff1/{fleet}/_/b/micro/{hash}/{index}`", "1", "yes", "One chunk of the release for microcontrollers.")
+    return table(("Topic", "QoS", "Retained", "Contents"), [*members, *broadcasts, blob, micro])
 
 
 def kind_table() -> str:

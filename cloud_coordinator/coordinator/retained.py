@@ -45,6 +45,7 @@ class Publisher:
         store, blobs: The database and the store of large objects.
         send: Queues a packet for the broker.
         chunk: The maximum chunk size, in bytes.
+        on_manifest: Called with the current manifest whenever it is published.
     """
 
     def __init__(
@@ -55,7 +56,9 @@ class Publisher:
         blobs: BlobStore,
         send: Callable[[Outgoing], None],
         chunk: int,
+        on_manifest: Callable[[Manifest], None],
     ) -> None:
+        self._on_manifest = on_manifest
         self._largest = chunk
         self._topics = topics
         self._store = store
@@ -115,6 +118,7 @@ class Publisher:
         self._chunks(ref for ref in self._current.refs if ref.digest not in old)
         self._retain(Broadcast.MODEL, self._current.message)
         self._clear(old | {ref.digest for ref in self._current.refs})
+        self._on_manifest(self._current.manifest)
 
     def plan(self) -> None:
         """Publish the stored plan, or the end of the round that replaced it, after the plan's quarantine list."""
@@ -144,6 +148,7 @@ class Publisher:
             self._chunks(refs.values())
             self._retain(Broadcast.MODEL, self._current.message)
             self._clear(set(refs))
+            self._on_manifest(self._current.manifest)
         self.end()
 
     def need(self, need: Need, now: int) -> int:

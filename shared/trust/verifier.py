@@ -62,6 +62,7 @@ ALLOWED_SENDERS: Final[dict[MessageKind, frozenset[Role]]] = {
     MessageKind.MASK_SUMS: frozenset({Role.HELPER}),
     MessageKind.RESULTS: frozenset({Role.GATEWAY, Role.COORDINATOR}),
     MessageKind.DEVICES: frozenset({Role.GATEWAY}),
+    MessageKind.MICRO_RELEASE: frozenset({Role.COORDINATOR}),
 }
 """Roles that may sign each kind of message."""
 

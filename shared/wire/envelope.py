@@ -73,6 +73,7 @@ class MessageKind(IntEnum):
     MASK_SUMS = 18
     RESULTS = 19
     DEVICES = 20
+    MICRO_RELEASE = 21
 
 
 BODY_LIMITS: Final[dict[MessageKind, int]] = {
@@ -96,6 +97,7 @@ BODY_LIMITS: Final[dict[MessageKind, int]] = {
     MessageKind.MASK_SUMS: limits.MAX_PARTIAL,
     MessageKind.RESULTS: limits.MAX_RESULTS,
     MessageKind.DEVICES: limits.MAX_PLAN,
+    MessageKind.MICRO_RELEASE: limits.MAX_MICRO_FILE,
 }
 """Bytes of a body as sent, per kind."""
 

@@ -63,6 +63,11 @@ MAX_CHUNKS: Final = 8192
 MAX_PATCH_CHAIN: Final = 16
 """Patches that one manifest may list."""
 
+MICRO_CHUNK: Final = 4 * KIB
+"""Bytes of one chunk of a release for microcontrollers, which receive a whole MQTT message into RAM."""
+MAX_MICRO_FILE: Final = 8 * MIB
+"""Bytes of a release for microcontrollers."""
+
 MAX_TENSORS: Final = 1024
 MAX_LISTED: Final = 4000
 """Devices that one gateway names to the tier above: their list fits one packet."""

@@ -574,7 +574,8 @@ async def test_bytes_that_mean_nothing(gateway: GatewayHarness) -> None:
     # The coordinator's status, its trust metadata and what the node above cosigns for its own devices may go unread.
     # A quarantine list is read only when a plan names it, and the bulletin and the short lists only by devices.
     unread = len((Broadcast.STATUS, Broadcast.TRUST, Broadcast.COSIGN, Broadcast.QUARANTINE, Broadcast.REVOKED_SHORT))
-    unread += len((Broadcast.BULLETIN, Broadcast.RESULTS_SHORT))
+    # Only microcontrollers read their header.
+    unread += len((Broadcast.BULLETIN, Broadcast.RESULTS_SHORT, Broadcast.MICRO))
     assert sum(gateway.rejections.snapshot().values()) >= 4 * (len(topics) - unread)
 
 

@@ -85,6 +85,8 @@ def test_our_decoder_reads_them_and_encodes_the_same_bytes_again(name: str) -> N
         extension = UpdateExtension.decode(header)
         assert extension.encode() == header.extension
         assert [box[:1] for box in extension.boxes] == ([b"G", b"C", b"H"] if name == "update_secure" else [])
+    elif kind is MessageKind.MICRO_RELEASE:
+        assert open_body(header.fields, data[header.size :]) == body
     else:
         raw = open_body(header.fields, data[header.size :])
         decoded = codec.decode(type(body), raw, limit=len(raw))
@@ -106,6 +108,8 @@ def test_a_second_decoder_reads_the_same(name: str) -> None:
     if kind is MessageKind.UPDATE:
         extension = UpdateExtension.decode(header)
         assert seen["extension"] == plain(extension)
+    elif kind is MessageKind.MICRO_RELEASE:
+        assert seen["extension"] == {"version": 7, "decided": make_wire.NOW}
 
 
 @pytest.mark.parametrize("name", NAMES)
