@@ -105,6 +105,7 @@ nav:
           - how-to/dashboard.md
           - how-to/monitoring.md
           - how-to/members.md
+          - how-to/device-owner.md
           - how-to/keys.md
           - how-to/audit.md
           - how-to/backup.md

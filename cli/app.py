@@ -31,7 +31,7 @@ _COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "release": (".release:release", "Control which model version applications use."),
     "report": (".report:report", "Report the costs and accuracy gains of rounds."),
     "track": (".track:track", "Mirror rounds and releases into MLflow."),
-    "fleet": (".fleet:fleet", "Inspect gateways and devices, and quarantine devices."),
+    "fleet": (".fleet:fleet", "Inspect gateways and devices, and exclude devices."),
     "privacy": (".privacy:privacy", "Plan and explain differential privacy."),
     "keys": (".keys:keys", "Issue, list and revoke identities."),
     "audit": (".audit:audit", "Show and verify the audit log."),

@@ -1,7 +1,8 @@
-"""`fleetfed fleet`: show gateways and devices, and quarantine devices."""
+"""`fleetfed fleet`: show gateways and devices, and quarantine or withdraw devices."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 
 import click
@@ -11,7 +12,7 @@ from fleetfed.cli.control import ask, connected, control_options
 from fleetfed.sdk.client.pages import ask_devices, ask_gateways
 from fleetfed.shared.clock import format_duration
 from fleetfed.shared.control import aborts, commands
-from fleetfed.shared.control.replies import DeviceRow, GatewayDetails
+from fleetfed.shared.control.replies import DeviceRow, GatewayDetails, Withdrawal
 from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.system import console
 from fleetfed.shared.wire.devices import DeviceOutcome
@@ -24,7 +25,7 @@ _FIRST = ("id", "kind", "state", "since")
     epilog=output.example("fleetfed fleet list", "fleetfed fleet show g-north", "fleetfed fleet unquarantine d-07")
 )
 def fleet() -> None:
-    """Inspect gateways and devices, and quarantine devices."""
+    """Inspect gateways and devices, and exclude devices."""
 
 
 @fleet.command(name="list", epilog=output.example("fleetfed fleet list", "fleetfed fleet list --json"))
@@ -254,3 +255,40 @@ def unquarantine(device: str, config: Path, timeout: float, as_json: bool) -> No
         output.print_json(result)
     else:
         print(f"{device} can participate again, starting with the next round.")
+
+
+@fleet.command(epilog=output.example("fleetfed fleet withdraw d-07"))
+@click.argument("device")
+@control_options
+@output.json_option
+def withdraw(device: str, config: Path, timeout: float, as_json: bool) -> None:
+    """Delete DEVICE's record, and name the last model version without its updates.
+
+    The device is quarantined, so that it takes no part until you revoke it. Revoking needs the offline keys or the
+    enrollment service. No round may be open.
+    """
+    result = ask(config, commands.WithdrawDevice(id=device), timeout=timeout)
+    if as_json:
+        output.print_json(result)
+        return
+    console.print_lines(
+        *_withdrawal_lines(result),
+        f"{device} is quarantined, but not revoked. To revoke it, run:",
+        f"  fleetfed keys revoke {device} --config {config}    # if it enrolled: fleetfed-enroll revoke",
+        f"  fleetfed fleet unquarantine {device} --config {config}",
+    )
+
+
+def _withdrawal_lines(result: Withdrawal) -> Iterator[str]:
+    device, version = result.device, result.last_version_without
+    if result.contributions:
+        yield f"Deleted the record of {device}. Rounds with its updates: {result.contributions}."
+        yield f"Version {version} is the last version before its first update."
+        if result.kept:
+            yield f"That version's file is still kept. To return to it, run `fleetfed model rollback {version}`."
+        else:
+            yield "That version's file is no longer kept (storage.keep_versions). Publish it from a backup."
+    else:
+        yield f"There is no record of an update from {device}. Check the id."
+    if result.uncertain:
+        yield "The records of some rounds were lost in a restore. Versions from those rounds may contain its updates."

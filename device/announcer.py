@@ -36,6 +36,7 @@ class Announcer:
         self._sender = sender
         self._announced: Presence | None = None
         self._updates_since_failure = 0
+        self._problem, self._paused = "", False
 
     def announce(self) -> None:
         """Publish the presence, if the device is connected."""
@@ -50,13 +51,16 @@ class Announcer:
 
     def report_problem(self, problem: str) -> None:
         """Announce why the device cannot train on its data; empty if it can."""
-        self._presence.problem = problem
-        self.announce()
+        self._problem = problem
+        if not self._paused:
+            self._presence.problem = problem
+            self.announce()
 
-    def report_rest(self, condition: str) -> None:
-        """Announce which ``[ready]`` condition is not met; empty if all are."""
+    def report_rest(self, condition: str, *, paused: bool = False) -> None:
+        """Announce why the device rests; empty if it does not. A paused device hides problems with its data."""
         if condition != self._presence.resting:
-            self._presence.resting = condition
+            self._paused = paused
+            self._presence.resting, self._presence.problem = condition, "" if paused else self._problem
             self.announce()
 
     def report_failure(self, reason: str, round_: int) -> None:

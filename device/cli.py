@@ -1,4 +1,4 @@
-"""The command line ``fleetfed-device``: run a device, check its configuration, or show its status.
+"""The command line ``fleetfed-device``: run a device, check its configuration, pause it, or show its status.
 
 Exit codes: 0 for success, 2 for an invalid configuration, 3 for a corrupt or unwritable state directory, and 1 for any
 other failure.
@@ -10,9 +10,11 @@ import argparse
 import json
 import sys
 from collections.abc import Callable, Sequence
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.errors import ConfigError, FleetFedError, StorageError
 from fleetfed.shared.system import console, memory
 from fleetfed.shared.system.logs import FORMATS, LEVELS, LogFormat, LogLevel, configure_logging, set_log_identity
@@ -144,7 +146,27 @@ def _parser() -> argparse.ArgumentParser:
         metavar="FILE",
         help="path to device.toml; pass several files to run several devices in one process",
     )
-    for command in (check, status):
+    pause = add(
+        "pause",
+        _pause,
+        "stop taking part in rounds; the device still receives new models",
+        "example: fleetfed-device pause --config device.toml\n"
+        "         fleetfed-device pause --config device.toml --until 2040-01-10T08:00",
+    )
+    pause.add_argument(
+        "--until",
+        type=_future_time,
+        default=0,
+        metavar="TIME",
+        help="resume automatically at this date or time, in ISO 8601 format (default time zone: local)",
+    )
+    resume = add(
+        "resume",
+        _resume,
+        "consent to taking part in rounds, and end a pause",
+        "example: fleetfed-device resume --config device.toml",
+    )
+    for command in (check, status, pause, resume):
         command.add_argument("--config", type=Path, required=True, metavar="FILE", help="path to device.toml")
     enroll = add("enroll", _enroll, "generate keys and obtain a certificate with a one-time token", _ENROLL)
     enroll.add_argument("--token", help="one-time enrollment token, or - to read it from standard input")
@@ -257,15 +279,50 @@ def _check(options: argparse.Namespace) -> int:
     return 0
 
 
+def _future_time(text: str) -> int:
+    try:
+        at = round(datetime.fromisoformat(text).timestamp() * 1000)
+    except (ValueError, OverflowError):
+        raise argparse.ArgumentTypeError(f"expected a time such as 2040-01-10T08:00, found {text!r}") from None
+    if at <= unix_ms():
+        raise argparse.ArgumentTypeError(f"{text} is in the past: this machine's clock reads {format_time(unix_ms())}")
+    return at
+
+
+def _pause(options: argparse.Namespace) -> int:
+    from fleetfed.device import config, consent
+
+    settings = config.load(options.config)
+    consent.pause(settings.consent_file, until=options.until)
+    console.print_lines(f"paused: {_why_paused(settings)}")
+    return 0
+
+
+def _resume(options: argparse.Namespace) -> int:
+    from fleetfed.device import config, consent
+
+    consent.resume(config.load(options.config).consent_file, now=unix_ms())
+    print("resumed: the device may take part in rounds")
+    return 0
+
+
+def _why_paused(config: DeviceConfig) -> str:
+    from fleetfed.device.consent import why_paused
+
+    return why_paused(config.consent_file, required=config.consent.required, now=unix_ms())
+
+
 def _status(options: argparse.Namespace) -> int:
     from fleetfed.device import config
 
-    path = config.load(options.config).state / "status.json"
+    settings = config.load(options.config)
+    path = settings.state / "status.json"
     if options.healthy:
         return _healthy(path)
     text = _read(path)
     try:
-        status = json.loads(text)
+        # A stopped device has not seen the owner's latest decision.
+        status = json.loads(text) | {"paused": _why_paused(settings)}
         if options.json:
             print(console.to_json(status))
         else:
@@ -286,7 +343,6 @@ def _read(path: Path) -> str:
 
 def _healthy(path: Path) -> int:
     from fleetfed.device.status import MAX_AGE
-    from fleetfed.shared.clock import unix_ms
     from fleetfed.shared.system import health
 
     def read() -> dict[str, Any]:
@@ -308,6 +364,7 @@ def _status_lines(status: dict[str, Any]) -> list[str]:
     lines = [
         f"device     {status['id']} ({status['software']}, pid {status['pid']})",
         f"state      {status['state']}",
+        *([f"paused     {status['paused']}"] if status.get("paused") else []),
         *(f"problem    {text}" for text in dict.fromkeys(map(status.get, ("not_ready_reason", "not_ready"))) if text),
         f"model      {model}",
         *_release(status.get("release", {})),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from datetime import time
 from enum import StrEnum
 from pathlib import Path
@@ -14,8 +14,12 @@ from fleetfed.shared import config
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import ConnectionConfig, Endpoint, is_loopback
-from fleetfed.shared.schema import Length, Range
+from fleetfed.shared.schema import INTERNAL, Length, Range
 from fleetfed.shared.system.logs import LogFormat, LogLevel
+from fleetfed.shared.trust.policy import MINIMUM_COHORT, Policy, PrivacyFloor
+from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.masking import HYBRID, SEALED_BOX
+from fleetfed.shared.wire.messages import Mode
 
 
 class StopAs(StrEnum):
@@ -188,6 +192,46 @@ def _split_command(name: str, text: str) -> tuple[str, ...]:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class PolicyConfig:
+    """The ``[policy]`` table: the owner's limits on every plan, with the names and defaults of the fleet's policy.
+
+    Attributes:
+        modes: The allowed modes.
+        suites: The allowed encryption suites. ``[3]`` requires post-quantum key exchange.
+        seed_holders: The minimum number of parties that share the mask seeds. 2 requires a helper.
+        minimum_cohort: The minimum number of devices in a masked sum.
+        minimum_owners: The minimum number of distinct owners among them.
+        same_work: Whether a plan must ask the same of every device, so that none stands out of a masked sum.
+        minimum_examples: With ``same_work`` or ``privacy``, the most examples that a plan may require of a device.
+        privacy: The minimum differential privacy of a plan, and the budget for all rounds together.
+    """
+
+    modes: Annotated[tuple[Mode, ...], Length(1, 8)] = (Mode.SECURE,)
+    suites: Annotated[tuple[int, ...], Length(1, 8)] = (SEALED_BOX, HYBRID)
+    seed_holders: Annotated[int, Range(1, 2)] = 1
+    minimum_cohort: Annotated[int, Range(1, limits.MAX_COHORT)] = MINIMUM_COHORT
+    minimum_owners: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
+    same_work: bool = True
+    minimum_examples: Annotated[int, Range(1, 1e12)] = 1
+    privacy: PrivacyFloor | None = None
+
+    def __post_init__(self) -> None:
+        if self.privacy and self.privacy.max_delta == 1 and self.privacy.max_epsilon < PrivacyFloor().max_epsilon:
+            raise ConfigError("privacy.max_epsilon limits nothing without privacy.max_delta. Set it, such as to 1e-5")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ConsentConfig:
+    """The ``[consent]`` table.
+
+    Attributes:
+        required: Whether the device is paused until its owner runs `fleetfed-device resume` for the first time.
+    """
+
+    required: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class FaasConfig:
     """The ``[faas]`` table: the remote function that trains on this device's data (docs/how-to/functions.md).
 
@@ -229,6 +273,9 @@ class DeviceConfig:
         release: How the model is provided to applications on this device.
         personal: The layers to fine-tune on this device. If omitted, the model is not personalized.
         ready: The conditions under which the device takes part in rounds.
+        policy: The owner's own privacy floor. A plan must satisfy both this table and the fleet's policy.
+        consent: Whether the device needs its owner's consent.
+        consent_file: Where pause and consent are recorded. A copy with another ``state`` keeps this path.
         labels: Key-value pairs that describe this device. A plan can select devices by their labels.
         trainer: A custom trainer that replaces TFLite, as ``module:factory``. It must implement
             `fleetfed.device.training.trainer.Trainer`.
@@ -245,12 +292,17 @@ class DeviceConfig:
     release: ReleaseConfig = field(default_factory=ReleaseConfig)
     personal: PersonalConfig | None = None
     ready: ReadyConfig = field(default_factory=ReadyConfig)
+    policy: PolicyConfig | None = None
+    consent: ConsentConfig = field(default_factory=ConsentConfig)
+    consent_file: Path = field(default=Path(), metadata=INTERNAL)
     labels: Annotated[dict[str, Annotated[str, Length(0, 100)]], Length(0, 32)] = field(default_factory=dict)
     trainer: Annotated[str, Length(0, 200)] = ""
     torch_module: Annotated[str, Length(0, 200)] = ""
     faas: FaasConfig | None = None
 
     def __post_init__(self) -> None:
+        if self.consent_file == Path():
+            object.__setattr__(self, "consent_file", self.state / "consent.json")
         if self.faas is not None and (self.trainer or self.personal or self.data != DataConfig()):
             raise ConfigError(
                 "[faas] cannot be combined with [data], [personal] or `trainer`, because training runs remotely"
@@ -261,6 +313,12 @@ class DeviceConfig:
             raise ConfigError(
                 "ready.new_examples requires data.path, which is not set. Set data.path, or use ready.command instead"
             )
+
+    @property
+    def own_policy(self) -> Policy | None:
+        """The ``[policy]`` table as a policy; None without the table."""
+        table = self.policy
+        return Policy(**{each.name: getattr(table, each.name) for each in fields(table)}) if table else None
 
     @property
     def reads_data(self) -> bool:

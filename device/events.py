@@ -198,6 +198,13 @@ class ReadinessChanged:
     ready: bool
 
 
+@dataclass(frozen=True, slots=True)
+class PauseChanged:
+    """The owner paused or resumed the device. A device that needs consent is paused until it has it."""
+
+    paused: bool
+
+
 Event = (
     PlanArrived
     | CosignArrived
@@ -214,6 +221,7 @@ Event = (
     | LinkBusy
     | NodeReady
     | ReadinessChanged
+    | PauseChanged
     | TimerFired
 )
 

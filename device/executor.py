@@ -41,7 +41,7 @@ class InstructionExecutor:
         answers: Signs, stores and sends answers.
         announcer: Publishes the presence.
         recorder: Records outcomes.
-        readiness: Tracks the ``[ready]`` conditions.
+        readiness: Tracks the ``[ready]`` conditions and the owner's pause.
         released: Has the model versions that an analytics query may compare.
         on_declined: Queues the result of a training that may not start.
 
@@ -80,7 +80,10 @@ class InstructionExecutor:
     @property
     def disclosure(self) -> Disclosure:
         """The most that the device's messages may reveal now."""
-        return allowed_disclosure(self._trust.verifier.policy, self.machine.spending)
+        if self._readiness.paused:
+            return Disclosure.PARTICIPATION
+        policies = self._trust.verifier.policy, self._trust.receiver.own_policy
+        return min(allowed_disclosure(policy, self.machine.spending) for policy in policies if policy)
 
     def handle(self, event: events.Event) -> None:
         """Pass an event to the machine, and execute all resulting instructions before the next event."""
@@ -95,7 +98,8 @@ class InstructionExecutor:
         if self.machine.answer is not None:
             self._answers.abandon(self.machine.answer.message_id)
         self.machine = self._make_machine()
-        self.handle(events.ReadinessChanged(self._readiness.current.missing is None))
+        self.handle(events.ReadinessChanged(self._readiness.conditions.missing is None))
+        self.handle(events.PauseChanged(bool(self._readiness.paused)))
 
     def on_training_ended(self, result: events.TrainingDone | events.TrainingDeclined) -> None:
         """Pass the result of a training to the machine."""
@@ -117,10 +121,17 @@ class InstructionExecutor:
 
     def on_readiness(self, readiness: Readiness) -> None:
         """Notify the machine that the device became ready, or started to rest."""
-        _log.info("%s", str(readiness) or "ready for rounds")
-        self._readiness.current = readiness
+        self._readiness.conditions = readiness
+        _log.info("%s", str(self._readiness.current) or "ready for rounds")
         self._recorder.mark_changed()
         self.handle(events.ReadinessChanged(readiness.missing is None))
+
+    def check_consent(self) -> None:
+        """Notify the machine if the owner has paused or resumed the device."""
+        if self._readiness.check_consent():
+            _log.info("%s", str(self._readiness.current) or "ready for rounds")
+            self._recorder.mark_changed()
+            self.handle(events.PauseChanged(bool(self._readiness.paused)))
 
     def count_rejection(self, reason: RejectReason, detail: str) -> None:
         """Count and log a rejected message."""

@@ -22,7 +22,8 @@ from typing import Final
 import numpy as np
 
 from fleetfed.device.config import DeviceConfig, PowerSource, ReadyConfig
-from fleetfed.shared.clock import processor_seconds
+from fleetfed.device.consent import why_paused
+from fleetfed.shared.clock import processor_seconds, unix_ms
 from fleetfed.shared.data import sources
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.fingerprints import Fingerprints, count_new
@@ -50,6 +51,8 @@ class Condition(StrEnum):
     NETWORK = "network"
     FEW_NEW_EXAMPLES = "few_new_examples"
     COMMAND = "command"
+    PAUSED = "paused"
+    """The owner has paused the device, or has not consented yet."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -349,7 +352,7 @@ class Watcher:
 
 
 class ReadinessTracker:
-    """Tracks whether a running device is ready. Without a ``[ready]`` table it always is, and no thread runs.
+    """Tracks whether a running device is ready, and whether it is paused. Without ``[ready]``, no thread runs.
 
     Args:
         config: The device's configuration.
@@ -357,20 +360,33 @@ class ReadinessTracker:
         on_change: The same as for `Watcher`.
 
     Attributes:
-        current: The readiness that the device's loop acts on. The loop sets it.
+        conditions: The state of the ``[ready]`` conditions that the device's loop acts on. The loop sets it.
+        paused: Why the owner does not let the device take part, as of the last `check_consent`; empty if they do.
     """
 
     def __init__(
         self, config: DeviceConfig, state: Path, *, clock: Callable[[], int], on_change: Callable[[Readiness], object]
     ) -> None:
-        self._enabled = config.ready != ReadyConfig()
+        self._config = config
         self._conditions = Conditions(config.ready, config.data, state, clock=clock)
         self._watcher = Watcher(self._conditions.check, on_change)
-        self.current = Readiness()
+        self.conditions = Readiness()
+        self.paused = ""
+
+    @property
+    def current(self) -> Readiness:
+        """Whether the device is ready. A pause hides the conditions, because one of them depends on the examples."""
+        return Readiness(Condition.PAUSED, self.paused) if self.paused else self.conditions
+
+    def check_consent(self) -> bool:
+        """Read the owner's decision; return whether `paused` has changed."""
+        config, before = self._config, self.paused
+        self.paused = why_paused(config.consent_file, required=config.consent.required, now=unix_ms())
+        return self.paused != before
 
     def start(self) -> Readiness | None:
         """Start checking, and return the first result; None if there are no conditions."""
-        return self._watcher.start() if self._enabled else None
+        return self._watcher.start() if self._config.ready != ReadyConfig() else None
 
     def stop(self) -> None:
         """Stop checking."""

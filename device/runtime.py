@@ -13,7 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, assert_never
 
-from fleetfed.device import events
+from fleetfed.device import consent, events
 from fleetfed.device.announcer import Announcer
 from fleetfed.device.answers import Answers
 from fleetfed.device.bulletin import BulletinReader
@@ -117,6 +117,7 @@ class DeviceRuntime:
         self._trust = DeviceTrust(
             identity,
             store,
+            own_policy=config.own_policy,
             clock=clock,
             steady=steady,
             on_change=lambda: self._status.mark_changed(),  # noqa: PLW0108 - created below
@@ -268,13 +269,14 @@ class DeviceRuntime:
 
     def _start(self) -> None:
         self._trust.load_revocations()
+        self._executor.check_consent()
         self._on_release_state(self._status.release)
         self._reporter.write_status()
         self._use_latest_model()
         self._announcer.report_speed(self._status.work_time)
         if (readiness := self._readiness.start()) is not None:
             self._executor.on_readiness(readiness)
-            self._announce_rest()
+        self._announce_rest()
         self._session.start()
         self._renewal.start()
         model = f"model version {self._store.models[0].version}" if self._store.models else "no model yet"
@@ -288,6 +290,8 @@ class DeviceRuntime:
         if self._idle_watch is not None and item is not None and not isinstance(item, LinkProbed):
             self._idle_watch.record_activity(steady_ms())
         self._systemd.alive()
+        # This comes first, so that no item starts a training or sends an answer after the owner's pause.
+        self._executor.check_consent()
         match item:
             case None:
                 pass
@@ -337,7 +341,7 @@ class DeviceRuntime:
             idle_until = self._reporter.report_if_due()
         deadline = self.next_deadline()
         until = idle_until if deadline is None else min(deadline, idle_until)
-        wait = max((until - self._clock()) / 1000, _SHORTEST_WAIT)
+        wait = min(max((until - self._clock()) / 1000, _SHORTEST_WAIT), consent.INTERVAL)
         if self._systemd.interval is not None:
             wait = min(wait, self._systemd.interval)
         if self._idle_watch is not None:
@@ -485,7 +489,8 @@ class DeviceRuntime:
     def _announce_rest(self) -> None:
         """Announce that the device rests, or is ready again. A busy device first sends its update."""
         if self._executor.machine.state not in (DeviceState.TRAINING, DeviceState.SENDING):
-            self._announcer.report_rest(str(self._readiness.current.missing or ""))
+            condition = str(self._readiness.current.missing or "")
+            self._announcer.report_rest(condition, paused=bool(self._readiness.paused))
 
     def _check_clock(self) -> None:
         if self._clock.detect_jump():

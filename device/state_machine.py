@@ -25,7 +25,7 @@ Rules (`docs/concepts/protocol.md`, "Device"):
 5. A plan is checked in this order: policy, selection, labels, privacy ledger, the gateway's cosignature (in secure
    rounds; the plan waits for it), model. Policy and ledger are checked again when training is done.
 6. A device rests while one of its ``[ready]`` conditions is not met. It then defers plans, and sends what it has
-   trained so far.
+   trained so far. A device that its owner has paused also defers plans, but discards its work and sends no answer.
 7. No message from others stops the device: it counts a bad one with its reason and continues.
 """
 
@@ -55,6 +55,7 @@ from fleetfed.device.events import (
     ModelInstalled,
     ModelUnavailable,
     NodeReady,
+    PauseChanged,
     PlanArrived,
     PlanVerdict,
     ReadinessChanged,
@@ -127,7 +128,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
     MOVES: ClassVar = {
         DeviceState.IDLE: {DeviceState.WAITING},
         DeviceState.WAITING: {DeviceState.IDLE, DeviceState.TRAINING},
-        DeviceState.TRAINING: {DeviceState.IDLE, DeviceState.SENDING},
+        DeviceState.TRAINING: {DeviceState.IDLE, DeviceState.WAITING, DeviceState.SENDING},
         DeviceState.SENDING: {DeviceState.IDLE},
     }
 
@@ -154,6 +155,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         self._last_ended_round = 0
         self._online = False
         self._resting = False
+        self._paused = False
         self._resend_at: int | None = None
         self._resend_interval = FIRST_RESEND
 
@@ -213,10 +215,25 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
                 if self._resting and self.state is DeviceState.TRAINING:
                     return [FinishTraining()]
                 return self._start_if_waiting(now)
+            case PauseChanged(paused):
+                return self._on_pause(paused, now)
             case TimerFired():
                 return self._on_timer(now)
             case _:
                 assert_never(event)
+
+    def _on_pause(self, paused: bool, now: int) -> list[Instruction]:
+        self._paused = paused
+        if not paused:
+            return [*self._resend_answer(now), *self._start_if_waiting(now)]
+        if self.state is DeviceState.TRAINING:
+            self.state = DeviceState.WAITING
+            return [CancelTraining()]
+        return self._stop_sending(now) if self.state is DeviceState.SENDING else []
+
+    @property
+    def _defers_plans(self) -> bool:
+        return self._resting or self._paused
 
     # --- The plan arrives ---------------------------------------------------------------------------------------------
 
@@ -349,7 +366,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         if self._verdict.undecided:
             final = dataclasses.replace(self._verdict, undecided=False)
             return self._consider(signed, final, now) if now >= self._trust_deadline else []
-        if self._resting or now < plan.opened - SLOW_CLOCK or self._gateway_key(signed, now) is None:
+        if self._defers_plans or now < plan.opened - SLOW_CLOCK or self._gateway_key(signed, now) is None:
             return []
         model = self._find_model(plan)
         if model is not None or plan.statistics:
@@ -420,7 +437,8 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
     def _resend_answer(self, now: int, *, first: bool = False) -> list[Instruction]:
         """Send the latest answer if it is new or short, and ask for the receipts that all others lack."""
         answer = self.answer
-        if answer is None or not self._online:
+        # Even the request for a receipt has the update's header, with its size and hash.
+        if answer is None or not self._online or self._paused:
             return []
         asked: list[Instruction] = [AskForReceipt(each) for each in self.answers if _lacks_receipt(each)]
         # A decline needs no receipt: it is sent again only while its round may be open.
@@ -575,7 +593,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         # The arrival of model or cosignature is a separate event.
         begins = plan.opened - SLOW_CLOCK
         complete = self._find_model(plan) is not None and self._gateway_key(self._plan, begins) is not None
-        return begins if complete else plan.deadline
+        return begins if complete and not self._defers_plans else plan.deadline
 
     def _on_timer(self, now: int) -> list[Instruction]:
         if self.state is DeviceState.SENDING and self.answer is not None:

@@ -10,6 +10,7 @@ from fleetfed.device.store import DeviceStore
 from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.node.fleet_clock import FleetClock
 from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.store import TrustFacts, TrustStore
 
 _log = logging.getLogger(__name__)
@@ -21,6 +22,7 @@ class DeviceTrust:
     Args:
         identity: The device's identity.
         store: The open state directory.
+        own_policy: The limits of the device's owner, if any.
         clock: The wall clock, in unix milliseconds.
         steady: A monotonic clock, in milliseconds.
         on_change: Called after something new was stored.
@@ -38,6 +40,7 @@ class DeviceTrust:
         identity: Identity,
         store: DeviceStore,
         *,
+        own_policy: Policy | None,
         clock: Callable[[], int],
         steady: Callable[[], int],
         on_change: Callable[[], None],
@@ -58,6 +61,7 @@ class DeviceTrust:
             on_revocations=self._on_revocations,
             on_revoked=self._on_revoked,
             on_trust_bundle=self._on_trust_bundle,
+            own_policy=own_policy,
         )
         # An earlier process may have crashed right after it stored new metadata.
         self._discard_untrusted()

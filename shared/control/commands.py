@@ -372,6 +372,14 @@ class UnquarantineDevice(Change[replies.QuarantineChange]):
 
 
 @dataclass(frozen=True, kw_only=True)
+class WithdrawDevice(Change[replies.Withdrawal]):
+    """Delete a device's record, and quarantine the device until it is revoked. No round may be open."""
+
+    command = Command.FLEET_WITHDRAW
+    id: Text
+
+
+@dataclass(frozen=True, kw_only=True)
 class ListAudit(Query[replies.AuditPart]):
     """Return the names of the audit log's files, or the part of ``file`` that begins at ``offset``."""
 

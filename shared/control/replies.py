@@ -526,3 +526,21 @@ class Quarantined(QuarantineChange):
     reason: str
     known: bool
     below_cohort: tuple[ShortSite, ...]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Withdrawal(Reply):
+    """What the deleted record of a device said.
+
+    Attributes:
+        contributions: The number of rounds in which its update went into a version; 0 if there was no record.
+        last_version_without: The last version before the first of these rounds; 0 if there was no record.
+        kept: Whether that version's file is still kept, so that a rollback to it is possible.
+        uncertain: Whether the records of earlier rounds were lost in a restore. The device may have been in them.
+    """
+
+    device: str
+    contributions: int
+    last_version_without: int
+    kept: bool
+    uncertain: bool

@@ -52,6 +52,20 @@ class PrivacyFloor:
     max_delta: Annotated[float, Range(0.0, 1.0)] = 1.0
 
 
+def stricter_floor(first: PrivacyFloor | None, second: PrivacyFloor | None) -> PrivacyFloor | None:
+    """Return the floor that has the stricter value of each setting; None if there is neither."""
+    if first is None or second is None:
+        return first or second
+    return PrivacyFloor(
+        mechanisms=tuple(each for each in first.mechanisms if each in second.mechanisms),
+        noise_multiplier=max(first.noise_multiplier, second.noise_multiplier),
+        max_participations=min(first.max_participations, second.max_participations),
+        min_separation=max(first.min_separation, second.min_separation),
+        max_epsilon=min(first.max_epsilon, second.max_epsilon),
+        max_delta=min(first.max_delta, second.max_delta),
+    )
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Policy:
     """The owners' limits on every plan. The defaults enforce secure aggregation.
@@ -133,6 +147,17 @@ def check_plan(plan: Plan, policy: Policy) -> None:
         if not holds:
             detail = f"{found}. The policy allows it with {setting}, but then {cost}"
             raise RemoteProtocolError(RejectReason.BELOW_POLICY, detail)
+
+
+def check_own_policy(plan: Plan, policy: Policy) -> None:
+    """Reject a plan that is weaker than a device's own policy.
+
+    Raises:
+        RemoteProtocolError: `BELOW_POLICY`. It names the first violation.
+    """
+    for holds, found, _, _ in _rules(plan, policy):
+        if not holds:
+            raise RemoteProtocolError(RejectReason.BELOW_POLICY, f"by the owner's [policy] in device.toml, {found}")
 
 
 def _rules(plan: Plan, policy: Policy) -> Iterator[tuple[bool, str, str, str]]:

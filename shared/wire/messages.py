@@ -778,6 +778,7 @@ class Command(StrEnum):
     FLEET_DEVICES = "fleet.devices"
     FLEET_QUARANTINE = "fleet.quarantine"
     FLEET_UNQUARANTINE = "fleet.unquarantine"
+    FLEET_WITHDRAW = "fleet.withdraw"
     KEYS_REVOKE = "keys.revoke"
     KEYS_PUBLISH = "keys.publish"
     AUDIT_LIST = "audit.list"

@@ -42,7 +42,7 @@ def test_the_commands_are_those_of_the_manual() -> None:
     wanted = {
         "round": {"start", "evaluate", "pause", "list", "resume", "abort", "status", "watch"},
         "model": {"build", "check", "import", "publish", "list", "show", "metrics", "rollback", "export"},
-        "fleet": {"list", "show", "devices", "quarantine", "unquarantine"},
+        "fleet": {"list", "show", "devices", "quarantine", "unquarantine", "withdraw"},
         "privacy": {"plan", "explain"},
         "keys": {
             "init",

@@ -80,3 +80,11 @@ def test_only_a_device_that_can_take_part_goes_to_sleep(announcer: Announcer) ->
     announcer.report_rest("power")
     assert read_presence(announcer.goodbye(StopAs.SLEEPING)).state is MemberState.RESTING
     assert read_presence(announcer.goodbye_after_disk_failure()).state is MemberState.NOT_READY
+
+
+def test_a_pause_hides_a_problem_with_the_data_until_it_ends(announcer: Announcer, broker: Broker) -> None:
+    announcer.report_problem("unreadable")
+    announcer.report_rest("paused", paused=True)
+    announcer.report_problem("data_unfit")
+    announcer.report_rest("")
+    assert [each.problem for each in broker.presences] == ["unreadable", "paused", "data_unfit"]

@@ -94,7 +94,7 @@ def test_status(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert "declined:policy" in said
     assert "below_policy: mode plain is not allowed" in said
     assert run("status", "--config", directory / "device.toml", "--json") == 0
-    assert json.loads(capsys.readouterr().out) == status
+    assert json.loads(capsys.readouterr().out) == status | {"paused": ""}
     (directory / "state" / "status.json").write_text("{")
     assert run("status", "--config", directory / "device.toml") == 3
 

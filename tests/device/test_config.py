@@ -54,3 +54,13 @@ def test_the_example_settings_say_the_defaults(tmp_path: Path) -> None:
 def test_settings_that_mean_nothing_are_rejected(settings: dict[str, str]) -> None:
     with pytest.raises(ConfigError):
         ReadyConfig(**settings)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("table", "words"),
+    [("[policy]\nlargest_step = 0.1", "no such setting"), ("[policy.privacy]\nmax_epsilon = 4.0", "limits nothing")],
+)
+def test_an_owners_limit_that_would_have_no_effect_is_rejected(tmp_path: Path, table: str, words: str) -> None:
+    (tmp_path / "device.toml").write_text(table)
+    with pytest.raises(ConfigError, match=words):
+        config.load(tmp_path / "device.toml", for_data=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import threading
 import time
 from typing import Any
@@ -14,6 +15,7 @@ from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.messages import (
     DeclineReason,
     Eligibility,
@@ -49,6 +51,35 @@ def test_who_declines_a_noisy_round_says_no_number_of_its_data(site: Site) -> No
         "need 100000"
         in site.wait_status(lambda s: len(s["rounds"]) == 2 and "detail" in s["rounds"][1])["rounds"][1]["detail"]
     )
+
+
+def test_the_owners_floor_applies_to_plans_statistics_and_the_ledger(site: Site) -> None:
+    floor = '[policy]\nmodes = ["plain"]\nsame_work = false\n[policy.privacy]\nmax_epsilon = 6.0\nmax_delta = 1e-6'
+    site.thread(text=f'[data]\npath = "data.npz"\n{floor}')
+    site.publish_model()
+    site.next_plan(evaluation=True, statistics=StatisticsQuery())
+    site.gateway.wait(lambda: site.gateway.declines)
+    # Each of these plans is within the owner's epsilon, but two together are not.
+    noisy = noisy_plan()
+    noisy["privacy"] = dataclasses.replace(noisy["privacy"], epsilon=6.0)
+    site.next_plan(**noisy)
+    site.update()
+    noisy["privacy"] = dataclasses.replace(noisy["privacy"], max_participations=2, noise_multiplier=1.25)
+    site.next_plan(**noisy)
+    site.gateway.wait(lambda: len(site.gateway.declines) == 2)
+    assert [decline.detail for _, decline in site.gateway.declines] == [
+        "below_policy: by the owner's [policy] in device.toml, the plan has no differential privacy",
+        "another round would exceed the policy's epsilon 6",
+    ]
+
+
+def test_the_owners_policy_also_limits_what_a_decline_reveals(site: Site) -> None:
+    site.thread(text='[data]\npath = "data.npz"\n[policy]\nmodes = ["plain"]\nminimum_examples = 1000')
+    site.publish_model()
+    site.next_plan(eligibility=Eligibility(minimum_examples=1000), quantization=noisy_plan()["quantization"])
+    site.gateway.wait(lambda: site.gateway.declines)
+    _, decline = site.gateway.declines[0]
+    assert (decline.reason, decline.detail) == (DeclineReason.TOO_FEW_EXAMPLES, "")
 
 
 def test_the_budget_of_noisy_rounds_ends(site: Site) -> None:

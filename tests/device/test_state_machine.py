@@ -88,6 +88,7 @@ def test_a_resting_device_lets_a_plan_wait(ready: Driver) -> None:
     assert ready(events.ReadinessChanged(False)) == []
     assert ready.plan() == []
     assert ready.state is DeviceState.WAITING
+    assert ready.machine.next_deadline() == plan().deadline, "a time in the past would make the loop spin"
     assert ready(events.ReadinessChanged(True)) == [events.Train(signed(), held(1))]
 
 
@@ -95,6 +96,20 @@ def test_a_device_that_must_rest_while_it_trains_sends_what_is_done(ready: Drive
     ready.plan()
     assert ready(events.ReadinessChanged(False)) == [events.FinishTraining()]
     assert ready.train() == [events.SignUpdate(signed(), UPDATE)]
+
+
+def test_a_pause_discards_the_training_and_a_resume_repeats_it(ready: Driver) -> None:
+    ready.plan()
+    assert ready(events.PauseChanged(True)) == [events.CancelTraining()]
+    assert ready.train() + ready(events.ReadinessChanged(True)) == []
+    assert ready(events.PauseChanged(False)) == [events.Train(signed(), held(1))]
+
+
+def test_a_paused_device_sends_nothing_of_a_stored_update() -> None:
+    driver = Driver(DurableState(models=(held(1),), answer=answer()))
+    assert kinds(driver(events.PauseChanged(True))) == ["SettleAnswer", "AbandonSending", "RecordRound"]
+    assert driver(events.Connected()) == [events.Announce()]
+    assert kinds(driver(events.PauseChanged(False))) == ["AskForReceipt"]
 
 
 def test_an_older_plan_is_rejected(ready: Driver) -> None:

@@ -100,6 +100,8 @@ class Dispatcher:
                 return self.quarantine.add(command, operator)
             case commands.UnquarantineDevice():
                 return self.quarantine.remove(command)
+            case commands.WithdrawDevice():
+                return self.quarantine.withdraw(command, operator)
             case commands.PublishRevocations():
                 return self.keys.revoke(command)
             case commands.PublishTrust():

@@ -1,10 +1,12 @@
-"""Execute the commands that quarantine and unquarantine devices."""
+"""Execute the commands that quarantine, unquarantine and withdraw devices."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Final
 
+from fleetfed.cloud_coordinator.coordinator.control.rounds import check_no_round
 from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.presence_events import Membership
 from fleetfed.cloud_coordinator.coordinator.quarantine import QuarantinedDevice
@@ -12,12 +14,15 @@ from fleetfed.cloud_coordinator.coordinator.quarantine_list import QuarantineLis
 from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.shared.control.commands import QuarantineDevice, UnquarantineDevice
+from fleetfed.cloud_coordinator.coordinator.withdrawal import withdraw
+from fleetfed.shared.control.commands import QuarantineDevice, UnquarantineDevice, WithdrawDevice
 from fleetfed.shared.control.errors import CommandError
-from fleetfed.shared.control.replies import QuarantineChange, Quarantined
+from fleetfed.shared.control.replies import QuarantineChange, Quarantined, Withdrawal
 from fleetfed.shared.errors import LocalProtocolError
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.topics import check_id
+
+_WITHDRAWN: Final = "withdrawn; last version without it: "
 
 
 @dataclass(kw_only=True)
@@ -34,23 +39,13 @@ class QuarantineCommands:
 
     def add(self, command: QuarantineDevice, operator: str) -> Callable[[], Quarantined]:
         """Quarantine a device from the next plan on, even one that has not connected yet."""
-        device, reason, quarantined = command.id, command.reason, self.quarantine.devices
-        try:
-            check_id(device)
-        except LocalProtocolError as error:
-            raise CommandError("invalid", str(error)) from error
-        if device in quarantined:
+        device, reason = command.id, command.reason
+        if device in self.quarantine.devices:
             raise CommandError("already_quarantined", f"{device} is already quarantined")
-        if len(quarantined) >= limits.MAX_QUARANTINED:
-            raise CommandError(
-                "quarantine_full",
-                f"the quarantine list is full ({len(quarantined)} devices). Revoke some of these devices, then remove "
-                "them from quarantine.",
-            )
+        self._check_new(device)
 
         def apply() -> Quarantined:
-            entry = QuarantinedDevice(reason=reason, since=self.clock(), round=self.machine.last_round, by=operator)
-            self.quarantine.change(self.quarantine.current.add(device, entry))
+            self.quarantine.change(self.quarantine.current.add(device, self._entry(reason, operator)))
             self.membership.update()
             _, listed = self.fleet.device(device) or ("", None)
             short = tuple(site for site in self.status.short_sites() if listed is not None and site.site == listed.site)
@@ -74,3 +69,39 @@ class QuarantineCommands:
             return QuarantineChange(device=device, quarantined=False)
 
         return apply
+
+    def withdraw(self, command: WithdrawDevice, operator: str) -> Callable[[], Withdrawal]:
+        """Delete a device's record and its strikes. A quarantine excludes it, because the coordinator cannot revoke."""
+        device, entry = command.id, self.quarantine.devices.get(command.id)
+        if entry is None:
+            self._check_new(device)
+        elif entry.reason.startswith(_WITHDRAWN):
+            raise CommandError("already_withdrawn", f"{device} is already {entry.reason}")
+        check_no_round(self.machine, "fleet withdraw")
+
+        def apply() -> Withdrawal:
+            result = withdraw(self.store, device)
+            self.fleet.owners.pop(device, None)
+            # The record is gone, so this reason is the only place to look the version up again.
+            entry = self._entry(f"{_WITHDRAWN}{result.last_version_without or 'no record'}", operator)
+            self.quarantine.change(self.quarantine.current.remove(device).add(device, entry))
+            self.membership.update()
+            return result
+
+        return apply
+
+    def _entry(self, reason: str, operator: str) -> QuarantinedDevice:
+        return QuarantinedDevice(reason=reason, since=self.clock(), round=self.machine.last_round, by=operator)
+
+    def _check_new(self, device: str) -> None:
+        """Reject a device that cannot be added to the quarantine list."""
+        try:
+            check_id(device)
+        except LocalProtocolError as error:
+            raise CommandError("invalid", str(error)) from error
+        if len(self.quarantine.devices) >= limits.MAX_QUARANTINED:
+            raise CommandError(
+                "quarantine_full",
+                f"the quarantine list is full ({len(self.quarantine.devices)} devices). Revoke some of these devices, "
+                "then remove them from quarantine.",
+            )

@@ -467,6 +467,13 @@ class CoordinatorStore:
         rows = self._read(sa.select(sa.func.count().label("made")).where(t.c.number >= first_round, t.c.version > 0))
         return int(rows[0]["made"])
 
+    def first_lost_round(self) -> int | None:
+        """Return the first round whose records were lost in a restore; None if there is none."""
+        t = tables.rounds
+        query = sa.select(sa.func.min(t.c.number).label("first")).where(t.c.outcome == tables.LOST)
+        first: int | None = self._read(query)[0]["first"]
+        return first
+
     # --- Exchanges ----------------------------------------------------------------------------------------------------
 
     def add_exchange(self, record: ExchangeRecord) -> None:
@@ -610,6 +617,12 @@ class CoordinatorStore:
     def device(self, device: str) -> DeviceRecord | None:
         """Return one device; None if it never contributed."""
         return next(iter(self._devices(statements.SOME_DEVICES, keys=[device])), None)
+
+    def forget_device(self, device: str) -> None:
+        """Delete a device's record. In SQLite, the commit also overwrites it on the disk."""
+        with self.transaction():
+            self._write(statements.DROP_DEVICES, [{"keys": [device]}])
+            self._wipe_due = True
 
     def _devices(self, query: Any, **parameters: object) -> list[DeviceRecord]:
         return [each for each in map(_device, self._read(query, **parameters)) if each.contributions]

@@ -17,8 +17,10 @@ from fleetfed.shared.trust.policy import (
     OtherCards,
     Policy,
     PrivacyFloor,
+    check_own_policy,
     check_plan,
     policy_gaps,
+    stricter_floor,
 )
 from fleetfed.shared.wire.analytics import AnalyticsQuery, VersionRef
 from fleetfed.shared.wire.masking import HYBRID, SecureAggregation
@@ -196,3 +198,19 @@ def test_a_plan_cannot_ask_how_many_examples_a_device_has(plan: Plan, policy: Po
     check_plan(asking, replace(policy, minimum_examples=2))
     with pytest.raises(RemoteProtocolError, match="with minimum_examples=2,"):
         check_plan(asking, policy)
+
+
+def test_two_floors_combine_to_the_stricter_value_of_each_setting() -> None:
+    first = PrivacyFloor(noise_multiplier=2.0, max_participations=10, max_epsilon=8.0, max_delta=1e-7)
+    second = PrivacyFloor(mechanisms=(Mechanism.SKELLAM,), min_separation=3, max_epsilon=4.0, max_delta=1e-5)
+    both = replace(first, mechanisms=(Mechanism.SKELLAM,), min_separation=3, max_epsilon=4.0)
+    assert stricter_floor(first, second) == stricter_floor(second, first) == both
+    assert stricter_floor(first, None) == stricter_floor(None, first) == first
+    assert stricter_floor(None, None) is None
+
+
+def test_an_owners_policy_has_the_same_rules_but_no_version() -> None:
+    check_own_policy(replace(PLAN, policy=0), POLICY)
+    with pytest.raises(RemoteProtocolError, match=r"device\.toml, minimum_cohort is 10") as caught:
+        check_own_policy(PLAN, replace(POLICY, minimum_cohort=11))
+    assert caught.value.reason is RejectReason.BELOW_POLICY

@@ -52,7 +52,7 @@ argument_specs:
       device_settings:
         type: dict
         default: {}
-        description: Additional settings for C(device.toml), such as C(data), C(labels) and C(run).
+        description: Additional settings for C(device.toml), such as C(data), C(labels), C(policy) and C(consent).
       device_accelerators:
         type: list
         elements: str

@@ -46,6 +46,7 @@ ALLOWED: dict[str, tuple[set[str], dict[str, Any]]] = {
     "fleet.devices": (ALL, {}),
     "fleet.quarantine": (SITE, {"id": "a"}),
     "fleet.unquarantine": (SITE, {"id": "a"}),
+    "fleet.withdraw": (FLEET, {"id": "a"}),
     "keys.revoke": (FLEET, {"revocations": b"x"}),
     "keys.publish": (FLEET, {"bundle": b"x"}),
     "audit.list": (ALL, {}),

@@ -1,0 +1,87 @@
+"""Record whether the device's owner lets it take part in rounds (docs/how-to/device-owner.md).
+
+``fleetfed-device pause`` and ``resume`` write one small file, and the running device reads it. So both commands work
+whether the device runs or not, and a decision survives a restart.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from fleetfed.shared import schema
+from fleetfed.shared.clock import format_time
+from fleetfed.shared.system.files import write_atomic
+
+INTERVAL: Final = 5.0
+"""Seconds between two reads of the file by an idle device. A busy one reads it before it handles each event."""
+_RESUME: Final = "Run `fleetfed-device resume` to take part"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Decision:
+    """The file's content. Times are unix milliseconds by this machine's clock, which the fleet cannot adjust.
+
+    Attributes:
+        consented: When the owner last resumed the device; 0 for never.
+        paused: Whether the owner has paused it since.
+        until: When that pause ends; 0 for never.
+    """
+
+    consented: int = 0
+    paused: bool = False
+    until: int = 0
+
+
+def pause(path: Path, *, until: int = 0) -> None:
+    """Pause the device until a time in unix milliseconds, or with 0 until `resume`. The end of a pause is no consent.
+
+    Raises:
+        OSError: The file cannot be written.
+    """
+    before = _Decision()
+    with suppress(ValueError, schema.SchemaError):
+        before = _read(path)
+    _write(path, replace(before, paused=True, until=until))
+
+
+def resume(path: Path, *, now: int) -> None:
+    """End a pause, and record the owner's consent at a time in unix milliseconds.
+
+    Raises:
+        OSError: The file cannot be written.
+    """
+    _write(path, _Decision(consented=now))
+
+
+def why_paused(path: Path, *, required: bool, now: int) -> str:
+    """Return why the device may not take part; empty if it may. A file that cannot be read pauses the device.
+
+    Args:
+        path: The consent file.
+        required: Whether the device needs its owner's consent.
+        now: This machine's time, in unix milliseconds.
+    """
+    try:
+        decision = _read(path)
+    except (OSError, ValueError, schema.SchemaError) as error:
+        return f"cannot read {path} ({error}). {_RESUME}"
+    if required and not decision.consented:
+        return f"the owner has not consented yet. {_RESUME}"
+    if decision.paused and not decision.until:
+        return f"the owner has paused this device. {_RESUME}"
+    return f"the owner has paused this device until {format_time(decision.until)}" if now < decision.until else ""
+
+
+def _read(path: Path) -> _Decision:
+    try:
+        return schema.build(_Decision, json.loads(path.read_bytes()), directory=path.parent)
+    except FileNotFoundError:
+        return _Decision()
+
+
+def _write(path: Path, decision: _Decision) -> None:
+    write_atomic(path, json.dumps(asdict(decision)).encode())
