@@ -10,6 +10,7 @@
 x-policy: &policy
   FLEETFED_POLICY: ${FLEETFED_POLICY:-modes=secure minimum_cohort=3}
   FLEETFED_MODEL: ${FLEETFED_MODEL:-}
+  FLEETFED_TASKS: ${FLEETFED_TASKS:-}
 
 x-service: &service
   restart: unless-stopped
@@ -61,6 +62,8 @@ x-device: &device
   image: fleetfed/device:${FLEETFED_TAG:-0.3.0}
   build: {<<: *build, target: device}
   profiles: [demo]
+  # A changed label makes `up` restart the device, which then joins the tasks.
+  labels: {FLEETFED_TASKS: "${FLEETFED_TASKS:-}"}
   mem_limit: 768m  # data.max_mib, and 256 MiB for the device and its training process
   cpus: 0.5
   pids_limit: 64

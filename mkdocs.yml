@@ -93,6 +93,7 @@ nav:
           - how-to/metrics.md
           - how-to/tracking.md
           - how-to/rounds.md
+          - how-to/tasks.md
           - how-to/differential-privacy.md
           - how-to/pytorch.md
           - how-to/trainers.md

@@ -5,6 +5,7 @@ started again within four seconds. Exit status 1: a device was not told what bec
 
     python bench/crash.py                            # one minute, embedded broker
     python bench/crash.py --minutes 15 --mosquitto
+    python bench/crash.py --minutes 10 --two-tasks   # a masked and a private task, with a helper
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ def main() -> int:
     parser.add_argument("--pause", type=float, default=5.0, help="mean seconds between two deaths")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--mosquitto", action="store_true", help="instead of the embedded broker")
+    parser.add_argument("--two-tasks", action="store_true", help="a masked and a private task, instead of a plain one")
     parser.add_argument("--directory", type=Path, help="empty; keep everything there")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="fleetfed-crash-") as temporary:
@@ -44,11 +46,12 @@ def main() -> int:
                 pause=options.pause,
                 seed=options.seed,
                 engine=MosquittoBroker() if options.mosquitto else None,
+                two_tasks=options.two_tasks,
                 say=lambda line: print(line, file=sys.stderr, flush=True),
             )
         )
     print(f"killed                 {sum(report.kills.values())}: {dict(report.kills)}")
-    print(f"rounds                 {report.rounds}, versions {report.versions}")
+    print(f"rounds                 {report.rounds}, versions {report.versions}: {report.by_task}")
     print(f"updates made           {report.made}")
     print(f"  accepted             {report.accepted}")
     print(f"  counted              {report.counted}")

@@ -25,6 +25,7 @@ from fleetfed.broker.permissions import member_rules, permissions
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import prefixed
 from fleetfed.shared.mqtt.tls import TlsFiles
+from fleetfed.shared.wire.tasks import wire_topic
 from fleetfed.shared.wire.topics import (
     CLOUD_SITE,
     PREFIX,
@@ -131,6 +132,7 @@ def render_bridge(inventory: Inventory, bridge: Bridge) -> str:
         topics.down(MemberKind.GATEWAY, uplink.node, verb) for verb in verbs(MemberKind.GATEWAY, Direction.DOWN)
     ]
     incoming += [topics.broadcast(what) for what in UPSTREAM_BROADCASTS]
+    incoming += [wire_topic("+", name) for name in incoming if wire_topic("+", name) != name]
     incoming.append(f"{topics.root}/b/blob/#")
     link = topics.up(MemberKind.GATEWAY, uplink.node, Verb.LINK)
     prefix = prefixed(inventory.topic_prefix, "")

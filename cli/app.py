@@ -26,6 +26,7 @@ _COMMANDS: Final[dict[str, tuple[str, str]]] = {
     "coordinator": (".coordinator:coordinator", "Set up and run the coordinator."),
     "dashboard": (".dashboard:dashboard", "Open the fleet dashboard in a browser."),
     "round": (".round:round_", "Start, stop and watch rounds."),
+    "task": (".task:task", "Train several models in one fleet."),
     "data": (".data:data", "Describe the devices' data without collecting it."),
     "model": (".model:model", "Build, publish and roll back models."),
     "release": (".release:release", "Control which model version applications use."),

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
 
@@ -14,10 +15,18 @@ from fleetfed.shared.control.commands import Operation
 
 R = TypeVar("R")
 F = TypeVar("F", bound=Callable[..., Any])
+_TASK: Final = "fleetfed.task"
 
 
 def control_options(function: F) -> F:
-    """Add the options ``--config`` and ``--timeout`` to a command."""
+    """Add the options ``--config``, ``--task`` and ``--timeout`` to a command."""
+    function = click.option(
+        "--task",
+        metavar="NAME",
+        expose_value=False,
+        callback=lambda context, _, name: context.meta.update({_TASK: name}),
+        help="Task to use, in a fleet that trains several models.",
+    )(function)
     function = click.option(
         "--timeout",
         type=click.FloatRange(0.1, 3600),
@@ -36,6 +45,16 @@ def control_options(function: F) -> F:
     )(function)
 
 
+def operator_config(path: Path) -> OperatorConfig:
+    """Read ``operator.toml``, and apply the current command's ``--task``.
+
+    Raises:
+        ConfigError: The file or the task's name is invalid.
+    """
+    config, context = OperatorConfig.load(path), click.get_current_context(silent=True)
+    return replace(config, task=name) if context and (name := context.meta.get(_TASK)) else config
+
+
 def connected(path: Path, use: Callable[[ControlClient], Awaitable[R]], *, timeout: float = DEFAULT_TIMEOUT) -> R:
     """Connect with the configuration in ``path``, and return the result of ``use``.
 
@@ -46,7 +65,7 @@ def connected(path: Path, use: Callable[[ControlClient], Awaitable[R]], *, timeo
     """
 
     async def run() -> R:
-        async with ControlClient(OperatorConfig.load(path), timeout=timeout) as client:
+        async with ControlClient(operator_config(path), timeout=timeout) as client:
             return await use(client)
 
     return asyncio.run(run())

@@ -9,8 +9,8 @@ from pathlib import Path
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.control import control_options
-from fleetfed.sdk.client.control import ControlClient, OperatorConfig
+from fleetfed.cli.control import control_options, operator_config
+from fleetfed.sdk.client.control import ControlClient
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.system.files import write_atomic
 
@@ -48,7 +48,7 @@ async def _run(config: Path, timeout: float, *, port: int, read_only: bool, open
     from fleetfed.sdk.client.dashboard.feed import Feed
     from fleetfed.sdk.client.dashboard.server import Dashboard
 
-    async with ControlClient(OperatorConfig.load(config), timeout=timeout) as client:
+    async with ControlClient(operator_config(config), timeout=timeout) as client:
         if save is not None:
             view = await Feed(client).look()
             write_atomic(save, page.saved_copy(view, now=unix_ms()).encode())

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.control import control_options
+from fleetfed.cli.control import control_options, operator_config
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console
 
@@ -66,7 +66,7 @@ def describe(
         if targets or ignore:
             raise click.UsageError("--target and --ignore need a DIRECTORY. Devices set their columns under [data].")
         selected = dict(label.partition("=")[::2] for label in labels)
-        fleet = Fleet(config, timeout=timeout)
+        fleet = Fleet(operator_config(config), timeout=timeout)
         found = fleet.statistics(bins=bins, class_names=class_names, labels=selected, progress=not as_json)
     elif labels:
         raise click.UsageError("--label selects devices of a running fleet. Omit it, or omit DIRECTORY.")

@@ -9,7 +9,7 @@ from typing import TypedDict
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.control import control_options
+from fleetfed.cli.control import control_options, operator_config
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.output import format_size
@@ -125,11 +125,11 @@ def _read(file: Path) -> tuple[bytes, bytes, _Facts]:
 
 
 async def _fetch(path: Path, timeout: float, version: int | None, latest: bool) -> tuple[bytes, bytes, _Facts]:
-    from fleetfed.sdk.client.control import ControlClient, OperatorConfig
+    from fleetfed.sdk.client.control import ControlClient
     from fleetfed.sdk.client.models import download_version, fetch_model
     from fleetfed.shared.model.card import ModelCard
 
-    config = OperatorConfig.load(path)
+    config = operator_config(path)
     if version is None:
         got = await fetch_model(config, timeout=timeout, released=not latest)
     else:

@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.control import ask, connected, control_options
+from fleetfed.cli.control import ask, connected, control_options, operator_config
 from fleetfed.sdk.client.pages import ask_devices, ask_gateways
 from fleetfed.shared.clock import format_duration
 from fleetfed.shared.control import aborts, commands
@@ -272,20 +272,22 @@ def withdraw(device: str, config: Path, timeout: float, as_json: bool) -> None:
         output.print_json(result)
         return
     console.print_lines(
-        *_withdrawal_lines(result),
+        *_withdrawal_lines(result, operator_config(config).task if result.other_tasks else ""),
+        *(f"[{task}] {line}" for task, each in result.other_tasks.items() for line in _withdrawal_lines(each, task)),
         f"{device} is quarantined, but not revoked. To revoke it, run:",
         f"  fleetfed keys revoke {device} --config {config}    # if it enrolled: fleetfed-enroll revoke",
         f"  fleetfed fleet unquarantine {device} --config {config}",
     )
 
 
-def _withdrawal_lines(result: Withdrawal) -> Iterator[str]:
+def _withdrawal_lines(result: Withdrawal, task: str = "") -> Iterator[str]:
     device, version = result.device, result.last_version_without
     if result.contributions:
         yield f"Deleted the record of {device}. Rounds with its updates: {result.contributions}."
         yield f"Version {version} is the last version before its first update."
         if result.kept:
-            yield f"That version's file is still kept. To return to it, run `fleetfed model rollback {version}`."
+            command = f"fleetfed model rollback {version}{f' --task {task}' if task else ''}"
+            yield f"That version's file is still kept. To return to it, run `{command}`."
         else:
             yield "That version's file is no longer kept (storage.keep_versions). Publish it from a backup."
     else:

@@ -14,6 +14,7 @@ from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.errors import DirectoryInUseError
 from fleetfed.shared.system import console, health
+from fleetfed.shared.wire.tasks import DEFAULT
 
 if TYPE_CHECKING:
     from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
@@ -110,9 +111,10 @@ def restore(file: Path, config_path: Path, as_json: bool) -> None:
     metavar="SECONDS",
     help="Seconds to wait for the broker and the gateways.",
 )
+@click.option("--task", default="", metavar="NAME", help="Task that the options and the report are about.")
 @output.json_option
 def catch_up(
-    config_path: Path, version: int | None, last: int | None, model: Path | None, wait: float, as_json: bool
+    config_path: Path, task: str, version: int | None, last: int | None, model: Path | None, wait: float, as_json: bool
 ) -> None:
     """Catch up with the fleet's latest model and round after a restore.
 
@@ -122,19 +124,19 @@ def catch_up(
     The model is fetched from the broker or a gateway. If neither has it, get the version and round from
     `fleetfed-device status`, and the model file from a device's state/models directory.
     """
-    from fleetfed.cloud_coordinator.coordinator.recovery.catch_up_command import CatchUpOnce
+    from fleetfed.cloud_coordinator.coordinator.recovery.catch_up_command import CatchUpOnce, Given
     from fleetfed.cloud_coordinator.coordinator.runtime import run_coordinator
 
     if model and not version:
         raise click.UsageError("--model needs --version. Specify the fleet's latest version.")
-    config = _load(config_path)
+    config, task = _load(config_path), "" if task == DEFAULT else task
     try:
-        run_coordinator(config, lambda: CatchUpOnce(config, version=version, last=last, model=model, wait=wait))
+        run_coordinator(config, lambda: CatchUpOnce(config, given={task: Given(version, last, model)}, wait=wait))
         wait = 0
     except DirectoryInUseError:
         if version or last:
             raise
-    result, version, last = _await_status(config.state / "status.json", wait)
+    result, version, last = _await_status(config.for_task(task).state / "status.json", wait)
     if result["waiting_for"]:
         raise CommandFailedError(
             f"the coordinator has not caught up yet: it is still waiting for {result['waiting_for']}"

@@ -14,11 +14,11 @@ from typing import TypeVar
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.control import ask, connected, control_options
+from fleetfed.cli.control import ask, connected, control_options, operator_config
 from fleetfed.cli.evaluate import evaluate
 from fleetfed.cli.history import SPARE, round_rows
 from fleetfed.cli.metrics import metric_option
-from fleetfed.sdk.client.control import ControlClient, OperatorConfig
+from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.pages import ask_rounds
 from fleetfed.shared.clock import format_countdown, unix_ms
 from fleetfed.shared.control import aborts, commands
@@ -237,7 +237,7 @@ def watch(until_idle: bool, config: Path, timeout: float, as_json: bool) -> None
 
 def _watch(config: Path, timeout: float, until_idle: bool, show: Callable[[Status], None] | None) -> None:
     async def run() -> None:
-        async with ControlClient(OperatorConfig.load(config), timeout=timeout) as client:
+        async with ControlClient(operator_config(config), timeout=timeout) as client:
             if show is not None:
                 await follow_rounds(client, show, until_idle=until_idle)
                 return

@@ -10,6 +10,7 @@ import numpy as np
 
 from fleetfed.device import update
 from fleetfed.device.config import DeviceConfig, ReadyConfig
+from fleetfed.device.modes.ledger import Ledger
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.device.readiness import Conditions
 from fleetfed.device.serving.directory import ReleaseDirectory
@@ -32,8 +33,10 @@ from fleetfed.shared.wire.messages import Eligibility, Plan, Quantization, Train
 _BITS = 4
 
 
-def check(config: DeviceConfig, identity: Identity) -> Iterator[str]:
+def check(config: DeviceConfig, identity: Identity, *, ledger: Ledger | None = None) -> Iterator[str]:
     """Test everything that a round needs; yield a line for each part that works.
+
+    For a named task, pass its ``config``, its ``identity`` and the device's ``ledger``.
 
     Raises:
         ConfigError: a part does not work. The message gives the fix.
@@ -59,12 +62,13 @@ def check(config: DeviceConfig, identity: Identity) -> Iterator[str]:
         yield f"ready      {str(readiness) or 'now'}"
     trainer = make_trainer(config)
     try:
-        store = DeviceStore(config.state)
+        store = DeviceStore(config.state, task=identity.task, ledger=ledger)
     except DirectoryInUseError:
         yield from _check_beside_running_device(config, trainer)
         return
     try:
-        yield f"privacy    {privacy_line(privacy(store.spending(certificate.fleet)))}"
+        own, others = store.spending(certificate.fleet), store.ledger.in_other_tasks(certificate.fleet, store.task)
+        yield f"privacy    {privacy_line(privacy(own, own.plus(others)))}"
         released = ReleaseDirectory(config.state / "release", group=config.release.group).current()
         which = f"version {released.version}" if released else "no model yet"
         yield f"release    {which} for applications in {config.state / 'release'}"

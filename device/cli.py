@@ -9,8 +9,10 @@ from __future__ import annotations
 import argparse
 import json
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -168,6 +170,8 @@ def _parser() -> argparse.ArgumentParser:
     )
     for command in (check, status, pause, resume):
         command.add_argument("--config", type=Path, required=True, metavar="FILE", help="path to device.toml")
+    for command in (check, status):
+        command.add_argument("--task", metavar="NAME", help="only this task, on a device that trains several models")
     enroll = add("enroll", _enroll, "generate keys and obtain a certificate with a one-time token", _ENROLL)
     enroll.add_argument("--token", help="one-time enrollment token, or - to read it from standard input")
     enroll.add_argument("--url", help="URL of the enrollment service, as https://HOST:PORT")
@@ -244,13 +248,13 @@ def _run(options: argparse.Namespace) -> int:
     config = _load_config(options.config[0])
     log_format = options.log_format or config.run.log_format
     configure_logging("device", options.log_level or config.run.log_level, log_format=log_format)
-    from fleetfed.device.run_command import DeviceProcess, open_trainer
+    from fleetfed.device.run_command import DeviceProcess, open_trainers
 
     # The order matters: a fork must not inherit keys.
-    with open_trainer(config, options.config[0].parent, fork=True) as trainer:
+    with open_trainers(config, options.config[0].parent, fork=True) as trainers:
         identity = _load_identity(config)
         set_log_identity(identity.certificate.id, identity.certificate.site)
-        DeviceProcess(once=options.once, wait=options.wait).run(config, identity, trainer)
+        DeviceProcess(once=options.once, wait=options.wait).run(config, identity, trainers)
     return 0
 
 
@@ -272,10 +276,17 @@ def _check(options: argparse.Namespace) -> int:
     config = _load_config(options.config, for_data=options.model is not None)
     # Imported late, after the directory of the user's modules was added to the search path.
     from fleetfed.device.check import check, check_model
+    from fleetfed.device.modes.ledger import Ledger
+    from fleetfed.shared.system.files import DISK
 
-    lines = check_model(config, options.model) if options.model else check(config, _load_identity(config))
-    for text in lines:
-        console.print_lines(*text.split("\n"))
+    for name, task in _each_task(config, options, only_one=options.model is not None):
+        if options.model:
+            lines = check_model(task, options.model)
+        else:
+            ledger = Ledger(config.state / "ledger", disk=DISK) if name else None
+            lines = check(task, replace(_load_identity(config), task=name), ledger=ledger)
+        for text in lines:
+            console.print_lines(*text.split("\n"))
     return 0
 
 
@@ -312,18 +323,38 @@ def _why_paused(config: DeviceConfig) -> str:
     return why_paused(config.consent_file, required=config.consent.required, now=unix_ms())
 
 
+def _each_task(
+    config: DeviceConfig, options: argparse.Namespace, *, only_one: bool = False
+) -> Iterator[tuple[str, DeviceConfig]]:
+    """Yield the name and the settings of each task that ``--task`` selects, after a heading if there are several."""
+    from fleetfed.shared.wire.tasks import DEFAULT
+
+    joined = config.joined()
+    names = {name or DEFAULT: name for name in joined}
+    if options.task is not None and options.task not in names:
+        raise ConfigError(f"the device has not joined the task {options.task}. Its tasks are: {', '.join(names)}")
+    selected = [options.task] if options.task else list(names)[: 1 if only_one else None]
+    for shown in selected:
+        if len(selected) > 1:
+            console.print_lines(f"[{shown}]")
+        yield names[shown], joined[names[shown]]
+
+
 def _status(options: argparse.Namespace) -> int:
     from fleetfed.device import config
 
     settings = config.load(options.config)
-    path = settings.state / "status.json"
-    if options.healthy:
-        return _healthy(path)
+    tasks = _each_task(settings, options, only_one=options.json)
+    show = _healthy if options.healthy else partial(_show_status, paused=_why_paused(settings), as_json=options.json)
+    return max(show(task.state / "status.json") for _, task in tasks)
+
+
+def _show_status(path: Path, *, paused: str, as_json: bool) -> int:
     text = _read(path)
     try:
         # A stopped device has not seen the owner's latest decision.
-        status = json.loads(text) | {"paused": _why_paused(settings)}
-        if options.json:
+        status = json.loads(text) | {"paused": paused}
+        if as_json:
             print(console.to_json(status))
         else:
             console.print_lines(*_status_lines(status))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field, fields, replace
 from datetime import time
 from enum import StrEnum
 from pathlib import Path
@@ -16,10 +16,12 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import ConnectionConfig, Endpoint, is_loopback
 from fleetfed.shared.schema import INTERNAL, Length, Range
 from fleetfed.shared.system.logs import LogFormat, LogLevel
+from fleetfed.shared.system.state_directory import task_directory
 from fleetfed.shared.trust.policy import MINIMUM_COHORT, Policy, PrivacyFloor
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.masking import HYBRID, SEALED_BOX
 from fleetfed.shared.wire.messages import Mode
+from fleetfed.shared.wire.tasks import check_names
 
 
 class StopAs(StrEnum):
@@ -261,6 +263,24 @@ class FaasConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class TaskConfig:
+    """A ``[tasks.NAME]`` table: a named task that the device joins (docs/how-to/tasks.md).
+
+    Attributes:
+        data, personal, trainer, torch_module, faas: As at the top level. They are not inherited.
+        release, ready: Tables that replace those of the top level, which apply otherwise.
+    """
+
+    data: DataConfig = field(default_factory=DataConfig)
+    personal: PersonalConfig | None = None
+    trainer: Annotated[str, Length(0, 200)] = ""
+    torch_module: Annotated[str, Length(0, 200)] = ""
+    faas: FaasConfig | None = None
+    release: ReleaseConfig | None = None
+    ready: ReadyConfig | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DeviceConfig:
     """The content of ``device.toml``.
 
@@ -282,6 +302,8 @@ class DeviceConfig:
         torch_module: The local class or function that creates the fleet's PyTorch module, as ``module:name``. It needs
             the ``torch`` extra.
         faas: A serverless function that trains on behalf of this device. If omitted, the device trains locally.
+        tasks: The named tasks that the device joins. With any, it joins the default task only if ``data``, ``trainer``
+            or ``faas`` is set at the top level.
     """
 
     identity: Path
@@ -299,20 +321,32 @@ class DeviceConfig:
     trainer: Annotated[str, Length(0, 200)] = ""
     torch_module: Annotated[str, Length(0, 200)] = ""
     faas: FaasConfig | None = None
+    tasks: dict[str, TaskConfig] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         if self.consent_file == Path():
             object.__setattr__(self, "consent_file", self.state / "consent.json")
+        check_names(self.tasks)
+        self.joined()
         if self.faas is not None and (self.trainer or self.personal or self.data != DataConfig()):
             raise ConfigError(
                 "[faas] cannot be combined with [data], [personal] or `trainer`, because training runs remotely"
             )
         if self.torch_module and not self.reads_data:
             raise ConfigError("`torch_module` cannot be combined with `trainer` or [faas]. Remove one of them")
-        if self.ready.new_examples and self.data.path is None:
+        if self.ready.new_examples and self.data.path is None and "" in self.joined():
             raise ConfigError(
                 "ready.new_examples requires data.path, which is not set. Set data.path, or use ready.command instead"
             )
+
+    def joined(self) -> dict[str, DeviceConfig]:
+        """Return the settings of each task that the device joins. The default task has the empty name."""
+        found = {} if self.tasks and self.reads_data and self.data == DataConfig() else {"": self}
+        for name, task in self.tasks.items():
+            own = {each.name: getattr(task, each.name) for each in fields(task)}
+            own |= {"release": task.release or self.release, "ready": task.ready or self.ready}
+            found[name] = replace(self, **own, state=task_directory(self.state, name), tasks={})
+        return found
 
     @property
     def own_policy(self) -> Policy | None:

@@ -12,6 +12,7 @@ from fleetfed.device.announcer import Announcer
 from fleetfed.device.answers import Answers
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.disclosure import Disclosure, allowed_disclosure
+from fleetfed.device.modes.ledger import PrivacySpending
 from fleetfed.device.readiness import Readiness, ReadinessTracker
 from fleetfed.device.round_log import Recorder
 from fleetfed.device.serving.applications import files_to_compare
@@ -83,10 +84,16 @@ class InstructionExecutor:
         if self._readiness.paused:
             return Disclosure.PARTICIPATION
         policies = self._trust.verifier.policy, self._trust.receiver.own_policy
-        return min(allowed_disclosure(policy, self.machine.spending) for policy in policies if policy)
+        return min(allowed_disclosure(policy, self.total_spending) for policy in policies if policy)
+
+    @property
+    def total_spending(self) -> PrivacySpending:
+        """The privacy spending in all tasks."""
+        return self.machine.spending.plus(self._store.ledger.in_other_tasks(self._fleet, self._store.task))
 
     def handle(self, event: events.Event) -> None:
         """Pass an event to the machine, and execute all resulting instructions before the next event."""
+        self.machine.other_tasks = self._store.ledger.in_other_tasks(self._fleet, self._store.task)
         for instruction in self.machine.handle(event, self._trust.clock()):
             result = self._execute(instruction)
             if result is not None:
@@ -111,7 +118,9 @@ class InstructionExecutor:
         else:
             about = {"reason": str(result.reason), "round": result.plan.plan.round}
             _log.warning("the device sends no update: %s: %s", result.reason, result.detail, extra=about)
-        self.handle(result)
+        # Two tasks must not both spend the rest of the budget.
+        with self._store.ledger.lock:
+            self.handle(result)
 
     def on_round_lost(self, lost: RoundLost) -> None:
         """Report a failure of the training process in the presence, since a decline counts only in an open round."""
@@ -202,6 +211,8 @@ class InstructionExecutor:
         job = TrainingJob.of(
             order, self._store, device=self._id, labels=self._config.labels, seed=self._config.run.seed
         )
+        slack = (plan.deadline - self._trust.clock()) / 1000 - plan.training.seconds
+        job = dataclasses.replace(job, slack=max(slack, 0.0))
         if plan.analytics is not None:
             job = dataclasses.replace(job, compared=files_to_compare(plan.analytics, self._store, self._released))
         self._worker.start(job)

@@ -18,6 +18,7 @@ from fleetfed.shared.mqtt.diagnosis import not_connected
 from fleetfed.shared.system import health
 from fleetfed.shared.system.memory import peak_mb, resident_bytes
 from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.messages import MemberState
 from fleetfed.shared.wire.presence import format_mismatch
 from fleetfed.shared.wire.topics import Verb
 
@@ -88,6 +89,9 @@ class Reporter:
             return not_connected("the broker", self._session.trouble.cause)
         if mismatch := format_mismatch("the gateway", self._trust.receiver.node):
             return mismatch
+        node, task = self._trust.receiver.node, self._store.task
+        if task and node is not None and node.state is MemberState.READY and task not in node.tasks:
+            return f"the fleet has no task {task}. Add it with `fleetfed task add {task}`, or correct device.toml"
         if (trust := self._trust.status()) and trust["stale"]:
             return "the trust metadata has expired or has not arrived, so the device sends no updates"
         return str(self._worker.data) if self._worker.data.failing else ""
@@ -104,7 +108,7 @@ class Reporter:
             "model_version": models[0].version if models else 0,
             "model_sha256": models[0].sha256.hex() if models else "",
             "rejected_by_broker": self._sender.rejected,
-            "privacy": privacy(machine.spending),
+            "privacy": privacy(machine.spending, self._executor.total_spending, trust.verifier.policy.privacy),
             "trust": trust.status(),
             "policy_gaps": trust.receiver.policy_gaps(),
             "clock": trust.clock.describe(),

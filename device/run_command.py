@@ -5,12 +5,14 @@ from __future__ import annotations
 import logging
 import signal
 import threading
-from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
 from fleetfed.device.config import DeviceConfig, load
+from fleetfed.device.modes.ledger import Ledger
 from fleetfed.device.runtime import DeviceRuntime
 from fleetfed.device.store import DeviceStore
 from fleetfed.device.training.factory import make_trainer
@@ -20,7 +22,9 @@ from fleetfed.device.training.work import CheckData
 from fleetfed.shared.clock import SHARING
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.system.fatal import single_error
-from fleetfed.shared.system.logs import MEMBER, make_thread
+from fleetfed.shared.system.files import DISK, lock_directory
+from fleetfed.shared.system.logs import MEMBER, in_task, make_thread
+from fleetfed.shared.system.state_directory import inherit_trust
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.version import software_version
@@ -31,8 +35,8 @@ _SIGNALS: Final = frozenset({signal.SIGTERM, signal.SIGINT})
 
 
 @contextmanager
-def open_trainer(config: DeviceConfig, directory: Path, *, fork: bool = False) -> Iterator[AnyTrainer]:
-    """Provide a device's trainer in a child process. With ``[faas]`` there is none: nothing trains on this machine.
+def open_trainers(config: DeviceConfig, directory: Path, *, fork: bool = False) -> Iterator[dict[str, AnyTrainer]]:
+    """Provide each task's trainer, all in one child process. A task with ``[faas]`` trains on another machine.
 
     Args:
         config: the device's configuration.
@@ -42,13 +46,16 @@ def open_trainer(config: DeviceConfig, directory: Path, *, fork: bool = False) -
     Raises:
         ConfigError: as `make_trainer`.
     """
-    if config.faas is not None:
-        yield make_trainer(config)
-        return
-    with closing(TrainerProcess(config, directory.resolve())) as trainer:
-        if fork:
-            trainer.fork()
-        yield trainer
+    tasks = config.joined()
+    trainers: dict[str, AnyTrainer] = {}
+    process: TrainerProcess | None = None
+    with ExitStack() as stack:
+        for name in (name for name, task in tasks.items() if task.faas is None):
+            process = trainers[name] = TrainerProcess(tasks[name], directory.resolve(), process)
+            stack.callback(process.close)
+        if fork and process is not None:
+            process.fork()
+        yield {name: trainers.get(name) or make_trainer(task) for name, task in tasks.items()}
 
 
 class DeviceProcess:
@@ -66,23 +73,53 @@ class DeviceProcess:
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         make_thread(self._stop_at_signal, name="signals").start()
 
-    def run(self, config: DeviceConfig, identity: Identity, trainer: AnyTrainer) -> None:
-        """Run one device in this thread.
+    def run(self, config: DeviceConfig, identity: Identity, trainers: Mapping[str, AnyTrainer]) -> None:
+        """Run one device: its first task in this thread, and each other one in its own. An error stops all of them.
 
         Raises:
             FleetFedError, OSError: as `DeviceRuntime.run`.
         """
-        if config.trainer:
+        tasks = config.joined()
+        for name in (name for name, task in tasks.items() if task.trainer):
             # A wrong factory is a wrong setting, and ends the process. The running device reports a crash or a hang.
             with suppress(ProcessFailedError):
-                run_on(trainer, CheckData(None), Signals(self._stopping.is_set))
-        with single_error(config.state):
-            store = DeviceStore(config.state)
-            runtime = DeviceRuntime(config, identity, store, trainer, software=software_version("device"))
-            self._runtimes.append(runtime)
-            if self._stopping.is_set():
-                runtime.request_stop()
-            runtime.run(once=self._once, wait=self._wait)
+                run_on(trainers[name], CheckData(None), Signals(self._stopping.is_set))
+        with single_error(config.state), ExitStack() as stack:
+            if "" not in tasks:
+                stack.enter_context(lock_directory(config.state))
+            runtimes: dict[str, DeviceRuntime] = {}
+            ledger = None if "" in tasks else Ledger(config.state / "ledger", disk=DISK)
+            for name, task in tasks.items():
+                inherit_trust(config.state, name)
+                store = stack.enter_context(closing(DeviceStore(task.state, task=name, ledger=ledger)))
+                ledger, first = store.ledger, next(iter(runtimes.values()), None)
+                own, software = replace(identity, task=name), software_version("device")
+                runtimes[name] = DeviceRuntime(task, own, store, trainers[name], software=software, first=first)
+            self._run_tasks(runtimes)
+
+    def _run_tasks(self, runtimes: Mapping[str, DeviceRuntime]) -> None:
+        errors: list[BaseException] = []
+
+        def run(name: str) -> None:
+            try:
+                in_task(name).run(runtimes[name].run, once=self._once, wait=self._wait)
+            except BaseException as error:  # noqa: BLE001 - it is raised below
+                errors.append(error)
+                for each in runtimes.values():
+                    each.request_stop()
+
+        self._runtimes += runtimes.values()
+        for each in runtimes.values() if self._stopping.is_set() else ():
+            each.request_stop()
+        first, *others = runtimes
+        threads = [make_thread(run, name, name=name) for name in others]
+        for thread in threads:
+            thread.start()
+        run(first)
+        for thread in threads:
+            thread.join()
+        if errors:
+            raise errors[0]
 
     def run_several(self, paths: Sequence[Path]) -> list[Path]:
         """Run a device for each ``device.toml``; return those that failed, which does not stop the others."""
@@ -101,8 +138,8 @@ class DeviceProcess:
             identity = Identity.load(config.identity, role=Role.DEVICE)
             MEMBER.set((identity.certificate.id, identity.certificate.site))
             SHARING.set(devices)
-            with open_trainer(config, path.parent) as trainer:
-                self.run(config, identity, trainer)
+            with open_trainers(config, path.parent) as trainers:
+                self.run(config, identity, trainers)
         except Exception as error:  # noqa: BLE001 - the other devices keep running
             expected = isinstance(error, FleetFedError | OSError)
             _log.error("the device configured in %s has stopped: %s", path, error, exc_info=not expected)

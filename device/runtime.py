@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import queue
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Final, assert_never
 
@@ -92,6 +93,7 @@ class DeviceRuntime:
         software: The name and version to report.
         clock: The wall clock, in unix milliseconds.
         steady: A monotonic clock, in milliseconds.
+        first: The runtime of the device's first task, whose connection and certificate renewal this one shares.
 
     Raises:
         ConfigError: the TLS files do not work.
@@ -107,6 +109,7 @@ class DeviceRuntime:
         software: str,
         clock: Callable[[], int] = unix_ms,
         steady: Callable[[], int] = steady_ms,
+        first: DeviceRuntime | None = None,
     ) -> None:
         certificate = identity.certificate
         self._config = config
@@ -125,7 +128,9 @@ class DeviceRuntime:
             on_coordinator_removed=self._restart_machine,
         )
         self._clock, self._receiver = self._trust.clock, self._trust.receiver
-        self._renewal = Renewal(config.identity, clock=self._clock, on_renewed=self._queue.put, via=config.broker)
+        self._queues: list[queue.Queue[_Item]] = first._queues if first else []
+        self._queues.append(self._queue)
+        self._renewal = Renewal(config.identity, clock=self._clock, on_renewed=self._tell_all_tasks, via=config.broker)
 
         self._presence = OwnPresence(
             certificate,
@@ -134,7 +139,7 @@ class DeviceRuntime:
             labels=config.labels,
             redact=lambda each: redact(each, self._executor.disclosure),
         )
-        self._session = self._make_session()
+        self._session: DeviceSession = self._make_session(first)
         self._bulletin = BulletinReader(self._session, self._topics, store.messages())
         self._sender = Sender(
             self._session,
@@ -212,16 +217,22 @@ class DeviceRuntime:
         self._stopping = False
         self._idle_watch: IdleWatch | None = None
 
-    def _make_session(self) -> DeviceSession:
+    def _make_session(self, first: DeviceRuntime | None) -> DeviceSession:
         config, topics = self._config, self._topics
         state_topic = topics.up(MemberKind.DEVICE, self._id, Verb.STATE)
         return DeviceSession(
             config.broker.connection(client_id=self._id, identity=config.identity),
             events=self._queue,
             state=config.state,
+            task=self._store.task,
+            shares=first._session if first else None,
             will=WillMessage(topic=state_topic, payload=self._presence.will, qos=1, retain=True),
             subscriptions=[*map(topics.broadcast, DEVICE_BROADCASTS), topics.all_down(MemberKind.DEVICE, self._id)],
         )
+
+    def _tell_all_tasks(self, item: _Item) -> None:
+        for each in self._queues:
+            each.put(item)
 
     def request_stop(self) -> None:
         """End `run` cleanly. Any thread may call this, any number of times."""
@@ -278,7 +289,8 @@ class DeviceRuntime:
             self._executor.on_readiness(readiness)
         self._announce_rest()
         self._session.start()
-        self._renewal.start()
+        if self._queue is self._queues[0]:
+            self._renewal.start()
         model = f"model version {self._store.models[0].version}" if self._store.models else "no model yet"
         _log.info("%s of site %s, %s", self._id, self._topics.site, model)
 
@@ -409,7 +421,7 @@ class DeviceRuntime:
         self._status.mark_changed()
 
     def _on_renewed(self, identity: Identity) -> None:
-        self._answers.sign_as(identity)
+        self._answers.sign_as(replace(identity, task=self._store.task))
         for holder in (self._presence, self._receiver, self._clock):
             holder.certificate = identity.certificate
         # The gateway must learn the new certificate: a later revocation does not name the expired one.
@@ -446,6 +458,7 @@ class DeviceRuntime:
             case events.PlanArrived() if self._store.discard_corrupt_models(older=not self._sync.is_fetching):
                 self._restart_machine()
             case events.NodeReady(retained=False):
+                self._status.mark_changed()
                 self._telemetry.report_at_once()
                 self._executor.handle(message)
             case events.ReceiptArrived(receipt, issued_at):

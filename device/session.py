@@ -28,7 +28,9 @@ import contextlib
 import itertools
 import logging
 import queue
+import threading
 from collections.abc import Coroutine, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -37,7 +39,7 @@ from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.errors import QUOTA_CODES, PublishRejectedError, SessionLostError, SubscribeRejectedError
 from fleetfed.shared.mqtt.message import WillMessage, check_topic
 from fleetfed.shared.mqtt.probe import probe
-from fleetfed.shared.mqtt.session import Session
+from fleetfed.shared.mqtt.task_session import TaskSession
 from fleetfed.shared.system.logs import make_thread
 
 _log = logging.getLogger(__name__)
@@ -93,6 +95,47 @@ class ReceivedMessage:
 Event = ConnectionOpened | ConnectionLost | ConnectFailed | ReceivedMessage | PublishDone | LinkProbed
 
 
+class _SessionThread:
+    """The thread with the event loop of all tasks' sessions. It runs from the first `start` to the last `leave`."""
+
+    def __init__(self, name: str) -> None:
+        self.sessions: list[TaskSession] = []
+        self.loop: asyncio.AbstractEventLoop
+        self._runner = asyncio.Runner()
+        self._thread = make_thread(self._run, name=name)
+        self._stop = asyncio.Event()
+        self._lock = threading.Lock()
+        self._left = 0
+
+    @property
+    def is_alive(self) -> bool:
+        return self._thread.is_alive()
+
+    def start(self) -> None:
+        with self._lock:
+            if self._thread.ident is None:
+                self.loop = self._runner.get_loop()
+                self._thread.start()
+
+    def leave(self) -> None:
+        with self._lock:
+            self._left += 1
+            if self._left == len(self.sessions) and self.is_alive:
+                self.loop.call_soon_threadsafe(self._stop.set)
+                self._thread.join()
+
+    def _run(self) -> None:
+        with self._runner:
+            self._runner.run(self._serve())
+
+    async def _serve(self) -> None:
+        async with asyncio.TaskGroup() as group:
+            running = [group.create_task(session.run()) for session in self.sessions]
+            await self._stop.wait()
+            for each in running:
+                each.cancel()
+
+
 class DeviceSession:
     """A broker connection that reconnects automatically. Any thread may call its methods.
 
@@ -102,6 +145,7 @@ class DeviceSession:
         will: message that the broker publishes if the connection is lost; `close` publishes another one on its topic.
         subscriptions: filters, subscribed at QoS 1 on every connect.
         state: directory in which to remember the subscriptions to chunks for the next process.
+        task, shares: as for `TaskSession`.
 
     Raises:
         ConfigError: the TLS files cannot be loaded.
@@ -115,10 +159,14 @@ class DeviceSession:
         will: WillMessage | None = None,
         subscriptions: Sequence[str] = (),
         state: Path | None = None,
+        task: str = "",
+        shares: DeviceSession | None = None,
     ) -> None:
         self._events = events
-        self._session = Session(
+        self._session: TaskSession = TaskSession(
             config,
+            task=task,
+            shares=shares._session if shares else None,
             subscriptions=subscriptions,
             on_connect=self._on_connect,
             on_message=self._on_message,
@@ -134,14 +182,11 @@ class DeviceSession:
         self.statistics = self._session.statistics
         self._handled = asyncio.Event()
         self._tokens = itertools.count(1)
-        self._runner = asyncio.Runner()
-        self._loop: asyncio.AbstractEventLoop
-        self._running: asyncio.Task[None] | None = None
-        self._thread = make_thread(self._run, name=f"mqtt-{config.client_id}")
+        self._thread: _SessionThread = shares._thread if shares else _SessionThread(f"mqtt-{config.client_id}")
+        self._thread.sessions.append(self._session)
 
     def start(self) -> None:
         """Start the session's thread, which connects. Call this once, and before all other methods."""
-        self._loop = self._runner.get_loop()
         self._thread.start()
 
     def publish(self, topic: str, payload: bytes, *, qos: int = 1, retain: bool = False) -> int:
@@ -169,39 +214,24 @@ class DeviceSession:
 
     def ack(self) -> None:
         """Acknowledge the last `ReceivedMessage`, which was handled."""
-        self._loop.call_soon_threadsafe(self._handled.set)
+        self._thread.loop.call_soon_threadsafe(self._handled.set)
 
     def close(self, last_message: bytes | None = None, *, timeout: float = 5.0) -> None:
-        """Publish the last message on the will's topic, disconnect and end the thread.
+        """Publish the last message on the will's topic. The last task also disconnects and ends the thread.
 
         Args:
             last_message: None, after an error, lets the broker publish the will.
             timeout: seconds until the broker must have acknowledged the last message; else it publishes the will.
         """
-        if self._thread.is_alive():
-            self._submit(self._stop(last_message, timeout))
-            self._thread.join()
+        if self._thread.is_alive and last_message is not None:
+            with contextlib.suppress(TimeoutError, SessionLostError, PublishRejectedError):
+                self._submit(self._session.say_goodbye(last_message)).result(timeout)
+        self._thread.leave()
 
-    def _submit(self, call: Coroutine[Any, Any, None]) -> None:
-        asyncio.run_coroutine_threadsafe(call, self._loop)
+    def _submit(self, call: Coroutine[Any, Any, None]) -> Future[None]:
+        return asyncio.run_coroutine_threadsafe(call, self._thread.loop)
 
     # --- The session's thread ---
-
-    def _run(self) -> None:
-        with self._runner, contextlib.suppress(asyncio.CancelledError):
-            self._runner.run(self._serve())
-
-    async def _serve(self) -> None:
-        self._running = asyncio.current_task()
-        await self._session.run()
-
-    async def _stop(self, last_message: bytes | None, timeout: float) -> None:
-        if last_message is not None:
-            with contextlib.suppress(TimeoutError, SessionLostError, PublishRejectedError):
-                async with asyncio.timeout(timeout):
-                    await self._session.say_goodbye(last_message)
-        assert self._running is not None
-        self._running.cancel()
 
     async def _publish(self, token: int, topic: str, payload: bytes, *, qos: int, retain: bool) -> None:
         rejected_code = None

@@ -73,6 +73,7 @@ from fleetfed.device.events import (
     TrainingDeclined,
     TrainingDone,
 )
+from fleetfed.device.modes.ledger import NO_SPENDING
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.device.stored_records import Answer, AnswerKind, AnswerOutcome, DurableState, HeldModel
 from fleetfed.shared.errors import RejectReason
@@ -138,6 +139,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         super().__init__(DeviceState.SENDING if sending else DeviceState.IDLE)
         self.answer = answer
         self.spending = durable.spending
+        self.other_tasks = NO_SPENDING
         self._device = device
         self._labels = labels
         self._models = durable.models
@@ -315,7 +317,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         if missing:
             required = ", ".join(f"{name}={value}" for name, value in missing.items())
             return DeclineReason.LABELS, f"the round is for devices with {required}"[:200]
-        return signed.mode.privacy.rejection(self.spending, signed.hash, verdict.floor)
+        return signed.mode.privacy.rejection(self.spending, signed.hash, verdict.floor, self.other_tasks)
 
     # --- The plan waits for cosignature and model ---------------------------------------------------------------------
 

@@ -8,6 +8,7 @@ import json
 import os
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -20,6 +21,7 @@ from fleetfed.shared.errors import HeldBack
 from fleetfed.shared.monitoring.counters import Counters
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.system.files import write_unsynced
+from fleetfed.shared.trust.policy import PrivacyFloor
 
 TOUCH_INTERVAL: Final = 60.0
 """Seconds between two changes of the file's time at most; they show that the device runs."""
@@ -29,24 +31,36 @@ _MOST_ROUNDS: Final = 50
 """Rounds in the file, 400 bytes each: every change rewrites the whole file, often to flash memory."""
 _MOST_BYTES: Final = 4 << 20
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
+_DELTA: Final = 1e-6
+"""The delta at which epsilon is reported if the policy has none."""
 
 
-def privacy(spending: PrivacySpending) -> dict[str, int]:
-    """Return the state of the privacy ledger for ``status.json``."""
+def privacy(spending: PrivacySpending, total: PrivacySpending, floor: PrivacyFloor | None = None) -> dict[str, float]:
+    """Return the state of the privacy ledger for ``status.json``: one task's participations, and all tasks' cost."""
+    delta = floor.max_delta if floor and floor.max_delta else _DELTA
     return {
         "participations": spending.participations,
         "most": spending.most,
         "left": max(spending.most - spending.participations, 0),
         "last_round": spending.last_round,
-    }
+    } | ({"epsilon": _epsilon(total.cost, delta), "delta": delta} if total.cost else {})
 
 
-def privacy_line(status: dict[str, int]) -> str:
+@lru_cache(2)
+def _epsilon(cost: tuple[float, ...], delta: float) -> float:
+    # Imported late: a device without DP rounds does not need it.
+    from fleetfed.shared.privacy.cost import spent_epsilon
+
+    return spent_epsilon(cost, delta)
+
+
+def privacy_line(status: dict[str, float]) -> str:
     """Describe the state of the privacy ledger, as `privacy` returns it, in one line."""
+    cost = f"; epsilon {status['epsilon']:g} at delta {status['delta']:g} in total" if "epsilon" in status else ""
     if not status.get("most"):
-        return "no round with differential privacy yet"
+        return f"no round with differential privacy yet{cost}"
     last = f"; last used in round {status['last_round']}" if status["participations"] else ""
-    return f"{status['participations']} of {status['most']} participations, {status['left']} left{last}"
+    return f"{status['participations']} of {status['most']} participations, {status['left']} left{last}{cost}"
 
 
 class StatusFile:

@@ -15,6 +15,7 @@
       answers/       see `fleetfed.device.outbox`
       release/       for applications; see `fleetfed.device.serving.directory`
       status.json    for people and monitoring
+      tasks/NAME/    the same for each named task, except for the ledger
 
 There are two kinds of commits: writing the record makes a model current, and renaming an answer's file makes an
 answer. Files that neither refers to are left over from a crash, and the next start removes them. Partial downloads need
@@ -29,7 +30,7 @@ import os
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -105,17 +106,21 @@ class DeviceStore:
     Args:
         directory: created if it is missing.
         disk: writes the files; tests pass one that fails.
+        task, ledger: the named task that the directory belongs to, and the ledger that all tasks share.
 
     Attributes:
         downloads: model files, cards and patches, as they were published; they may be incomplete.
+        ledger: the privacy ledger.
 
     Raises:
         ConfigError: another process uses the directory.
         StorageError: the ledger is corrupt. Any other corrupt file is discarded.
     """
 
-    def __init__(self, directory: Path, *, disk: Disk | None = None) -> None:
-        self.directory = directory
+    def __init__(
+        self, directory: Path, *, disk: Disk | None = None, task: str = "", ledger: Ledger | None = None
+    ) -> None:
+        self.directory, self.task = directory, task
         self._disk = disk or Disk()
         self._models, self._cards = directory / "models", directory / "cards"
         self._answers = directory / "answers"
@@ -133,10 +138,11 @@ class DeviceStore:
                 subdirectory.mkdir(exist_ok=True)
             record = self._read_record()
             self._record = record or _Record()
-            self._ledger = Ledger(directory / "ledger", disk=self._disk, spent=self._record.spent)
+            self.ledger = ledger or Ledger(directory / "ledger", disk=self._disk)
+            self.ledger.require(self._record.spent)
             if record is None:
-                self._ledger.forget_plans()
-            self._outbox = Outbox(self._answers, disk=self._disk, on_corrupt=self._ledger.forget_plans)
+                self.ledger.forget_plans(task)
+            self._outbox = Outbox(self._answers, disk=self._disk, on_corrupt=partial(self.ledger.forget_plans, task))
             self.discard_corrupt_models()
             self._remove_leftovers()
         except BaseException:
@@ -188,7 +194,7 @@ class DeviceStore:
         Args:
             is_trusted: returns whether a coordinator's key is in the trust metadata.
         """
-        rounds = self._ledger.discard_untrusted(is_trusted)
+        rounds = self.ledger.discard_untrusted(is_trusted, self.task)
         record = self._record
         floors = {key: version for key, version in record.floors.items() if is_trusted(KeyId(bytes.fromhex(key)))}
         void = [each for each in self._all_answers() if each.signer and not is_trusted(KeyId(each.signer))]
@@ -432,14 +438,14 @@ class DeviceStore:
     # --- Privacy ------------------------------------------------------------------------------------------------------
 
     def spending(self, fleet: str) -> PrivacySpending:
-        """Return the device's privacy spending in a fleet."""
-        return self._ledger.spending(fleet)
+        """Return the device's privacy spending in this task of a fleet."""
+        return self.ledger.spending(fleet, self.task)
 
     def debit(self, fleet: str, spending: PrivacySpending) -> None:
         """Make privacy spending durable: first in the ledger, then in the record, which detects an older ledger."""
-        self._ledger.save(fleet, spending)
-        if self._ledger.spent != self._record.spent:
-            self._write_record(replace(self._record, spent=self._ledger.spent))
+        self.ledger.save(fleet, spending, self.task)
+        if self.ledger.spent != self._record.spent:
+            self._write_record(replace(self._record, spent=self.ledger.spent))
 
     def hedge(self) -> bytes:
         """Return the device's own secret of 32 bytes, which is created at the first call, or if its file is corrupt."""

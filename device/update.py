@@ -57,6 +57,7 @@ class TrainingJob:
         seed: seed of all randomness; None takes it from the operating system.
         labels: the device's labels, on which its training settings may depend.
         until: when to stop training and return what is done, on the monotonic clock.
+        slack: as in `work.Train`.
         finish: set to do that at once.
         compared: files of the two versions that the plan's analytics query compares; empty unless the device has both.
         counted: as in `TrainingTask`.
@@ -69,6 +70,7 @@ class TrainingJob:
     seed: list[int] | None
     labels: Mapping[str, str] = field(default_factory=dict)
     until: float = math.inf
+    slack: float = 0.0
     finish: threading.Event = field(default_factory=threading.Event)
     compared: tuple[Path, ...] = ()
     counted: tuple[int, ...] = ()
@@ -102,6 +104,7 @@ class TrainingJob:
             model=self.model,
             rng=self.rng(_TRAINING),
             until=self.until,
+            slack=self.slack,
             compared=self.compared,
             counted=self.counted,
         )

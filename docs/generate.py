@@ -250,7 +250,10 @@ def _settings(cls: type, prefix: str = "") -> list[tuple[str, ...]]:
             continue
         hint = hints[field.name]
         inner = next((a for a in (hint, *typing.get_args(hint)) if dataclasses.is_dataclass(a)), None)
-        if inner in SHARED_TABLES:
+        if typing.get_origin(hint) is dict and isinstance(inner, type):
+            keys = ", ".join(f"`{each.name}`" for each in dataclasses.fields(inner))
+            rows.append((f"`{prefix}{field.name}.NAME`", "table", "", f"{notes[field.name]} Its keys are {keys}."))
+        elif inner in SHARED_TABLES:
             name = SHARED_TABLES[inner]
             rows.append((f"`{prefix}{field.name}`", "table", "", f"See [{name}](#{name})."))
         elif isinstance(inner, type):

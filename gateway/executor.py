@@ -66,6 +66,7 @@ class InstructionExecutor:
         bulletin: publishes plans, cosignatures and results.
         site, upstream: their topics.
         chunk_below, chunk_above: bytes of data that fit into one message on each side, even a retained one.
+        tasks: how many tasks share the message with the device lists.
         rejections: counts of rejected messages by reason.
         randomness: returns the given number of unpredictable bytes.
         clock: unix milliseconds.
@@ -92,8 +93,10 @@ class InstructionExecutor:
         on_round_over: Callable[[int], None],
         chunk_below: int = limits.CHUNK_DATA,
         chunk_above: int = limits.CHUNK_DATA,
+        tasks: int = 1,
     ) -> None:
         self._chunk_below, self._chunk_above = chunk_below, chunk_above
+        self._largest_list = chunk_above // tasks
         self._gateway = gateway
         self._machine = machine
         self._journal = journal
@@ -391,7 +394,7 @@ class InstructionExecutor:
         while True:
             body = codec.encode(devices)
             signed = self._sign(MessageKind.DEVICES, body).encode()
-            if len(signed) <= self._chunk_above and len(body) <= _EXPANDED * limits.MAX_PLAN:
+            if (len(signed) <= self._largest_list and len(body) <= _EXPANDED * limits.MAX_PLAN) or not devices.devices:
                 break
             # Long labels made the list too large, so it gets fewer devices.
             devices = replace(devices, devices=devices.devices[: len(devices.devices) // 2], truncated=True)

@@ -15,9 +15,9 @@ import logging
 import secrets
 from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.bulletin import BulletinPublisher
@@ -45,13 +45,16 @@ from fleetfed.shared.mqtt.download import WINDOW
 from fleetfed.shared.mqtt.errors import SessionLostError
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.meter import ByteCount
-from fleetfed.shared.mqtt.session import Session, SessionStatistics
+from fleetfed.shared.mqtt.session import SessionStatistics
+from fleetfed.shared.mqtt.task_session import TaskSession
 from fleetfed.shared.node.fleet_clock import FleetClock
 from fleetfed.shared.node.presence import OwnPresence
+from fleetfed.shared.node.task_follower import follow_tasks, stored_tasks
 from fleetfed.shared.system import health
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.system.on_demand import IdleWatch, Workload
 from fleetfed.shared.system.service import Service
+from fleetfed.shared.system.state_directory import task_directory
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.sequence import SequenceFile
@@ -75,13 +78,17 @@ class Gateway(Service):
     Args:
         config: the content of ``gateway.toml``.
         identity: the gateway's identity. Its certificate names the site that it serves.
+        default: the gateway of the default task, if this one serves the named task of ``identity``.
 
     Raises:
         ConfigError: the identity does not match the configuration.
         StorageError: the state directory is corrupt.
     """
 
-    def __init__(self, config: GatewayConfig, identity: Identity) -> None:
+    _below: TaskSession
+    _above: TaskSession
+
+    def __init__(self, config: GatewayConfig, identity: Identity, default: Gateway | None = None) -> None:
         certificate = identity.certificate
         if certificate.role is not Role.GATEWAY or certificate.site == CLOUD_SITE:
             raise ConfigError(
@@ -92,7 +99,8 @@ class Gateway(Service):
                 f"upstream.site is this gateway's own site ({certificate.site}). Set it to the parent site"
             )
         super().__init__("gateway", certificate, config.state, config.monitoring)
-        self.config = config
+        self.config, self._identity = config, identity
+        self.task_names = default.task_names if default else stored_tasks(config.state)
         self.site = SiteTopics(certificate.fleet, certificate.site)
         self.upstream = SiteTopics(certificate.fleet, config.upstream.site)
         self.rejections = Counters()
@@ -107,13 +115,14 @@ class Gateway(Service):
         self._verifier.expiry_lead = lambda: self.clock.expiry_lead
         self._clock_answered = asyncio.Event()
         self._presence = OwnPresence(certificate, self.clock, software=self.software)
+        self._presence.tasks = self.task_names
         self._signer = identity.signer(sequence=SequenceFile(state / "sequence"), randomness=secrets.token_bytes)
         self._disk_thread = ThreadPoolExecutor(1, thread_name_prefix="gateway-journal")
         self._work_thread = ThreadPoolExecutor(1, thread_name_prefix="gateway-work")
         self._journal = Journal(state / "journal.db")
         self.writer = JournalWriter(self._journal, self._disk_thread)
         self._worker = WorkQueue(self._work_thread)
-        self._make_sessions(identity)
+        self._make_sessions(default)
         self._bulletin = BulletinPublisher(self._below.retain, self.site, limit=self._below.config.chunk)
         with self._closing_on_error():
             stored = self._journal.load()
@@ -148,6 +157,7 @@ class Gateway(Service):
             on_round_over=self._on_round_over,
             chunk_below=self._below.config.chunk,
             chunk_above=self._above.config.chunk,
+            tasks=1 + len(self.task_names),
         )
         quarantine = self.upstream.broadcast(Broadcast.QUARANTINE)
         self._spare = spare = SpareSubscription(self._above, quarantine) if config.shared else None
@@ -229,8 +239,13 @@ class Gateway(Service):
         plan, text = rnd.record.plan, "round %d resumes after a restart (%s mode, %s) with %d updates"
         _log.info(text, plan.round, plan.mode, rnd.state, len(rnd.record.accepted))
 
-    def _make_sessions(self, identity: Identity) -> None:
-        config, directory = self.config, self.config.identity
+    def make_task(self, name: str) -> Self:
+        """Return the gateway of a named task."""
+        config = replace(self.config, state=task_directory(self.config.state, name))
+        return type(self)(config, replace(self._identity, task=name), self)
+
+    def _make_sessions(self, default: Gateway | None) -> None:
+        config, directory, task = self.config, self.config.identity, self._identity.task
         below = [self.site.everything_up()]
         above = [self.upstream.broadcast(what) for what in UPSTREAM_BROADCASTS]
         above.append(self.upstream.all_down(MemberKind.GATEWAY, self.id))
@@ -247,8 +262,10 @@ class Gateway(Service):
         if config.shared:
             # A broker that is bridged to the one above publishes there whether the bridge is up.
             above.append(self.upstream.up(MemberKind.GATEWAY, self.id, Verb.LINK))
-            self._below = self._above = Session(
+            self._below = self._above = TaskSession(
                 connection,
+                task=task,
+                shares=default._below if default else None,
                 subscriptions=[*below, *above],
                 on_connect=self._on_both_connected,
                 on_message=self._on_message,
@@ -258,16 +275,20 @@ class Gateway(Service):
             )
             return
         assert config.upstream.broker is not None
-        self._below = Session(
+        self._below = TaskSession(
             connection,
+            task=task,
+            shares=default._below if default else None,
             subscriptions=below,
             on_connect=self._on_site_connected,
             on_message=self._on_message,
             on_disconnect=self._on_site_lost,
             will=will_below,
         )
-        self._above = Session(
+        self._above = TaskSession(
             config.upstream.broker.connection(client_id=self.id, identity=directory),
+            task=task,
+            shares=default._above if default else None,
             subscriptions=above,
             on_connect=self._on_upstream_connected_directly,
             on_message=self._on_message,
@@ -417,6 +438,8 @@ class Gateway(Service):
         if self.relay.is_fetching:
             self.record_activity()
         self.receiver.receive(topic, payload, live=not retained)
+        if not self._identity.task:
+            follow_tasks(self, self.config.state, self.receiver.node)
         # The broker gets its acknowledgment only after this, which slows down senders while memory is short.
         await self._worker.room()
         await self.writer.room()

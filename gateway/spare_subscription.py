@@ -11,7 +11,7 @@ import asyncio
 import logging
 
 from fleetfed.shared.mqtt.errors import SessionLostError, SubscribeRejectedError
-from fleetfed.shared.mqtt.session import Session
+from fleetfed.shared.mqtt.task_session import TaskSession
 
 _log = logging.getLogger(__name__)
 
@@ -24,7 +24,7 @@ class SpareSubscription:
         quarantine: topic of the list.
     """
 
-    def __init__(self, session: Session, quarantine: str) -> None:
+    def __init__(self, session: TaskSession, quarantine: str) -> None:
         self._session = session
         self._quarantine = self._held = quarantine
         self._chunk = ""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -43,7 +44,8 @@ class Fleet:
     """An operator's client for a running fleet. Each call opens its own connection, so there is nothing to close.
 
     Args:
-        config: The path of ``operator.toml``.
+        config: The path of ``operator.toml``, or its content.
+        task: The task to control, in a fleet that trains several models.
         timeout: The seconds to wait for the broker, and for each response from the coordinator.
 
     Raises:
@@ -51,9 +53,34 @@ class Fleet:
         RejectedError, NoAnswerError: From any method, as in `ControlClient.request`.
     """
 
-    def __init__(self, config: str | Path = "operator.toml", *, timeout: float = DEFAULT_TIMEOUT) -> None:
-        self._config = OperatorConfig.load(Path(config))
+    def __init__(
+        self,
+        config: str | Path | OperatorConfig = "operator.toml",
+        *,
+        task: str | None = None,
+        timeout: float = DEFAULT_TIMEOUT,
+    ) -> None:
+        loaded = config if isinstance(config, OperatorConfig) else OperatorConfig.load(Path(config))
+        self._config = dataclasses.replace(loaded, task=task or loaded.task)
         self._timeout = timeout
+
+    def tasks(self) -> list[Table]:
+        """Return the name, state, round, version, released version and ready devices of each task."""
+        return list(self.request(Command.TASK_LIST)["tasks"])
+
+    def add_task(self, name: str, model: str | Path | None = None) -> Fleet:
+        """Add a task, publish its first ``model`` if one is given, and return the client that controls the task."""
+
+        async def add(client: ControlClient) -> None:
+            await client.ask(commands.AddTask(name=name))
+            # The coordinator answers no more requests until it has restarted.
+            await client.ask(commands.ListTasks())
+
+        self._connected(add)
+        added = Fleet(self._config, task=name, timeout=self._timeout)
+        if model is not None:
+            added.publish(model)
+        return added
 
     def request(self, command: str, **arguments: Any) -> Table:
         """Send a command such as ``round.pause`` (docs/concepts/protocol.md), and return its ``--json`` output."""

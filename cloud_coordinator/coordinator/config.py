@@ -33,10 +33,10 @@ Example::
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
 from fleetfed.cloud_coordinator.coordinator.training.sketch import default_budget
@@ -52,6 +52,7 @@ from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.mqtt.config import ConnectionConfig, Endpoint
 from fleetfed.shared.schema import INTERNAL, Length, Range
 from fleetfed.shared.system.logs import LogFormat, LogLevel
+from fleetfed.shared.system.state_directory import task_directory
 from fleetfed.shared.trust.policy import MINIMUM_COHORT
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.defense import Defense
@@ -59,9 +60,13 @@ from fleetfed.shared.wire.fields import Fraction, Id
 from fleetfed.shared.wire.masking import KEY_SIZES, SEALED_BOX
 from fleetfed.shared.wire.messages import TRAINING_MARGIN, LocalWork, Mode, TrainingFor, Weighting
 from fleetfed.shared.wire.privacy import Mechanism
+from fleetfed.shared.wire.tasks import check_names
 
 Amount = Annotated[float, Range(0.0, 1e9)]
 Seconds = Annotated[float, Range(0.0, 30 * 86400.0)]
+
+TASK_SCHEMA: Final = "fleetfed_task_"
+"""Prefix of the PostgreSQL schema of a named task."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -528,6 +533,27 @@ class StorageConfig:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class TaskConfig:
+    """A ``[tasks.NAME]`` table: one more model that the fleet trains (docs/how-to/tasks.md).
+
+    Attributes:
+        model, validation, evaluator, torch_module, autostart: As at the top level. They are not inherited.
+        rounds, optimizer, clips, patch, release: Tables that replace those of the top level, which apply otherwise.
+    """
+
+    model: ModelConfig | None = None
+    validation: DataConfig | None = None
+    evaluator: Annotated[str, Length(0, 200)] = ""
+    torch_module: Annotated[str, Length(0, 200)] = ""
+    autostart: bool = False
+    rounds: RoundConfig | None = None
+    optimizer: OptimizerConfig | None = None
+    clips: ClipConfig | None = None
+    patch: PatchConfig | None = None
+    release: ReleaseConfig | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class CoordinatorConfig:
     """All settings of the coordinator.
 
@@ -555,6 +581,7 @@ class CoordinatorConfig:
             `fleetfed round start`.
         log_level: The minimum severity that is logged to stderr.
         log_format: The log format: ``text``, or ``json`` for one object per line.
+        tasks: More models that the fleet trains, by name. The settings above describe the default task.
     """
 
     identity: Path
@@ -576,8 +603,12 @@ class CoordinatorConfig:
     autostart: bool = False
     log_level: LogLevel = LogLevel.INFO
     log_format: LogFormat = LogFormat.TEXT
+    tasks: dict[str, TaskConfig] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
+        check_names(self.tasks)
+        for name in self.tasks:
+            self.for_task(name)
         if self.validation is not None and self.evaluator:
             raise ConfigError("`validation` and `evaluator` are both set. Remove one of them.")
         if self.torch_module and self.validation is None:
@@ -591,6 +622,26 @@ class CoordinatorConfig:
             ConfigError: The file is invalid. The message names the file, the key and the fix.
         """
         return config.load(cls, path)
+
+    def for_task(self, name: str) -> CoordinatorConfig:
+        """Return the settings of a task, which has its own state directory, database and objects."""
+        if not name:
+            return self
+        task = self.tasks.get(name, TaskConfig())
+        own: dict[str, Any] = {"model": None, "validation": None}
+        own |= {each.name: value for each in fields(task) if (value := getattr(task, each.name)) is not None}
+        database, blobs = self.storage.database, self.storage.blobs
+        if database.startswith("postgresql"):
+            database += f"{'&' if '?' in database else '?'}options=-csearch_path%3D{TASK_SCHEMA}{name}"
+        else:
+            database = ""
+        return replace(
+            self,
+            **own,
+            state=task_directory(self.state, name),
+            storage=replace(self.storage, database=database, blobs=blobs and f"{blobs.rstrip('/')}/tasks/{name}"),
+            tasks={},
+        )
 
     @property
     def database_url(self) -> str:

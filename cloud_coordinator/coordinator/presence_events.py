@@ -37,6 +37,9 @@ class Membership:
     publisher: Publisher
     verifier: Verifier
 
+    def __post_init__(self) -> None:
+        self._revoked = frozenset(self.verifier.revocations.serials)
+
     def update(self) -> None:
         """Update everything that depends on presence, device counts or device lists, after one of them changed."""
         self.fleet.update_progress(self.machine.last_round)
@@ -52,11 +55,15 @@ class Membership:
 
     def revoke(self, message: bytes, revocations: Revocations, *, by: Certificate) -> None:
         """Activate a verified revocation list, store it in the surrounding transaction, and publish it."""
-        before = frozenset(self.verifier.revocations.serials)
         self.verifier.revoke(revocations, by=by)
-        after = frozenset(self.verifier.revocations.serials)
         self.store.put_document(REVOCATIONS, message)
         self.publisher.revocations()
+        self.apply_revocations()
+
+    def apply_revocations(self) -> None:
+        """Remove the members that the verifier's list has revoked since the last call."""
+        before, after = self._revoked, frozenset(self.verifier.revocations.serials)
+        self._revoked = after
         if after - before:
             self.executor.handle(events.CertificatesRevoked(len(after - before)))
         if self.fleet.revoke(after):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 
 from fleetfed.cloud_coordinator.coordinator.config import QuarantineConfig
 from fleetfed.cloud_coordinator.coordinator.quarantine import QUARANTINE, Quarantine, QuarantinedDevice
@@ -18,13 +19,22 @@ _log = logging.getLogger(__name__)
 class QuarantineList:
     """The durable `Quarantine`. Every change is part of the surrounding transaction.
 
-    Attributes:
-        current: The stored quarantine.
+    Args:
+        store: The task's database.
+        default: The default task's list, if this is a named task's. All tasks share its quarantined devices. Each has
+            its own strikes, since they refer to its rounds.
     """
 
-    def __init__(self, store: CoordinatorStore) -> None:
-        self._store = store
-        self.current = store.decoded_document(QUARANTINE, Quarantine, what="quarantine list") or Quarantine()
+    def __init__(self, store: CoordinatorStore, default: QuarantineList | None = None) -> None:
+        self._store, self._default = store, default or self
+        self._stored = store.decoded_document(QUARANTINE, Quarantine, what="quarantine list") or Quarantine()
+        self._all: list[QuarantineList] = default._all if default else []
+        self._all.append(self)
+
+    @property
+    def current(self) -> Quarantine:
+        """The stored quarantine."""
+        return replace(self._stored, quarantined=self._default._stored.quarantined)
 
     @property
     def devices(self) -> Mapping[str, QuarantinedDevice]:
@@ -38,8 +48,14 @@ class QuarantineList:
         for device in sorted(after.quarantined.keys() - self.devices.keys()):
             number, about = after.quarantined[device].round, {"device": device}
             _log.warning("round %d: %s is quarantined. See `fleetfed fleet quarantine`.", number, device, extra=about)
-        self._store.put_document(QUARANTINE, codec.encode(after))
-        self.current = after
+        released = self.devices.keys() - after.quarantined.keys()
+        for each in self._all:
+            kept = after.strikes if each is self else each._stored.strikes
+            strikes = {device: rounds for device, rounds in kept.items() if device not in released}
+            changed = Quarantine(strikes=strikes, quarantined=after.quarantined if each is self._default else {})
+            if changed != each._stored:
+                each._store.put_document(QUARANTINE, codec.encode(changed))
+                each._stored = changed
 
     def add_bad_seals(self, devices: Collection[str], *, round: int, now: int, config: QuarantineConfig) -> None:
         """Quarantine devices whose sealed keys do not open, because each such update costs its site a sum."""

@@ -14,11 +14,12 @@ import os
 import secrets
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
-from dataclasses import asdict
-from typing import Any, Final
+from dataclasses import asdict, replace
+from typing import Any, Final, Self
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.control.factory import command_handler
+from fleetfed.cloud_coordinator.coordinator.control.tasks import task_names
 from fleetfed.cloud_coordinator.coordinator.outbox import Outgoing
 from fleetfed.cloud_coordinator.coordinator.recovery.catch_up import CatchUpStatus
 from fleetfed.cloud_coordinator.coordinator.recovery.fast_forward import PAUSED
@@ -36,7 +37,8 @@ from fleetfed.shared.mqtt.diagnosis import not_connected
 from fleetfed.shared.mqtt.errors import PublishRejectedError, SessionLostError
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.meter import ByteCount
-from fleetfed.shared.mqtt.session import Session, SessionStatistics
+from fleetfed.shared.mqtt.session import SessionStatistics
+from fleetfed.shared.mqtt.task_session import TaskSession
 from fleetfed.shared.node.fleet_clock import FleetClock
 from fleetfed.shared.system.on_demand import IdleWatch, Workload
 from fleetfed.shared.system.service import Service, run_program
@@ -64,7 +66,7 @@ class PacketSender:
         session: The connection.
     """
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: TaskSession) -> None:
         self._session = session
         self._queue: deque[Outgoing] = deque()
         self._arrived = asyncio.Event()
@@ -118,6 +120,7 @@ class Runtime(Service):
 
     Args:
         config: The configuration.
+        task, default: The named task to run, and the runtime of the default task.
 
     Attributes:
         coordinator: The coordinator without its connection.
@@ -128,8 +131,11 @@ class Runtime(Service):
         StorageError: Durable state is corrupt.
     """
 
-    def __init__(self, config: CoordinatorConfig) -> None:
-        identity = Identity.load(config.identity, role=Role.COORDINATOR)
+    def __init__(self, config: CoordinatorConfig, task: str = "", default: Runtime | None = None) -> None:
+        identity = (
+            replace(default._identity, task=task) if default else Identity.load(config.identity, role=Role.COORDINATOR)
+        )
+        self._identity: Identity = identity
         super().__init__("coordinator", identity.certificate, config.state, config.monitoring)
         self.config = config
         self._topics = SiteTopics(self.certificate.fleet, CLOUD_SITE)
@@ -145,7 +151,8 @@ class Runtime(Service):
             raise CorruptStateError("the file is empty", database)
         self._store = CoordinatorStore(config.database_url, blobs)
         try:
-            self.coordinator = Coordinator(
+            self.task_names = task_names(self._store, config.tasks)
+            self.coordinator: Coordinator = Coordinator(
                 config,
                 identity=identity,
                 store=self._store,
@@ -155,12 +162,15 @@ class Runtime(Service):
                 randomness=os.urandom,
                 send=self._send,
                 wake=self._changed.set,
+                default=default.coordinator if default else None,
             )
             self.catch_up = self.coordinator.make_catch_up()
-            control = command_handler(self.coordinator)
+            control = command_handler(self.coordinator, (default or self).restart)
             self._receiver = self.coordinator.make_receiver(control.request)
-            self._session = Session(
+            self._session: TaskSession = TaskSession(
                 config.connection(self.id),
+                task=task,
+                shares=default._session if default else None,
                 subscriptions=[*self.catch_up.subscriptions, *self._receiver.subscriptions],
                 on_connect=self._connected,
                 on_message=self._message,
@@ -176,6 +186,10 @@ class Runtime(Service):
             self._store.close()
             raise
         self._sender = PacketSender(self._session)
+
+    def make_task(self, name: str) -> Self:
+        """Return the runtime of a named task."""
+        return type(self)(self.config.for_task(name), name, self)
 
     async def start(self) -> list[Coroutine[Any, Any, None]]:
         """Continue from the database, and return the tasks of a running coordinator."""
@@ -226,7 +240,10 @@ class Runtime(Service):
         if self.asleep:
             return
         if self.catch_up.is_for(topic):
+            steps = len(self.catch_up.report)
             await self.catch_up.message(topic, payload)
+            if len(self.catch_up.report) > steps:
+                self.coordinator.update_tasks()
         else:
             await self._receiver.message(topic, payload, live=not retained)
 
@@ -338,7 +355,12 @@ class Runtime(Service):
         on_demand = self.idle_watch is not None
         return codec.encode(
             Presence(
-                state=state, session=self._session_number, since=since, software=self.software, on_demand=on_demand
+                state=state,
+                session=self._session_number,
+                since=since,
+                software=self.software,
+                on_demand=on_demand,
+                tasks=self.task_names,
             )
         )
 

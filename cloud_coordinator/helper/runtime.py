@@ -12,7 +12,8 @@ import logging
 import secrets
 from collections.abc import Callable, Coroutine
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any, Final, TypeVar, assert_never
+from dataclasses import replace
+from typing import Any, Final, Self, TypeVar, assert_never
 
 from fleetfed.cloud_coordinator.helper import events as ev
 from fleetfed.cloud_coordinator.helper.checks import BadSeedsError, verify
@@ -30,13 +31,15 @@ from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.mqtt.diagnosis import not_connected
 from fleetfed.shared.mqtt.errors import QUOTA_CODES, PublishRejectedError, SessionLostError
 from fleetfed.shared.mqtt.message import WillMessage
-from fleetfed.shared.mqtt.session import Session
+from fleetfed.shared.mqtt.task_session import TaskSession
 from fleetfed.shared.node.fleet_clock import FleetClock
 from fleetfed.shared.node.presence import OwnPresence
+from fleetfed.shared.node.task_follower import follow_tasks, stored_tasks
 from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.system.on_demand import IdleWatch, Workload
 from fleetfed.shared.system.service import Service
+from fleetfed.shared.system.state_directory import task_directory
 from fleetfed.shared.trust import certificates
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
@@ -89,6 +92,7 @@ class Helper(Service):
     Args:
         config: The configuration.
         identity: Identity of the helper.
+        default: The helper of the default task, if this one serves the named task of ``identity``.
         clock: Returns unix milliseconds.
 
     Raises:
@@ -96,12 +100,20 @@ class Helper(Service):
         StorageError: The state directory is corrupt.
     """
 
-    def __init__(self, config: HelperConfig, identity: Identity, *, clock: Callable[[], int] = unix_ms) -> None:
+    def __init__(
+        self,
+        config: HelperConfig,
+        identity: Identity,
+        default: Helper | None = None,
+        *,
+        clock: Callable[[], int] = unix_ms,
+    ) -> None:
         certificate = identity.certificate
         if certificate.role is not Role.HELPER or certificate.site != CLOUD_SITE:
             raise ConfigError(f"{certificate.id} is not a helper. Issue a helper identity with --role helper.")
         super().__init__("helper", certificate, config.state, config.monitoring)
-        self.config = config
+        self.config, self._identity = config, identity
+        self.task_names = stored_tasks(config.state)
         self.topics = SiteTopics(certificate.fleet, CLOUD_SITE)
         self.counters = Counters()
         self.clock = clock
@@ -132,8 +144,10 @@ class Helper(Service):
         self._timer_changed = asyncio.Event()
         self._load_revocations()
         lost = WillMessage(topic=self._topic(Verb.STATE), payload=self._presence.will, qos=1, retain=True)
-        self._session = Session(
+        self._session: TaskSession = TaskSession(
             config.broker.connection(client_id=self.id, identity=config.identity),
+            task=identity.task,
+            shares=default._session if default else None,
             subscriptions=[
                 self.topics.broadcast(Broadcast.REVOKED),
                 self.topics.broadcast(Broadcast.TRUST),
@@ -146,6 +160,11 @@ class Helper(Service):
             on_disconnect=self._on_disconnect,
             will=lost,
         )
+
+    def make_task(self, name: str) -> Self:
+        """Return the helper of a named task, which has its own keys."""
+        config = replace(self.config, state=task_directory(self.config.state, name))
+        return type(self)(config, replace(self._identity, task=name), self, clock=self.clock)
 
     def _verified(self, key: ev.Key, authority: bytes) -> ev.Key:
         """Return a stored key if its parts agree: a corrupt one would fail every round until it expires."""
@@ -274,6 +293,8 @@ class Helper(Service):
                         self._waiting.prerequisite_arrived()
                 case BroadcastTopic(what=Broadcast.NODE) if payload:
                     self._coordinator = read_presence(payload)
+                    if not self._identity.task:
+                        follow_tasks(self, self.config.state, self._coordinator)
                     # A coordinator may have just subscribed, and some brokers send retained messages only for a
                     # subscription to exactly that topic.
                     if self._coordinator.state is MemberState.READY and not retained:

@@ -5,7 +5,7 @@ and access lists are rewritten, so that edits in ``deploy/compose`` take effect.
 below ``/fleet``, one per container, and each container sees its own as ``/etc/fleetfed``.
 
 ``FLEETFED_POLICY`` has arguments for ``fleetfed keys policy set``. ``FLEETFED_MODEL`` names another model to allow,
-a file in ``deploy/compose``.
+a file in ``deploy/compose``. ``FLEETFED_TASKS`` lists more tasks, each as ``NAME`` or ``NAME=MODEL``.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import secrets
 import shutil
 import subprocess
 import time
+import tomllib
 from pathlib import Path
 
 import numpy as np
@@ -27,6 +28,7 @@ from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole
 from fleetfed.cloud_coordinator.authority.keys.policy import first_policy
 from fleetfed.cloud_coordinator.authority.keys.provision import make_trust, owners_of, update_trust
 from fleetfed.models import zoo
+from fleetfed.sdk.local.layout import toml
 from fleetfed.shared.mqtt.tls import TlsFiles
 from fleetfed.shared.wire.messages import Mode
 from fleetfed.shared.wire.topics import CLOUD_SITE
@@ -51,6 +53,10 @@ def main() -> None:
     if model := os.environ["FLEETFED_MODEL"]:
         change_policy("allow-model", str(COMPOSE / model))
         give_model(COMPOSE / model)
+    tasks = dict(each.partition("=")[::2] for each in os.environ["FLEETFED_TASKS"].split())
+    for model in filter(None, tasks.values()):
+        change_policy("allow-model", str(COMPOSE / model))
+        give_model(COMPOSE / model)
     give(keyring, "coordinator", "coordinator", "coordinator.toml")
     follow_policy(keyring)
     give(keyring, "operator", "operator", "operator.toml")
@@ -60,6 +66,7 @@ def main() -> None:
         give(keyring, f"g-{site}", f"{site}-gateway", "gateway.toml")
         for number in range(1, DEVICES + 1):
             give(keyring, f"d-{site}-{number}", f"{site}-device-{number}", "device.toml")
+    add_tasks(tasks)
     model_and_data()
     passwords()
     for directory in ROOT.iterdir():
@@ -113,6 +120,17 @@ def follow_policy(keyring: Keyring) -> None:
     rounds = f'[rounds]\nmode = "{mode}"\nminimum_cohort = {owners.policy.minimum_cohort}\n'
     path = directory / "coordinator.toml"
     path.write_text(path.read_text().replace("[rounds]\n", rounds))
+
+
+def add_tasks(models: dict[str, str]) -> None:
+    """Configure tasks with these model files; an empty name means the first model. Devices use the same data in all."""
+    for task, model in models.items():
+        own = {"autostart": True, "model": {"file": Path(model).name or FIRST_MODEL.name}}
+        tables = {ROOT / "coordinator" / "coordinator.toml": own}
+        for path in ROOT.glob("*/device.toml"):
+            tables[path] = {"data": tomllib.loads(path.read_text())["data"]}
+        for path, table in tables.items():
+            path.write_text(f"{path.read_text()}\n{toml({'tasks': {task: table}})}")
 
 
 def give_model(model: Path) -> None:

@@ -6,7 +6,7 @@ groups:
   - name: fleetfed-rounds
     rules:
       - alert: FleetfedRoundsWait
-        expr: fleetfed_problem == 1 unless on (instance) fleetfed_model_diverged == 1
+        expr: fleetfed_problem == 1 unless on (instance, task) fleetfed_model_diverged == 1
         for: 1m
         labels: {severity: page, failure: divergence}
         annotations:
@@ -41,7 +41,8 @@ groups:
           runbook_url: docs/runbooks/site-down.md
       - alert: FleetfedDevicesLost
         expr: |
-          sum by (site) (fleetfed_fleet_devices{state="lost"}) / (sum by (site) (fleetfed_fleet_devices) > 0) > 0.2
+          sum by (site, task) (fleetfed_fleet_devices{state="lost"})
+            / (sum by (site, task) (fleetfed_fleet_devices) > 0) > 0.2
         for: 15m
         labels: {severity: ticket, failure: dropout}
         annotations:
@@ -139,7 +140,7 @@ groups:
           description: "{{ $value | humanizePercentage }} of the last hour's masked sums could not be revealed."
           runbook_url: docs/runbooks/masked-sums-fail.md
       - alert: FleetfedCommitsRejected
-        expr: sum by (instance) (increase(fleetfed_commits_rejected_total[1h])) > 0
+        expr: sum by (instance, task) (increase(fleetfed_commits_rejected_total[1h])) > 0
         labels: {severity: page, failure: privacy}
         annotations:
           summary: A gateway rejected a commit

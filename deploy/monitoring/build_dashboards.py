@@ -6,10 +6,13 @@ The panels are defined here. Do not edit the generated JSON files by hand. They 
 from __future__ import annotations
 
 import json
+import re
 import sys
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
+
+from fleetfed.shared.monitoring.samples import OF_PROCESS
 
 DIRECTORY: Final = Path(__file__).resolve().parent / "dashboards"
 _SOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
@@ -273,6 +276,16 @@ def build(name: str) -> dict[str, Any]:
     }
 
 
+def _of_task(query: str) -> str:
+    """Limit a query's metrics to the selected task, except those that describe the whole process."""
+
+    def select(found: re.Match[str]) -> str:
+        name, brace = found.groups()
+        return found[0] if OF_PROCESS.match(name) else f'{name}{{task="$task"{"," if brace else "}"}'
+
+    return re.sub(r"(fleetfed_\w+)(\{)?", select, query)
+
+
 def _variables() -> list[dict[str, Any]]:
     sites = "label_values(fleetfed_site_connected, site)"
     return [
@@ -284,6 +297,7 @@ def _variables() -> list[dict[str, Any]]:
             "query": "1m,5m,15m,1h,6h,1d",
             "current": {"text": "15m", "value": "15m"},
         },
+        {"name": "task", "label": "Task", "description": "Empty for the default task.", "type": "textbox", "query": ""},
         {
             "name": "site",
             "label": "Site",
@@ -339,7 +353,7 @@ def _panel(panel: Panel, id: int, place: dict[str, int]) -> dict[str, Any]:
             {
                 "refId": chr(ord("A") + number),
                 "datasource": _SOURCE,
-                "expr": query,
+                "expr": _of_task(query),
                 "legendFormat": legend,
                 "range": not table and panel.kind != "stat",
                 "instant": table or panel.kind == "stat",

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.device.modes.ledger import PrivacySpending
+from fleetfed.device.modes.ledger import NO_SPENDING, PrivacySpending
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.accumulator import Ring
 from fleetfed.shared.aggregate.body import encode_body
@@ -131,7 +131,11 @@ class NoPrivacy:
         """
 
     def rejection(
-        self, spending: PrivacySpending, plan_hash: Digest, floor: PrivacyFloor | None
+        self,
+        spending: PrivacySpending,
+        plan_hash: Digest,
+        floor: PrivacyFloor | None,
+        others: PrivacySpending = NO_SPENDING,
     ) -> tuple[DeclineReason, str] | None:
         """Return why the device's privacy spending forbids the plan, with a human-readable detail; None if it does not.
 
@@ -139,6 +143,7 @@ class NoPrivacy:
             spending: the device's privacy spending.
             plan_hash: header hash of the plan.
             floor: the policy's bounds, which count where they are stricter than the plan's.
+            others: the spending in the fleet's other tasks, which counts toward the policy's bounds.
         """
         return None
 

@@ -1,12 +1,14 @@
-"""The privacy ledger: how much of its privacy budget the device has spent in each fleet.
+"""The privacy ledger: how much of its privacy budget the device has spent in each fleet and task.
 
 `fleetfed.device.modes.private` has the rules for spending it.
 """
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
+from itertools import zip_longest
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -15,7 +17,7 @@ from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.system.files import Disk, add_checksum, strip_checksum, write_atomic
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.envelope import KeyId
-from fleetfed.shared.wire.fields import Count, Id
+from fleetfed.shared.wire.fields import Count
 
 _FORMAT: Final = 1
 _MOST_FLEETS: Final = 64
@@ -31,7 +33,7 @@ MOST_SIGNERS: Final = 16
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PrivacySpending:
-    """The privacy spending in one fleet.
+    """The privacy spending in one task of a fleet.
 
     Attributes:
         participations: DP rounds for which an update was made.
@@ -56,75 +58,107 @@ class PrivacySpending:
         """Return the spending with at least the participations that the enrollment service knows."""
         return replace(self, participations=max(self.participations, spent))
 
+    def plus(self, other: PrivacySpending) -> PrivacySpending:
+        """Return the spending with the participations and the cost of another task added."""
+        return replace(
+            self,
+            participations=self.participations + other.participations,
+            most=self.most + other.most,
+            cost=tuple(map(sum, zip_longest(self.cost, other.cost, fillvalue=0.0))),
+        )
+
     def discard_untrusted(self, is_trusted: Callable[[KeyId], bool]) -> PrivacySpending:
         """Return the spending without the rounds of coordinators that are not trusted; its participations stay."""
         rounds = {key: last for key, last in self.rounds.items() if not key or is_trusted(KeyId(bytes.fromhex(key)))}
         return self if len(rounds) == len(self.rounds) else replace(self, rounds=rounds)
 
 
+NO_SPENDING: Final = PrivacySpending()
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _LedgerFile:
     format: Annotated[int, Range(_FORMAT, _FORMAT)] = _FORMAT
-    accounts: Annotated[dict[Id, PrivacySpending], Length(0, _MOST_FLEETS)] = field(default_factory=dict)
+    accounts: Annotated[dict[Annotated[str, Length(1, 100)], PrivacySpending], Length(0, _MOST_FLEETS)] = field(
+        default_factory=dict
+    )
 
 
 class Ledger:
-    """The ledger's file, which is replaced as a whole and has a digest.
+    """The ledger's file, which is replaced as a whole and has a digest. It has an account for each fleet and task.
 
     Args:
         path: the ledger's file. If it is missing, the ledger is empty.
         disk: writes the file.
-        spent: participations that it must hold at least, over all fleets.
+
+    Attributes:
+        lock: held by a task's thread from its check of the budget until its debit.
 
     Raises:
-        StorageError: the file is corrupt, or holds fewer participations.
+        StorageError: the file is corrupt.
     """
 
-    def __init__(self, path: Path, *, disk: Disk, spent: int) -> None:
+    def __init__(self, path: Path, *, disk: Disk) -> None:
         self._path = path
         self._disk = disk
         self._accounts = self._read()
+        self.lock = threading.RLock()
+
+    def require(self, spent: int) -> None:
+        """Raise `StorageError` if the ledger holds fewer participations than ``spent``, over all accounts."""
         if self.spent < spent:
             raise StorageError(
-                f"{path}: the privacy ledger records only {self.spent} of {spent} participations. {_LEDGER_LOST}"
+                f"{self._path}: the privacy ledger records only {self.spent} of {spent} participations. {_LEDGER_LOST}"
             )
 
     @property
     def spent(self) -> int:
-        """The participations in all fleets."""
+        """The participations in all accounts."""
         return sum(spending.participations for spending in self._accounts.values())
 
-    def spending(self, fleet: str) -> PrivacySpending:
-        """Return the spending in a fleet."""
-        return self._accounts.get(fleet, PrivacySpending())
+    def spending(self, fleet: str, task: str = "") -> PrivacySpending:
+        """Return the spending in a task."""
+        return self._accounts.get(_account(fleet, task), NO_SPENDING)
 
-    def save(self, fleet: str, spending: PrivacySpending) -> None:
-        """Make the spending in a fleet durable.
+    def in_other_tasks(self, fleet: str, task: str) -> PrivacySpending:
+        """Return the total spending in the fleet's other tasks, including those that the device has left."""
+        total, own = NO_SPENDING, _account(fleet, task)
+        for name, spending in self._accounts.items():
+            if name != own and name.partition("/")[0] == fleet:
+                total = total.plus(spending)
+        return total
+
+    def save(self, fleet: str, spending: PrivacySpending, task: str = "") -> None:
+        """Make the spending in a task durable.
 
         Raises:
             LocalProtocolError: it is less than before.
         """
-        before = self.spending(fleet)
-        if spending.participations < before.participations or spending.last_round < before.last_round:
-            raise LocalProtocolError(f"privacy spending cannot decrease from {before} to {spending}")
-        self._write({**self._accounts, fleet: spending})
+        with self.lock:
+            before = self.spending(fleet, task)
+            if spending.participations < before.participations or spending.last_round < before.last_round:
+                raise LocalProtocolError(f"privacy spending cannot decrease from {before} to {spending}")
+            self._write({**self._accounts, _account(fleet, task): spending})
 
-    def discard_untrusted(self, is_trusted: Callable[[KeyId], bool]) -> bool:
-        """Discard rounds of coordinators that are not trusted; return whether there were any."""
-        accounts = {fleet: spending.discard_untrusted(is_trusted) for fleet, spending in self._accounts.items()}
-        if accounts == self._accounts:
-            return False
-        self._write(accounts)
-        return True
+    def discard_untrusted(self, is_trusted: Callable[[KeyId], bool], task: str = "") -> bool:
+        """Discard a task's rounds of coordinators that are not trusted; return whether there were any."""
+        return self._change(task, lambda each: each.discard_untrusted(is_trusted))
 
-    def forget_plans(self) -> None:
+    def forget_plans(self, task: str = "") -> None:
         """Forget which plans were debited, because an answer may be lost: a second one would have to be charged."""
-        if self._accounts:
-            self._write({fleet: replace(each, last_plan=b"") for fleet, each in self._accounts.items()})
+        self._change(task, lambda each: replace(each, last_plan=b""))
+
+    def _change(self, task: str, change: Callable[[PrivacySpending], PrivacySpending]) -> bool:
+        with self.lock:
+            before = self._accounts
+            after = {name: change(each) if name.partition("/")[2] == task else each for name, each in before.items()}
+            if after != before:
+                self._write(after)
+            return after != before
 
     def _write(self, accounts: dict[str, PrivacySpending]) -> None:
         if len(accounts) > _MOST_FLEETS:
-            raise LocalProtocolError(f"{self._path}: the ledger cannot hold more than {_MOST_FLEETS} fleets")
+            raise LocalProtocolError(f"{self._path}: the ledger cannot hold more than {_MOST_FLEETS} fleets and tasks")
         write_atomic(
             self._path, add_checksum(codec.encode(_LedgerFile(accounts=accounts))), mode=0o600, disk=self._disk
         )
@@ -143,3 +177,7 @@ class Ledger:
             raise StorageError(
                 f"cannot decode {self._path}: {error}. It may be from a newer FleetFed version"
             ) from error
+
+
+def _account(fleet: str, task: str) -> str:
+    return f"{fleet}/{task}" if task else fleet

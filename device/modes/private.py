@@ -7,8 +7,8 @@ can enforce both. Rules (docs/concepts/protocol.md, "Privacy ledger"):
    and never sent; no update is sent that was not debited.
 2. A plan is debited once: after a crash the device may make its update again.
 3. Only plans with differential privacy are debited. No plan, policy or restart ever lowers the spending.
-4. If the policy has a floor, the cost of all participations together stays within its epsilon and delta, whatever the
-   plans allow.
+4. If the policy has a floor, the cost of all participations in all tasks stays within its epsilon and delta,
+   whatever the plans allow.
 5. Rounds of a coordinator that the owners removed no longer count for the separation, though they stay participations.
    Otherwise a stolen key could keep devices out of DP rounds forever.
 6. A ledger that is corrupt, missing or older than the device's record stops the device. The device never creates a new
@@ -26,7 +26,7 @@ from typing import Final
 import numpy as np
 
 from fleetfed.device.modes.base import NoPrivacy, QuantizedUpdate, Residual
-from fleetfed.device.modes.ledger import MOST_SIGNERS, PrivacySpending
+from fleetfed.device.modes.ledger import MOST_SIGNERS, NO_SPENDING, PrivacySpending
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.scheme import Scheme
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
@@ -67,7 +67,11 @@ class DifferentialPrivacy(NoPrivacy):
         return add_costs(spending.cost, participation_cost(self._privacy, self._plan.noised_coordinates))
 
     def rejection(
-        self, spending: PrivacySpending, plan_hash: Digest, floor: PrivacyFloor | None
+        self,
+        spending: PrivacySpending,
+        plan_hash: Digest,
+        floor: PrivacyFloor | None,
+        others: PrivacySpending = NO_SPENDING,
     ) -> tuple[DeclineReason, str] | None:
         """Reject what would exceed the budget, or comes too soon after the last DP round."""
         if plan_hash == spending.last_plan:
@@ -84,7 +88,11 @@ class DifferentialPrivacy(NoPrivacy):
                 DeclineReason.TOO_SOON,
                 f"only {since} rounds have passed since round {spending.last_round}; {apart} are required",
             )
-        if floor is None or is_within_budget(self._cost_after(spending), floor.max_epsilon, floor.max_delta):
+        total = spending.plus(others)
+        if floor is not None and total.participations >= floor.max_participations:
+            used = f"{total.participations} of {floor.max_participations}"
+            return DeclineReason.PRIVACY_BUDGET, f"the device has used {used} participations in all tasks"
+        if floor is None or is_within_budget(self._cost_after(total), floor.max_epsilon, floor.max_delta):
             return None
         detail = f"another round would exceed the policy's epsilon {floor.max_epsilon:g}"
         return DeclineReason.PRIVACY_BUDGET, detail

@@ -256,9 +256,12 @@ def _group_id(group: str) -> int:
 
 def _allow_traversal(state: Path, group: int, name: str, *, keep: Path) -> None:
     """Let the group enter the state directory without reading it; log the parent directories that it cannot enter."""
+    # The device's own state directory is above that of a named task. Another group may use it already.
+    if state.parent.name == "tasks" and not (top := state.parents[1]).stat().st_mode & 0o011:
+        _allow_traversal(top, group, name, keep=state.parent)
     if not _can_traverse(state, group):
         for path in state.iterdir():
-            if path != keep and not path.is_symlink():
+            if path not in (keep, state / "tasks") and not path.is_symlink():
                 path.chmod(stat.S_IMODE(path.stat().st_mode) & 0o700)
         if state.stat().st_gid != group:
             os.chown(state, -1, group)

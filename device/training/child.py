@@ -1,8 +1,8 @@
 """The training process: runs the data function, the trainer and the interpreter for a device, and loads no key.
 
-The device (`fleetfed.device.training.supervisor`) sends a `Setup`, then one `Work` at a time. The main thread does the
-work and replies with `Returned` or `Raised`. A second thread receives the `Signal` messages and sends a `Heartbeat`
-every second meanwhile.
+The device (`fleetfed.device.training.supervisor`) sends a `Setup`, then one `Work` at a time. Another `Setup` switches
+to another task's trainer. The main thread does the work and replies with `Returned` or `Raised`. A second thread
+receives the `Signal` messages and sends a `Heartbeat` every second meanwhile.
 """
 
 from __future__ import annotations
@@ -164,13 +164,16 @@ class _Server:
 
     def serve(self) -> NoReturn:
         threading.Thread(target=self._listen, name="device", daemon=True).start()
-        setup: Setup = self._inbox.get()
-        setup.configure_logging()
-        for directory in setup.search_path:
-            plugins.search_in(directory)
-        trainer = cache(partial(make_trainer, setup.config))
+        trainers: dict[Path, Callable[[], Trainer]] = {}
         while True:
-            reply = self._do(self._inbox.get(), trainer)
+            message = self._inbox.get()
+            if isinstance(message, Setup):
+                message.configure_logging()
+                for directory in message.search_path:
+                    plugins.search_in(directory)
+                trainer = trainers.setdefault(message.config.state, cache(partial(make_trainer, message.config)))
+                continue
+            reply = self._do(message, trainer)
             # The device ends this process with SIGKILL, which would lose what the user's code has printed.
             with contextlib.suppress(OSError, AttributeError):
                 sys.stdout.flush()
@@ -181,7 +184,7 @@ class _Server:
             except (pickle.PicklingError, TypeError, AttributeError) as error:
                 self._send(Raised(UserCodeError(f"the trainer's result must be numbers and NumPy arrays: {error}")))
             # A result is as large as the model.
-            del reply
+            del message, reply
 
     def _do(self, work: Work[Any], trainer: Callable[[], Trainer]) -> Returned | Raised:
         signals = Signals(partial(self._is_set, Signal.CANCEL), partial(self._is_set, Signal.FINISH))

@@ -25,13 +25,16 @@ import sys
 import threading
 import time
 import traceback
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.training import child
 from fleetfed.device.training.child import Heartbeat, Raised, Returned, Setup, Signal, UserCodeError
-from fleetfed.device.training.trainer import Signals, Trainer, Work
+from fleetfed.device.training.trainer import Signals, Trainer, TrainingCancelledError, Work
+from fleetfed.device.training.work import Train
 from fleetfed.shared import clock
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.system import logs, memory
@@ -67,12 +70,22 @@ class ProcessFailedError(FleetFedError):
         super().__init__(detail)
 
 
+@dataclass
+class _Slot:
+    """The child process that a device's tasks use in turn."""
+
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    child: _Child | None = None
+    idle: threading.Timer | None = None
+
+
 class TrainerProcess:
-    """The device's trainer, in a child process. One thread at a time may call `run`.
+    """A task's trainer, in a child process. One thread at a time may call `run`.
 
     Args:
         config: the device's configuration.
         directory: where the user's modules are searched, in addition to the installed ones.
+        shares: another task's trainer. Both then use one process, so the device trains one task at a time.
 
     Attributes:
         hang_seconds: the setting.
@@ -81,13 +94,11 @@ class TrainerProcess:
         peak: the most memory that any of the processes held, in bytes.
     """
 
-    def __init__(self, config: DeviceConfig, directory: Path) -> None:
+    def __init__(self, config: DeviceConfig, directory: Path, shares: TrainerProcess | None = None) -> None:
         self._config = config
         self._search_path = [*map(Path, sys.path), directory]
-        self._child: _Child | None = None
-        self._lock = threading.Lock()
+        self._slot: _Slot = shares._slot if shares else _Slot()
         self._closed = threading.Event()
-        self._idle: threading.Timer | None = None
         self._longest_pause = 0.0
         self.hang_seconds = config.run.hang_seconds
         self.failed = False
@@ -100,7 +111,7 @@ class TrainerProcess:
         """
         if sys.platform == "linux" and threading.active_count() == 1:
             with contextlib.suppress(OSError):
-                self._child = _Child(fork=True)
+                self._slot.child = _Child(fork=True)
 
     def run(self, work: Work[_T], signals: Signals) -> _T:
         """Do work in the process, and return its result.
@@ -112,59 +123,75 @@ class TrainerProcess:
         Raises:
             ProcessFailedError: the process hung, crashed or ran out of memory.
             ProcessClosedError: `close` was called.
+            TrainingCancelledError: a training was cancelled while another task used the process.
             UserCodeError: the work raised an unexpected exception.
             FleetFedError: as the work raised it.
         """
-        with self._lock:
-            if self._idle is not None:
-                self._idle.cancel()
+        with self._turn(work, signals) as due:
+            if self._slot.idle is not None:
+                self._slot.idle.cancel()
             try:
-                reply = self._exchange(work, signals)
+                reply = self._exchange(due, signals)
             except ProcessFailedError:
                 self.failed = True
                 raise
-            self._idle = threading.Timer(IDLE_SECONDS, self._end_if_idle)
-            self._idle.daemon = True
-            self._idle.start()
+            self._slot.idle = threading.Timer(IDLE_SECONDS, self._end_if_idle)
+            self._slot.idle.daemon = True
+            self._slot.idle.start()
         if isinstance(reply, Raised):
             raise reply.error
         result: _T = reply.value
         return result
 
+    @contextlib.contextmanager
+    def _turn(self, work: Work[Any], signals: Signals) -> Iterator[Work[Any]]:
+        """Wait until no other task uses the process; provide the work, whose training time starts only now."""
+        began = time.monotonic()
+        while not self._slot.lock.acquire(timeout=_POLL):
+            if self._closed.is_set():
+                raise ProcessClosedError
+            if isinstance(work, Train) and signals.cancelled():
+                raise TrainingCancelledError
+        try:
+            waited = time.monotonic() - began
+            yield replace(work, until=work.until + min(waited, work.slack)) if isinstance(work, Train) else work
+        finally:
+            self._slot.lock.release()
+
     def close(self) -> None:
         """End the process and any work in progress, permanently. Any thread may call this."""
         self._closed.set()
-        with self._lock:
-            if self._idle is not None:
-                self._idle.cancel()
+        with self._slot.lock:
+            if self._slot.idle is not None:
+                self._slot.idle.cancel()
             self._end()
 
     def _end_if_idle(self) -> None:
-        with self._lock:
-            if self._idle is threading.current_thread():
+        with self._slot.lock:
+            if self._slot.idle is threading.current_thread():
                 self._end()
                 memory.trim()
 
     def _end(self) -> tuple[int, str]:
         """End the process if there is one; return as `_Child.end`."""
-        ending, self._child, self._idle, self.resident = self._child, None, None, 0
+        ending, self._slot.child, self._slot.idle, self.resident = self._slot.child, None, None, 0
         return (0, "") if ending is None else ending.end()
 
     def _exchange(self, work: Work[Any], signals: Signals) -> Returned | Raised:
         if self._closed.is_set():
             raise ProcessClosedError
-        if self._child is not None and self._child.has_ended():
+        if self._slot.child is not None and self._slot.child.has_ended():
             # It had no work when it ended, so nothing is lost.
             self._end()
         try:
-            process = self._child = self._child or _Child(fork=False)
+            process = self._slot.child = self._slot.child or _Child(fork=False)
         except OSError as error:
             raise self._failure(DeclineReason.TRAINING_CRASHED, f"could not be started: {error}") from error
         try:
             process.channel.settimeout(self.hang_seconds)
-            if not process.is_set_up:
+            if process.user is not self:
                 child.send(process.channel, Setup(self._config, self._search_path, logs.current_configuration()))
-                process.is_set_up = True
+                process.user = self
             child.send(process.channel, work)
             reply = self._await_reply(process, signals)
         except (EOFError, OSError):
@@ -270,7 +297,7 @@ class _Child:
 
     Attributes:
         channel: the socket for messages.
-        is_set_up: whether it has received its `Setup`.
+        user: whose `Setup` it has received last.
         heartbeat: the last one.
 
     Raises:
@@ -278,7 +305,7 @@ class _Child:
     """
 
     def __init__(self, *, fork: bool) -> None:
-        self.is_set_up = False
+        self.user: TrainerProcess | None = None
         self.heartbeat = Heartbeat()
         self._code: int | None = None
         self._spawned: subprocess.Popen[bytes] | None = None

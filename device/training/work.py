@@ -49,6 +49,7 @@ class Train:
         plan: the plan.
         training, card, model, rng, until, counted: as in `TrainingTask`.
         compared: files of the two versions that the plan's analytics query compares; empty unless the device has both.
+        slack: seconds by which ``until`` may be postponed without missing the round's deadline.
     """
 
     plan: Plan
@@ -59,6 +60,7 @@ class Train:
     until: float
     compared: tuple[Path, ...]
     counted: tuple[int, ...] = ()
+    slack: float = 0.0
 
     def __call__(self, trainer: Trainer, signals: Signals) -> Trained:
         """Return the result, or raise as `Trainer.train`."""

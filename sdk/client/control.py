@@ -17,7 +17,7 @@ import logging
 import os
 import time
 from collections.abc import AsyncIterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self, TypeVar
@@ -34,7 +34,7 @@ from fleetfed.shared.mqtt.errors import SessionLostError
 from fleetfed.shared.mqtt.probe import wait_while_busy
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire import codec, limits, tasks
 from fleetfed.shared.wire.envelope import MessageId, MessageKind
 from fleetfed.shared.wire.messages import Command, MemberState, Presence, Request, Response, Revocations, Status
 from fleetfed.shared.wire.presence import format_mismatch, read_presence
@@ -65,10 +65,24 @@ class OperatorConfig:
     Attributes:
         identity: an operator's identity directory.
         broker: the address of the coordinator's broker.
+        task: the task that commands are for, in a fleet with several (docs/how-to/tasks.md).
     """
 
     identity: Path
     broker: Endpoint
+    task: str = tasks.DEFAULT
+
+    def __post_init__(self) -> None:
+        tasks.check_names({self.task} - {tasks.DEFAULT})
+
+    def load_identity(self) -> Identity:
+        """Return the operator's identity, which signs and verifies for the task.
+
+        Raises:
+            ConfigError: as `Identity.load`.
+        """
+        identity = Identity.load(self.identity, role=Role.OPERATOR)
+        return identity if self.task == tasks.DEFAULT else replace(identity, task=self.task)
 
     @classmethod
     def load(cls, path: Path) -> OperatorConfig:
@@ -102,7 +116,7 @@ class ControlClient:
     """
 
     def __init__(self, config: OperatorConfig, *, timeout: float = DEFAULT_TIMEOUT) -> None:
-        self.identity = Identity.load(config.identity, role=Role.OPERATOR)
+        self.identity = config.load_identity()
         self.id = self.identity.certificate.id
         self.topics = SiteTopics(self.identity.certificate.fleet, CLOUD_SITE)
         self.rejected: dict[str, int] = {}
@@ -121,6 +135,7 @@ class ControlClient:
             ],
             on_connect=self._repeat_pending,
             on_message=self._on_message,
+            task=self.identity.task,
         )
         self._running: asyncio.Task[None] | None = None
         self._pending: dict[MessageId, _Pending] = {}
@@ -209,6 +224,7 @@ class ControlClient:
         pending = self._pending[message.id] = _Pending(asyncio.get_running_loop().create_future(), asyncio.Event())
         sending = asyncio.create_task(self._send(data, pending.repeat))
         assert self._running is not None
+        self._check_task()
         try:
             await wait_while_busy(self._session, [pending.answer, sending, self._running], seconds)
             for task in (sending, self._running):
@@ -260,6 +276,15 @@ class ControlClient:
                 lost.cancel()
             pause = _FIRST_REPEAT if repeat.is_set() else 2 * pause
 
+    def _check_task(self) -> None:
+        """Reject the pending requests if the coordinator does not serve the task, since nothing would answer them."""
+        node, task = self._coordinator, self.identity.task
+        if task and node is not None and node.state is MemberState.READY and task not in node.tasks:
+            detail = f"the fleet has no task {task}. Its tasks are: {', '.join((tasks.DEFAULT, *node.tasks))}"
+            for id, pending in self._pending.items():
+                if not pending.answer.done():
+                    pending.answer.set_result(Response(request=id, error="no_such_task", detail=detail))
+
     def _repeat_pending(self) -> None:
         for pending in self._pending.values():
             pending.repeat.set()
@@ -298,6 +323,7 @@ class ControlClient:
             match parse(topic):
                 case BroadcastTopic(what=Broadcast.NODE):
                     self._coordinator = read_presence(payload)
+                    self._check_task()
                     if self._coordinator.state is MemberState.READY and not retained:
                         # The coordinator has just connected. It may have died while it handled a request.
                         self._repeat_pending()

@@ -26,7 +26,6 @@ from fleetfed.shared.mqtt.fetcher import Fetcher
 from fleetfed.shared.mqtt.probe import wait_while_busy
 from fleetfed.shared.node.member_limits import BURST, RATE
 from fleetfed.shared.system.blobstore import BlobStore
-from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.limits import COMMAND_PART
@@ -129,7 +128,7 @@ async def fetch_model(config: OperatorConfig, *, timeout: float, released: bool 
         NoAnswerError: the broker cannot be reached, or has no model.
         CommandFailedError: the broker's model is not the one that the coordinator signed.
     """
-    identity = Identity.load(config.identity, role=Role.OPERATOR)
+    identity = config.load_identity()
     topics = SiteTopics(identity.certificate.fleet, CLOUD_SITE)
     manifest: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
     progressed, rejected = asyncio.Event(), list[RemoteProtocolError]()
@@ -152,7 +151,9 @@ async def fetch_model(config: OperatorConfig, *, timeout: float, released: bool 
         return store.unpack(ref)
 
     connection = config.connection(identity.certificate.id)
-    session = OperatorSession(connection, subscriptions=[topics.broadcast(Broadcast.MODEL)], on_message=on_message)
+    session = OperatorSession(
+        connection, subscriptions=[topics.broadcast(Broadcast.MODEL)], on_message=on_message, task=identity.task
+    )
     scratch = tempfile.TemporaryDirectory(prefix="fleetfed-")
     store = BlobStore(Path(scratch.name))
     fetcher = Fetcher(session, topics, store, on_progress=partial(_log.warning, "slow download: %s"))

@@ -27,7 +27,7 @@ from fleetfed.shared.mqtt.diagnosis import ConnectionTrouble, diagnose, explain_
 from fleetfed.shared.mqtt.errors import SessionLostError, SubscribeRejectedError
 from fleetfed.shared.mqtt.quota import Pacer, reconnect_pause
 from fleetfed.shared.mqtt.reconnect import Addresses, Backoff
-from fleetfed.shared.wire import limits
+from fleetfed.shared.wire import limits, tasks
 
 _log = logging.getLogger(__name__)
 
@@ -45,6 +45,7 @@ class OperatorSession:
         subscriptions: topic filters, subscribed at every connect.
         on_message: awaited with topic, payload and whether it is a retained copy, for one message at a time.
         on_connect: called when the subscriptions are granted.
+        task: the named task whose messages it sends and receives; empty for the default task.
 
     Raises:
         ConfigError: a TLS file or a password file is missing or invalid.
@@ -57,7 +58,9 @@ class OperatorSession:
         subscriptions: Sequence[str],
         on_message: Callable[[str, bytes, bool], Awaitable[None]],
         on_connect: Callable[[], None] = lambda: None,
+        task: str = "",
     ) -> None:
+        self._task = task
         network.check_files(config)
         self._addresses = Addresses(config)
         self._keepalive = config.keepalive
@@ -104,6 +107,7 @@ class OperatorSession:
             SessionLostError: there is no connection, or it ended first.
             MessageTooLargeError: the profile does not allow it.
         """
+        topic, payload = tasks.to_wire(self._task, topic, payload)
         connection, name = self._open(), self._addresses.config.to_broker(topic)
         try:
             async with self._pacer.publishing(topic, len(payload)):
@@ -131,9 +135,12 @@ class OperatorSession:
         """
         for each in filters:
             self._filters.pop(each, None)
-        names = [self._addresses.config.to_broker(each) for each in filters]
+        names = [self._at_broker(each) for each in filters]
         await self._pacer.subscribing()
         await self._open().call(lambda client: client.unsubscribe(names))
+
+    def _at_broker(self, topic: str) -> str:
+        return self._addresses.config.to_broker(tasks.wire_topic(self._task, topic))
 
     def _open(self) -> Connection:
         if self._connection is None:
@@ -141,7 +148,7 @@ class OperatorSession:
         return self._connection
 
     async def _subscribe(self, connection: Connection, filters: Sequence[str]) -> None:
-        wanted = [(self._addresses.config.to_broker(each), 1) for each in filters]
+        wanted = [(self._at_broker(each), 1) for each in filters]
         await self._pacer.subscribing()
         codes = await connection.call(lambda client: client.subscribe(wanted))
         for (name, _), code in zip(wanted, codes, strict=False):
@@ -213,7 +220,10 @@ class OperatorSession:
         while True:
             message = await self._arrived.get()
             if (topic := self._addresses.config.from_broker(message.topic.value)) is not None:
-                await self._on_message(topic, message.payload, message.retain)
+                task, topic, payload = tasks.from_wire(topic, message.payload)
+                # The responses to the operator's other processes arrive here too.
+                if task == self._task or tasks.is_fleet_wide(topic):
+                    await self._on_message(topic, payload, message.retain)
 
 
 def access_list_hint(config: ConnectionConfig) -> str:

@@ -372,7 +372,7 @@ class UnquarantineDevice(Change[replies.QuarantineChange]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class WithdrawDevice(Change[replies.Withdrawal]):
+class WithdrawDevice(Change[replies.Withdrawals]):
     """Delete a device's record, and quarantine the device until it is revoked. No round may be open."""
 
     command = Command.FLEET_WITHDRAW
@@ -386,6 +386,32 @@ class ListAudit(Query[replies.AuditPart]):
     command = Command.AUDIT_LIST
     file: Text = ""
     offset: Count = 0
+
+
+# --- Tasks ------------------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, kw_only=True)
+class ListTasks(Query[replies.TaskList]):
+    """Return the state of each task."""
+
+    command = Command.TASK_LIST
+
+
+@dataclass(frozen=True, kw_only=True)
+class AddTask(Change[replies.Empty]):
+    """Add a task. The coordinator then restarts, and its presence names the task."""
+
+    command = Command.TASK_ADD
+    name: Text
+
+
+@dataclass(frozen=True, kw_only=True)
+class RemoveTask(Change[replies.Empty]):
+    """Stop serving a task that `AddTask` added, and keep its state."""
+
+    command = Command.TASK_REMOVE
+    name: Text
 
 
 # --- Keys -------------------------------------------------------------------------------------------------------------

@@ -544,3 +544,34 @@ class Withdrawal(Reply):
     last_version_without: int
     kept: bool
     uncertain: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class Withdrawals(Withdrawal):
+    """A withdrawal from the command's task, and those from the fleet's ``other_tasks`` by name."""
+
+    other_tasks: dict[str, Withdrawal] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TaskRow(Reply):
+    """The state of one task.
+
+    Attributes:
+        version, released: Its latest version and its released version, or 0.
+        devices: Its devices that are ready or asleep.
+    """
+
+    name: str
+    state: str
+    round: int
+    version: int
+    released: int
+    devices: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TaskList(Reply):
+    """All tasks, the default task first."""
+
+    tasks: tuple[TaskRow, ...]

@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -22,6 +23,10 @@ from fleetfed.shared.monitoring.catalog import CATALOG, MetricSource, MetricType
 disable_created_metrics()  # type: ignore[no-untyped-call]  # the library leaves it without types
 
 _FAMILIES: Final = {MetricType.COUNTER: CounterMetricFamily, MetricType.GAUGE: GaugeMetricFamily}
+OF_PROCESS: Final = re.compile(
+    r"fleetfed_(build_info|ready|connects_|network_|queue_|quarantined_|certificate_|trust_)"
+)
+"""Metrics that are the same in all tasks."""
 
 
 def make_histogram(name: str) -> Histogram:
@@ -37,10 +42,14 @@ class Samples(Collector):
 
     Args:
         role: the role that is scraped.
+
+    Attributes:
+        tasks: the values of each named task, whose series get the label ``task``.
     """
 
     def __init__(self, role: MetricSource) -> None:
         self.role = role
+        self.tasks: dict[str, Samples] = {}
         self._values: dict[str, dict[tuple[str, ...], float]] = {}
         self._histograms: dict[str, Histogram] = {}
         self._later: list[Callable[[], None]] = []
@@ -72,14 +81,25 @@ class Samples(Collector):
         """Do the deferred work, then yield every metric that has a value, in the catalog's order. Any thread."""
         while self._later:
             self._later.pop(0)()
-        for name, metric in CATALOG.items():
-            if name in self._histograms:
-                yield from self._histograms[name].collect()
-            elif name in self._values:
-                family = _FAMILIES[metric.kind](name, metric.help, labels=metric.labels)
-                for labels, value in self._values[name].items():
-                    family.add_metric(labels, value)
-                yield family
+        for name in CATALOG:
+            families = list(self._family(name))
+            for task, samples in () if OF_PROCESS.match(name) else self.tasks.items():
+                for family in samples._family(name):
+                    family.samples = [each._replace(labels=each.labels | {"task": task}) for each in family.samples]
+                    families.append(family)
+            if families:
+                families[0].samples = [each for family in families for each in family.samples]
+                yield families[0]
+
+    def _family(self, name: str) -> Iterator[Metric]:
+        metric = CATALOG[name]
+        if name in self._histograms:
+            yield from self._histograms[name].collect()
+        elif name in self._values:
+            family = _FAMILIES[metric.kind](name, metric.help, labels=metric.labels)
+            for labels, value in self._values[name].items():
+                family.add_metric(labels, value)
+            yield family
 
     def _series(self, name: str, labels: tuple[str, ...]) -> dict[tuple[str, ...], float]:
         metric = CATALOG[name]

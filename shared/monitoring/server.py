@@ -43,7 +43,7 @@ class MonitoredRole(Protocol):
     def not_ready_reason(self) -> str:
         """Return why the role cannot work now, in one line; empty if it can."""
 
-    def collect(self) -> Samples:
+    def collect_all(self) -> Samples:
         """Collect what is in memory. This must be quick; `Samples.defer` takes the rest."""
 
 
@@ -106,7 +106,7 @@ class MonitoringServer:
                     reason = await self._ask(self._watched.not_ready_reason)
                     return _text(reason, HTTPStatus.SERVICE_UNAVAILABLE) if reason else _text("ok")
                 case "/metrics":
-                    samples = await self._ask(self._watched.collect)
+                    samples = await self._ask(self._watched.collect_all)
                     # In a thread, since a slow disk must not keep a health check waiting.
                     metrics = await asyncio.to_thread(generate_latest, samples)
                     return HttpResponse(HTTPStatus.OK, metrics + generate_latest(self._process), CONTENT_TYPE_LATEST)

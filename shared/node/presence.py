@@ -27,7 +27,7 @@ class OwnPresence:
         resting: the condition for which a device rests; empty if it does not.
         held_back: why applications on a device do not get its latest model.
         failure, failure_round, work_time, transfer, transfer_percent: as in `MemberStatus`.
-        node_serial, on_demand: as in `Presence`.
+        node_serial, on_demand, tasks: as in `Presence`.
     """
 
     def __init__(
@@ -49,6 +49,7 @@ class OwnPresence:
         self.transfer_percent = 0
         self.node_serial = 0
         self.on_demand = False
+        self.tasks: tuple[str, ...] = ()
         self._clock = clock
         self._redact = redact
         self._software = software[:100]
@@ -100,5 +101,6 @@ class OwnPresence:
             transfer_percent=self.transfer_percent if connected else 0,
             node_serial=self.node_serial,
             on_demand=self.on_demand,
+            tasks=self.tasks,
         )
         return self._redact(presence)

@@ -7,6 +7,7 @@ pure Python. `docs/concepts/privacy.md` ("Accounting") has the arguments.
 
 from __future__ import annotations
 
+import bisect
 import math
 from functools import lru_cache
 from typing import Final, Protocol
@@ -153,6 +154,11 @@ def is_within_budget(cost: Cost, epsilon: float, delta: float) -> bool:
     if not any(bounds):
         return gaussian_delta(math.sqrt(precision), epsilon) <= delta
     return min(_renyi(precision / 2 + bounds[i], bounds[i + 1], delta) for i in (0, 2)) <= epsilon
+
+
+def spent_epsilon(cost: Cost, delta: float) -> float:
+    """Return the smallest epsilon for which a cost `is_within_budget` at ``delta``, rounded up to 0.001."""
+    return bisect.bisect(range(1 << 24), False, key=lambda each: is_within_budget(cost, each / 1000, delta)) / 1000
 
 
 def check_promise(privacy: Privacy, dimension: int) -> None:

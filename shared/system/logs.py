@@ -51,6 +51,15 @@ LEVELS: Final = tuple(str(each) for each in LogLevel)
 FORMATS: Final = tuple(str(each) for each in LogFormat)
 MEMBER: Final = contextvars.ContextVar("member", default=("", ""))
 """Id and site of the member that this thread works for, in a process that runs several; its log lines name it."""
+TASK: Final = contextvars.ContextVar("task", default="")
+"""The named task that this thread or coroutine works for; its log lines name it."""
+
+
+def in_task(name: str) -> contextvars.Context:
+    """Return a copy of this context that works for a `TASK`."""
+    context = contextvars.copy_context()
+    context.run(TASK.set, name)
+    return context
 
 
 def make_thread(target: Callable[..., object], *arguments: object, name: str) -> threading.Thread:
@@ -84,6 +93,7 @@ class JsonFormatter(logging.Formatter):
             "role": self._role,
             "id": member or self.id,
             "site": site or self.site,
+            "task": TASK.get(),
             "logger": record.name,
             "message": record.getMessage(),
         }
@@ -102,6 +112,8 @@ class TextFormatter(logging.Formatter):
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
         """Return the line."""
         member, _ = MEMBER.get()
+        if task := TASK.get():
+            record.message = f"[{task}] {record.message}"
         named = not member or record.message.startswith(member)
         record.message = printable(record.message if named else f"{member}: {record.message}")
         return super().formatMessage(record)
@@ -192,12 +204,13 @@ def current_configuration() -> Callable[[], None]:
     """Return a function that can be pickled, and that makes a child process log like this thread."""
     root = logging.getLogger()
     own = (each.formatter for each in root.handlers if isinstance(each.formatter, JsonFormatter | TextFormatter))
-    return partial(_configure_like, next(own, TextFormatter()), root.level, MEMBER.get())
+    return partial(_configure_like, next(own, TextFormatter()), root.level, MEMBER.get(), TASK.get())
 
 
-def _configure_like(formatter: logging.Formatter, level: int, member: tuple[str, str]) -> None:
+def _configure_like(formatter: logging.Formatter, level: int, member: tuple[str, str], task: str) -> None:
     _install(formatter, level)
     MEMBER.set(member)
+    TASK.set(task)
 
 
 def set_log_identity(id: str, site: str) -> None:

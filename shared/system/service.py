@@ -3,6 +3,9 @@
 `run_program` runs a service as a process. It locks the state directory, stops gracefully on SIGTERM and SIGINT, and
 fails with one error that names the remedy. `Service` is the base class of a fleet member. It serves metrics and health
 checks, feeds systemd's watchdog, and writes ``status.json``. With `Service.once` it also stops automatically.
+
+A service is the default task of its process. It runs one more instance of its class for each named task, and restarts
+within the process when the names change.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ import signal
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Iterable
 from pathlib import Path
-from typing import Any, Final, Protocol, Self
+from typing import Any, Final, Protocol, Self, cast
 
 from fleetfed.shared.clock import steady_ms, unix_ms
 from fleetfed.shared.errors import CorruptStateError
@@ -26,7 +29,7 @@ from fleetfed.shared.monitoring.server import MonitoringServer
 from fleetfed.shared.system import health
 from fleetfed.shared.system.fatal import single_error
 from fleetfed.shared.system.files import lock_directory, write_unsynced
-from fleetfed.shared.system.logs import set_log_identity
+from fleetfed.shared.system.logs import in_task, set_log_identity
 from fleetfed.shared.system.memory import peak_mb
 from fleetfed.shared.system.on_demand import POLL, IdleWatch, Workload
 from fleetfed.shared.system.state_directory import check_format
@@ -43,8 +46,8 @@ STATUS_FILE: Final = "status.json"
 class Runnable(Protocol):
     """A service that runs until `stop`."""
 
-    async def run(self) -> None:
-        """Run until `stop`, or until an error."""
+    async def run(self) -> bool | None:
+        """Run until `stop`, or until an error; return True to be replaced by a new instance."""
 
     def stop(self) -> None:
         """Ask `run` to return."""
@@ -64,14 +67,17 @@ def run_program(state: Path | None, make: Callable[[], Runnable], *, replaceable
     """
 
     async def run() -> None:
-        program = make()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            asyncio.get_running_loop().add_signal_handler(number, program.stop)
-        await program.run()
+        again: bool | None = True
+        while again:
+            program = make()
+            for number in (signal.SIGTERM, signal.SIGINT):
+                asyncio.get_running_loop().add_signal_handler(number, program.stop)
+            again = await program.run()
 
     with single_error(state or Path()), lock_directory(state) if state else contextlib.nullcontext():
         if state:
-            check_format(state, replaceable=replaceable)
+            for directory in (state, *state.glob("tasks/*/")):
+                check_format(directory, replaceable=replaceable)
         try:
             with single_error(state or Path()):
                 asyncio.run(run())
@@ -97,6 +103,8 @@ class Service(ABC):
         systemd: the notifier through which the service reports that it is ready.
         idle_watch: decides when a service that runs on demand stops; None for one that runs until `stop`.
         asleep: whether it stops because it is idle. It begins no more work then, since it could not finish it.
+        task_names: the named tasks that the process serves. The default task sets them before `run`.
+        tasks: the services of those tasks, by name, while `run` runs.
     """
 
     def __init__(self, role: str, certificate: Certificate, state: Path, monitoring: MonitoringConfig) -> None:
@@ -110,6 +118,9 @@ class Service(ABC):
         self.systemd = Notifier()
         self.idle_watch: IdleWatch | None = None
         self.asleep = False
+        self.task_names: tuple[str, ...] = ()
+        self.tasks: dict[str, Self] = {}
+        self._restarting = False
         self._stop = asyncio.Event()
         self._status_due = asyncio.Event()
 
@@ -143,6 +154,10 @@ class Service(ABC):
         """Return this service's pending work. Roles that can run on demand override this."""
         return Workload.BUSY
 
+    def make_task(self, name: str) -> Self:
+        """Return the service of a named task, which shares this one's connections. Roles with tasks override this."""
+        raise NotImplementedError
+
     # --- What all do --------------------------------------------------------------------------------------------------
 
     def once(self, wait: float | None) -> Self:
@@ -158,10 +173,18 @@ class Service(ABC):
 
     def stop(self) -> None:
         """Ask `run` to say goodbye and return."""
+        self._restarting = False
         self._stop.set()
 
-    async def run(self) -> None:
-        """Serve until `stop`.
+    def restart(self) -> None:
+        """Ask `run` to return True. Rounds wait for the member meanwhile."""
+        if not self._stop.is_set():
+            self._restarting = True
+            self._fall_asleep()
+            self._stop.set()
+
+    async def run(self) -> bool:
+        """Serve until `stop` or `restart`; return whether it was `restart`.
 
         Raises:
             ConfigError: the address in ``[monitoring] listen`` cannot be listened on.
@@ -169,23 +192,44 @@ class Service(ABC):
         """
         monitoring: MonitoringServer | None = None
         try:
+            for name in self.task_names:
+                self.tasks[name] = cast("Self", in_task(name).run(self.make_task, name))
+                self.tasks[name].idle_watch = self.idle_watch
             monitoring = MonitoringServer(self._monitoring, self)
             async with asyncio.TaskGroup() as group:
                 # Starting may take long, and systemd wants signs of life meanwhile.
-                tasks = [group.create_task(run_watchdog(self.systemd))]
-                tasks += map(group.create_task, [*await self.start(), self._keep_status()])
+                running = [group.create_task(run_watchdog(self.systemd))]
+                work = {
+                    name: [*await group.create_task(each.start(), context=in_task(name)), each._keep_status()]
+                    for name, each in self.every_task.items()
+                }
+                running += [group.create_task(each, context=in_task(name)) for name in work for each in work[name]]
                 if self.idle_watch is not None:
-                    tasks.append(group.create_task(self._stop_when_idle(self.idle_watch)))
+                    running.append(group.create_task(self._stop_when_idle(self.idle_watch)))
                 await self._stop.wait()
-                self.systemd.stopping()
-                await self.say_goodbye()
-                for task in tasks:
+                if not self._restarting:
+                    self.systemd.stopping()
+                await asyncio.gather(*(each.say_goodbye() for each in self.every_task.values()))
+                for task in running:
                     task.cancel()
         finally:
             if monitoring is not None:
                 monitoring.close()
-            await self.close()
-            write_unsynced(self._state / STATUS_FILE, self._status())
+            for each in reversed(self.every_task.values()):
+                await each.close()
+                write_unsynced(each._state / STATUS_FILE, each._status())
+        return self._restarting
+
+    @property
+    def every_task(self) -> dict[str, Self]:
+        """This service under the empty name, and those of the named tasks."""
+        return {"": self, **self.tasks}
+
+    def collect_all(self) -> Samples:
+        """Return the metrics of all tasks."""
+        samples = self.collect()
+        samples.tasks = {name: each.collect() for name, each in self.tasks.items()}
+        return samples
 
     def set_connected(self, connected: bool) -> None:
         """Record whether the service is connected, for systemd and the status."""
@@ -206,13 +250,17 @@ class Service(ABC):
 
     async def _stop_when_idle(self, watch: IdleWatch) -> None:
         while not self._stop.is_set():
-            workload = self.workload(watch)
+            workload = max(each.workload(watch) for each in self.every_task.values())
             if watch.is_over(workload, not_ready_reason=self.not_ready_reason(), now=steady_ms()):
                 why = "no work arrived within --wait" if workload is Workload.EXPECTED else "no more work is due"
                 _log.info("the %s is exiting: %s", self._role, why)
-                self.asleep = True
+                self._fall_asleep()
                 self.stop()
             await asyncio.sleep(POLL)
+
+    def _fall_asleep(self) -> None:
+        for each in self.every_task.values():
+            each.asleep = True
 
     async def _keep_status(self) -> None:
         """Write the status when it changed, and regularly as a sign of life."""
@@ -237,6 +285,7 @@ class Service(ABC):
             "updated": unix_ms(),
             "not_ready_reason": self.not_ready_reason(),
             "rss_mb_max": round(peak_mb(), 1),
+            **({"tasks": self.task_names} if self.tasks else {}),
             **self.status(),
         }
         return (json.dumps(status, indent=2, sort_keys=True) + "\n").encode()

@@ -18,6 +18,7 @@ _log = logging.getLogger(__name__)
 
 MARKER: Final = "format"
 """Name of the file with the format's number and the version that wrote it. Its own layout never changes."""
+_TRUST: Final = ("trust.bin", "revoked.bin", "revoked")
 
 
 def check_format(directory: Path, *, replaceable: Collection[str] | None) -> None:
@@ -65,3 +66,20 @@ def _guess(directory: Path) -> tuple[int, str]:
     except (OSError, ValueError, KeyError, TypeError):
         first = None
     return (FIRST_FORMAT, first[1]) if first else (FORMAT, VERSION)
+
+
+def task_directory(state: Path, task: str) -> Path:
+    """Return the state directory of a task; that of the default task is ``state`` itself."""
+    return state / "tasks" / task if task else state
+
+
+def inherit_trust(state: Path, task: str) -> None:
+    """Give a new task the trust metadata and the revocations of the others, so that it accepts no older ones."""
+    if not task or (directory := task_directory(state, task)).exists():
+        return
+    known = [path for name in _TRUST for path in (*state.glob(f"tasks/*/{name}"), *state.glob(name))]
+    directory.mkdir(mode=0o700, parents=True)
+    # Applications pass through it to a task's release.
+    directory.parent.chmod(0o711)
+    for path in sorted(known, key=lambda each: each.stat().st_mtime_ns):
+        write_atomic(directory / path.name, path.read_bytes())

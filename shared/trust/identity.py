@@ -52,6 +52,7 @@ class Identity:
         spent: participations with which this member's privacy ledger begins (docs/how-to/enrollment.md).
         root: the pinned root of the fleet's trust metadata; empty where the fleet has none.
         bundle: what the owners had signed when the identity was issued.
+        task: the task for which it signs and verifies; empty for the default task. It is not on disk.
     """
 
     key: SigningKey
@@ -63,6 +64,7 @@ class Identity:
     spent: int = 0
     root: bytes = b""
     bundle: bytes = b""
+    task: str = ""
 
     @classmethod
     def load(cls, directory: Path, *, role: Role | None = None) -> Identity:
@@ -142,11 +144,18 @@ class Identity:
             ConfigError: the key is protected, and cannot be unlocked.
         """
         self.key.unlock()
-        return Signer(self.key, self.certificate, self.encoded_certificate, sequence=sequence, randomness=randomness)
+        return Signer(
+            self.key,
+            self.certificate,
+            self.encoded_certificate,
+            sequence=sequence,
+            randomness=randomness,
+            task=self.task,
+        )
 
     def verifier(self) -> Verifier:
         """Return a verifier that trusts this identity's authority, and its enrollment services for devices."""
-        verifier = Verifier(self.certificate.fleet, self.authority_key)
+        verifier = Verifier(self.certificate.fleet, self.authority_key, task=self.task)
         if self.enrollers:
             pinned = Authority(self.authority_key, frozenset(Role))
             verifier.trust([pinned, *(Authority(each, frozenset({Role.DEVICE})) for each in self.enrollers)])

@@ -60,6 +60,7 @@ class Signer:
         encoded_certificate: its bytes, which travel in every header.
         sequence: returns a number larger than any it returned before, over restarts too.
         randomness: returns the given number of unpredictable bytes.
+        task: the task in which its messages are valid.
     """
 
     def __init__(
@@ -70,12 +71,13 @@ class Signer:
         *,
         sequence: Callable[[], int],
         randomness: Callable[[int], bytes],
+        task: str = "",
     ) -> None:
         assert certificate.public_key == key.public
         self.certificate = certificate
         self._key = key
         self._encoded_certificate = encoded_certificate
-        self._fleet = fleet_id(certificate.fleet)
+        self._fleet = fleet_id(certificate.fleet, task)
         self._sequence = sequence
         self._randomness = randomness
 

@@ -121,16 +121,19 @@ class Verifier:
     Args:
         fleet: the fleet's name.
         authority_key: the authority's Ed25519 public key, pinned at enrollment.
+        task: the task whose messages it accepts. Revocation lists are valid in all tasks.
         cache: how many verified certificates to remember; a signature check costs about 50 µs.
 
     Attributes:
         expiry_lead: milliseconds between the time that callers give, which may be the fleet's, and this machine's own,
             by which certificates and trust metadata expire (`fleetfed.shared.node.fleet_clock`, rule 3).
+        followers: verifiers of other tasks, which get the same trust metadata and revocations from `follow` on.
     """
 
-    def __init__(self, fleet: str, authority_key: bytes, *, cache: int = 4096) -> None:
+    def __init__(self, fleet: str, authority_key: bytes, *, task: str = "", cache: int = 4096) -> None:
         self.fleet = fleet
-        self._fleet_id = fleet_id(fleet)
+        self._fleet_id, self._task_id = fleet_id(fleet), fleet_id(fleet, task)
+        self.followers: list[Verifier] = []
         self._pinned = Authority(authority_key, frozenset(Role))
         self._authorities = {key_id(authority_key): self._pinned}
         self._known: OrderedDict[bytes, Certificate] = OrderedDict()
@@ -169,9 +172,17 @@ class Verifier:
     def snapshot(self) -> Verifier:
         """Return a copy for another thread or process. It can be pickled, and later changes do not affect it."""
         other = copy.copy(self)
-        other._known = OrderedDict()
+        other._known, other.followers = OrderedDict(), []
         other.expiry_lead = partial(int, self.expiry_lead())
         return other
+
+    def follow(self, leader: Verifier) -> None:
+        """Use the trust metadata and the revocations of another task's verifier, now and after every change."""
+        leader.followers.append(self)
+        if leader._trust is not None:
+            self.install(leader._trust)
+        if leader.has_list:
+            self.revoke(leader.revocations)
 
     def revoke(self, revocations: Revocations, *, by: Certificate | None = None) -> bool:
         """Apply a verified list, and return whether it is new.
@@ -211,6 +222,8 @@ class Verifier:
         self._revocations = revocations
         self._revoked = frozenset(revocations.serials)
         self._have_list = True
+        for follower in self.followers:
+            follower.revoke(revocations)
         return True
 
     def open_revocations(self, data: bytes, *, now: int, short: bool = False) -> tuple[Revocations, Certificate]:
@@ -321,6 +334,8 @@ class Verifier:
         self._trust = trust
         self.policy = trust.policy
         self.trust(trust.authorities)
+        for follower in self.followers:
+            follower.install(trust)
 
     def is_coordinator(self, key: KeyId) -> bool:
         """Return whether trust metadata lets this key act as coordinator; without any, certificates alone decide."""
@@ -367,7 +382,7 @@ class Verifier:
             raise RemoteProtocolError(
                 RejectReason.MALFORMED, f"expected message kind {kind.name}, but received {fields.kind.name}"
             )
-        if fields.fleet != self._fleet_id:
+        if fields.fleet != (self._fleet_id if kind is MessageKind.REVOCATIONS else self._task_id):
             raise RemoteProtocolError(RejectReason.WRONG_FLEET)
         certificate = self.certificate(header.certificate, now=now)
         if certificate.key_id != fields.sender:

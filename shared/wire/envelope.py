@@ -115,9 +115,9 @@ def key_id(public_key: bytes) -> KeyId:
     return KeyId(digest(b"ff-key" + public_key)[:16])
 
 
-def fleet_id(fleet: str) -> bytes:
-    """Return the 16 bytes that represent a fleet's name in every header."""
-    return digest(b"ff-fleet" + fleet.encode())[:16]
+def fleet_id(fleet: str, task: str = "") -> bytes:
+    """Return the 16 bytes that represent a fleet and one of its tasks in every header."""
+    return digest(b"ff-fleet" + (f"{fleet}/{task}" if task else fleet).encode())[:16]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -23,6 +23,8 @@ SLOWEST_LINK: Final = 1000
 MAX_PACKET: Final = 256 * KIB
 """Largest MQTT packet that a broker of the fleet accepts."""
 
+MAX_TASKS: Final = 8
+"""Named tasks in a fleet, in addition to the default task."""
 MAX_SUBSCRIPTIONS: Final = 10
 """Subscriptions that a connection holds at a time, downloads included: all that the strictest managed broker allows."""
 

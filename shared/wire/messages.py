@@ -642,6 +642,7 @@ class Presence(MemberStatus):
         until: when that certificate ends, because no list names it any more then; 0 for unknown.
         node_serial: of the gateway certificate that a device has, so that its receipts can omit it; 0 for none.
         on_demand: whether this node exits when it is idle; members that run on demand stay until it says ``sleeping``.
+        tasks: the named tasks that this node serves.
         format: of its program; `fleetfed.shared.wire.presence` reads a presence of any format.
     """
 
@@ -651,6 +652,7 @@ class Presence(MemberStatus):
     until: Millis = 0
     node_serial: Count = 0
     on_demand: bool = False
+    tasks: Annotated[tuple[Id, ...], Length(0, limits.MAX_TASKS)] = field(default=(), metadata=SPARSE)
     format: Count = FORMAT
 
     def is_stale_will(self, last: Presence | None) -> bool:
@@ -782,6 +784,9 @@ class Command(StrEnum):
     KEYS_REVOKE = "keys.revoke"
     KEYS_PUBLISH = "keys.publish"
     AUDIT_LIST = "audit.list"
+    TASK_LIST = "task.list"
+    TASK_ADD = "task.add"
+    TASK_REMOVE = "task.remove"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -7,11 +7,13 @@ import re
 import time
 import tomllib
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 from fleetfed_testing.waiting import PATIENCE
 
+from fleetfed.models import zoo
 from tests.ansible.bed import CLOUD, DEVICES, GATEWAY, HOSTS, HUB, SECRET, SITE, Bed, Play, why_not
 
 pytestmark = [
@@ -348,6 +350,21 @@ def test_one_variable_allows_plain_rounds(bed: Bed) -> None:
     _good(bed.play("site", "--limit", "localhost", fleetfed_policy={"modes": ["plain", "secure"]}))
     assert bed.fleetfed("round", "status")["policy_gaps"]
     assert _round(bed, 2, mode="plain")["contributors"] == 2
+
+
+def test_two_variables_add_a_task_whose_release_applications_can_read(bed: Bed) -> None:
+    device, model = DEVICES[0], Path(zoo.__file__).with_name("digits.tflite")
+    added: dict[str, Any] = {
+        "coordinator_task_models": {"b": str(model)},
+        "device_task_data": {"b": str(bed.directory / f"{device}.npz")},
+    }
+    _good(bed.play("site", "--limit", f"{CLOUD},{device}", **added))
+    assert [row["name"] for row in bed.fleetfed("task", "list")["tasks"]] == ["default", "b"]
+    read = "runuser -u vision -- cat /var/lib/fleetfed/tasks/b/release/model.json"
+    end = time.monotonic() + PATIENCE
+    while '"version"' not in (found := bed.shell(device, read, check=False)):
+        assert time.monotonic() < end, found
+        time.sleep(1)
 
 
 def test_of_a_decommissioned_host_nothing_is_left(bed: Bed) -> None:

@@ -146,6 +146,7 @@ def test_the_bridge_carries_what_the_gateway_says_and_hears(tmp_path: Path) -> N
         ),
         *(f"{root}/g/g-north/dn/{verb} in 1" for verb in ("fetch", "receipt", "commit")),
         *(f"{root}/b/{what} in 1" for what in ("revoked", "trust", "model", "results", "quarantine", "plan", "node")),
+        *(f"{root}/b/+/{what} in 1" for what in ("model", "results", "quarantine", "plan")),
         f"{root}/b/blob/# in 1",
     ]
 

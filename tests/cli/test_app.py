@@ -23,6 +23,7 @@ def test_the_commands_are_those_of_the_manual() -> None:
     assert {path[0] for path in LEAVES} == {
         "quickstart",
         "data",
+        "task",
         "demo",
         "dashboard",
         "coordinator",

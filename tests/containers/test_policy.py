@@ -47,6 +47,22 @@ def test_one_up_allows_plain_rounds_and_another_architecture(
     )
 
 
+def test_one_up_adds_a_task_on_postgresql_and_over_the_bridges(
+    fleet: ComposeFleet, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("FLEETFED_POLICY", "modes=plain")
+    monkeypatch.setenv("FLEETFED_TASKS", "arm-b")
+    fleet.up()
+    fleet.until("the coordinator", lambda: fleet.health("coordinator") == "healthy")
+
+    def rounds() -> list[dict[str, int]]:
+        return list(fleet.operator("round", "status", "--task", "arm-b", "--timeout", "90")["history"])
+
+    fleet.until("a round of all in the task", lambda: any(row["contributors"] == 6 for row in rounds()))
+    assert [row["name"] for row in fleet.operator("task", "list")["tasks"]] == ["default", "arm-b"]
+    assert fleet.query('select min(number) from "fleetfed_task_arm-b".rounds') == [["1"]]
+
+
 def policy(fleet: ComposeFleet) -> dict[str, list[str] | str]:
     """Return the policy that the owners signed."""
     path = "/fleet/keys/trust/policy.toml"

@@ -247,7 +247,7 @@ def live(directory: Path, cut: int, *, lossy: bool, masked: bool) -> Incarnation
     first, second = plans(masked)
     world = FakeSession.world = World()
     # Read anew for every update that arrives: from the disk, as a restart would.
-    world.ledger = lambda: Ledger(directory / "state" / "ledger", disk=Disk(), spent=0).spending("demo")
+    world.ledger = lambda: Ledger(directory / "state" / "ledger", disk=Disk()).spending("demo")
     incarnation = Incarnation(directory, world)
     plan_hash = announce(world, blobs, one, first)
     incarnation.until(accepted(1), cut, lossy=lossy)

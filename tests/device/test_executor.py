@@ -89,7 +89,8 @@ def test_the_budget_of_noisy_rounds_ends(site: Site) -> None:
     site.next_plan(**wanted)
     site.update()
     status = site.wait_status(lambda s: s["rounds"][-1]["outcome"] == "accepted")
-    assert status["privacy"] == {"participations": 1, "most": 1, "left": 0, "last_round": 1}
+    spent = {"epsilon": 4.888, "delta": 1e-6}
+    assert status["privacy"] == {"participations": 1, "most": 1, "left": 0, "last_round": 1, **spent}
     stop()
     site.thread()
     site.next_plan(**wanted)

@@ -227,8 +227,8 @@ async def test_two_brokers_and_the_presence_of_a_gateway_that_dies(
         assert np.array_equal(total.values(), north.fleet.values(0))
 
         for side in (gateway._above, gateway._below):
-            assert side._connection is not None
-            side._connection.abort("cut")
+            assert side._session._connection is not None
+            side._session._connection.abort("cut")
         running.cancel()
         state_topic = above.up.up(MemberKind.GATEWAY, "g-north", Verb.STATE)
         await eventually(lambda: state(coordinator.last(state_topic)) is MemberState.LOST)

@@ -26,7 +26,7 @@ from fleetfed.shared.monitoring.catalog import SERIES
 ROOT: Final = Path(__file__).resolve().parents[2]
 DIRECTORY: Final = ROOT / "deploy/monitoring/dashboards"
 NAMES: Final = ("executive", "oncall", "debug")
-_VARIABLES: Final = {"$window": "1m", "$site": ".*"}
+_VARIABLES: Final = {"$window": "1m", "$site": ".*", "$task": ""}
 _ROUNDS: Final = 30
 
 

@@ -313,6 +313,7 @@ class SimulatedSession:
         on_connect: Callable[[bool], Awaitable[None]] | None = None,
         on_message: Callable[[str, bytes, bool], Awaitable[None]] | None = None,
         on_disconnect: Callable[[str], Awaitable[None]] | None = None,
+        on_trouble: object = None,
         will: WillMessage | None = None,
         state: object = None,
     ) -> None:
@@ -338,6 +339,11 @@ class SimulatedSession:
     @property
     def connected(self) -> bool:
         return self.link is not None
+
+    statistics = wait_connected = None
+
+    def add_subscriptions(self, filters: list[str]) -> None:
+        self._filters |= dict.fromkeys(filters)
 
     async def run(self) -> None:
         self.network.clients.append(self)

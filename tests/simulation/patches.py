@@ -18,7 +18,6 @@ from fleetfed.cloud_coordinator.coordinator.secure.unmask import subtract_masks
 from fleetfed.cloud_coordinator.coordinator.storage import store
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
-from fleetfed.cloud_coordinator.helper import runtime as helper_runtime
 from fleetfed.device import runtime as device_runtime
 from fleetfed.device import update
 from fleetfed.device.events import SignUpdate
@@ -26,7 +25,7 @@ from fleetfed.gateway import relay as gateway_relay
 from fleetfed.gateway import runtime as gateway_runtime
 from fleetfed.gateway.modes.secure import RoundSecrets
 from fleetfed.shared.machine import Machine
-from fleetfed.shared.mqtt import fetcher
+from fleetfed.shared.mqtt import fetcher, task_session
 from fleetfed.shared.system import service
 from fleetfed.shared.trust import keys
 from tests.simulation.checks import Sum
@@ -48,8 +47,7 @@ def outside(loop: VirtualLoop, randomness: Callable[[int], bytes]) -> Iterator[P
     def randbits(bits: int) -> int:
         return int.from_bytes(randomness((bits + 7) // 8), "big") % (1 << bits)
 
-    for module in (coordinator_runtime, gateway_runtime, helper_runtime):
-        yield module, "Session", SimulatedSession
+    yield task_session, "Session", SimulatedSession
     for clocked in (coordinator_runtime, gateway_runtime, service):
         yield clocked, "unix_ms", loop.clock
     for steady in (coordinator_runtime, gateway_runtime, gateway_relay, fetcher):

@@ -15,6 +15,7 @@ from fleetfed.cloud_coordinator.coordinator.control.quarantine import Quarantine
 from fleetfed.cloud_coordinator.coordinator.control.releases import ReleaseCommands
 from fleetfed.cloud_coordinator.coordinator.control.rounds import RoundCommands
 from fleetfed.cloud_coordinator.coordinator.control.status import StatusReporter
+from fleetfed.cloud_coordinator.coordinator.control.tasks import TaskCommands
 from fleetfed.shared.audit.log import AuditLog
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.tables import Reply
@@ -32,6 +33,7 @@ class Dispatcher:
     fleet: FleetCommands
     quarantine: QuarantineCommands
     keys: KeyCommands
+    tasks: TaskCommands
     audit: AuditLog
 
     async def answer(self, command: commands.Operation[Any], operator: str) -> Reply:
@@ -59,6 +61,8 @@ class Dispatcher:
                 return await self.models.download(command)
             case commands.UploadPart():
                 return self.models.upload(command, operator)
+            case commands.ListTasks():
+                return self.tasks.rows()
             case commands.ListReleases():
                 return self.releases.rows()
             case commands.ListGateways():
@@ -102,6 +106,10 @@ class Dispatcher:
                 return self.quarantine.remove(command)
             case commands.WithdrawDevice():
                 return self.quarantine.withdraw(command, operator)
+            case commands.AddTask():
+                return self.tasks.add(command)
+            case commands.RemoveTask():
+                return self.tasks.remove(command)
             case commands.PublishRevocations():
                 return self.keys.revoke(command)
             case commands.PublishTrust():

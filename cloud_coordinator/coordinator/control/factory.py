@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from fleetfed.cloud_coordinator.coordinator.control.costs import CostCommands
 from fleetfed.cloud_coordinator.coordinator.control.dispatch import Dispatcher
 from fleetfed.cloud_coordinator.coordinator.control.fleet import FleetCommands
@@ -12,25 +14,31 @@ from fleetfed.cloud_coordinator.coordinator.control.quarantine import Quarantine
 from fleetfed.cloud_coordinator.coordinator.control.releases import ReleaseCommands
 from fleetfed.cloud_coordinator.coordinator.control.rounds import RoundCommands
 from fleetfed.cloud_coordinator.coordinator.control.status import StatusReporter
+from fleetfed.cloud_coordinator.coordinator.control.tasks import TaskCommands
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
+from fleetfed.shared.control.replies import TaskList, TaskRow
+from fleetfed.shared.wire.tasks import DEFAULT
 
 
-def command_handler(coordinator: Coordinator) -> CommandHandler:
-    """Return the handler of a coordinator's commands."""
+def command_handler(coordinator: Coordinator, restart: Callable[[], None] = lambda: None) -> CommandHandler:
+    """Return the handler of a coordinator's commands. It calls ``restart`` after a task was added or removed."""
     return CommandHandler(
-        dispatcher=_dispatcher(coordinator),
+        dispatcher=_dispatcher(coordinator, restart),
         fleet=coordinator.fleet,
         store=coordinator.store,
         verifier=coordinator.verifier,
         profile=coordinator.config.broker.profile,
         clock=coordinator.clock,
         outbox=coordinator.outbox,
-        status=coordinator.status,
+        status=coordinator.default.status,
         signer=coordinator.signer,
+        task=coordinator.task,
+        on_change=coordinator.update_tasks,
     )
 
 
-def _dispatcher(coordinator: Coordinator) -> Dispatcher:
+def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispatcher:
+    default = coordinator.default
     config, store, clock = coordinator.config, coordinator.store, coordinator.clock
     machine, fleet, versions = coordinator.machine, coordinator.fleet, coordinator.versions
     models = ModelCommands(
@@ -96,13 +104,31 @@ def _dispatcher(coordinator: Coordinator) -> Dispatcher:
             clock=clock,
             membership=coordinator.membership,
             status=coordinator.status,
+            tasks=coordinator.tasks,
         ),
         keys=KeyCommands(
             largest_retained=config.broker.largest_retained,
-            verifier=coordinator.verifier,
-            trust=coordinator.trust,
+            verifier=default.verifier,
+            trust=default.trust,
             clock=clock,
-            membership=coordinator.membership,
-            registry=coordinator.registry,
+            membership=default.membership,
+            registry=default.registry,
         ),
+        tasks=TaskCommands(
+            store=default.store,
+            configured=default.config.tasks,
+            rows=lambda: TaskList(tasks=tuple(map(_task_row, coordinator.tasks))),
+            restart=restart,
+        ),
+    )
+
+
+def _task_row(coordinator: Coordinator) -> TaskRow:
+    return TaskRow(
+        name=coordinator.task or DEFAULT,
+        state=coordinator.machine.state.value,
+        round=coordinator.machine.last_round,
+        version=coordinator.versions.latest_number,
+        released=coordinator.registry.released_version,
+        devices=coordinator.machine.fleet.devices,
     )

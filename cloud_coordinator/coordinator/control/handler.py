@@ -47,6 +47,9 @@ class CommandHandler:
     Attributes:
         dispatcher: Executes the commands.
         profile: The broker's profile, which limits the size of a response.
+        status: The default task's, which has the audit log's anchor.
+        task: The named task that the commands are for; empty for the default task.
+        on_change: Called after a command has changed something.
     """
 
     dispatcher: Dispatcher
@@ -58,6 +61,8 @@ class CommandHandler:
     outbox: Outbox
     status: StatusPublisher
     signer: Signer
+    task: str
+    on_change: Callable[[], None]
 
     async def request(self, operator: str, message: bytes) -> None:
         """Handle a request that arrived on ``operator``'s topic, and send the response.
@@ -120,6 +125,7 @@ class CommandHandler:
                 # A reader of the log needs the added serial numbers, not the signed list.
                 request = replace(request, arguments={"revoked": sorted({*revoked} - {*revoked_before})})
             self._log(operator, request)
+        self.on_change()
         _log.info("%s: %s", operator, request.command)
         self._send(operator, response)
 
@@ -129,9 +135,8 @@ class CommandHandler:
         self.store.answer(fields.message_id, operator=operator, expires=fields.expires_at, response=response, now=now)
 
     def _log(self, operator: str, request: Request, *, rejected: str = "") -> None:
-        self.status.write_audit(
-            AuditEntry(who=operator, what=request.command, about=request.arguments, rejected=rejected)
-        )
+        about = request.arguments | {"task": self.task} if self.task else request.arguments
+        self.status.write_audit(AuditEntry(who=operator, what=request.command, about=about, rejected=rejected))
 
     def _success(self, header: SignedHeader, reply: Reply) -> bytes:
         signed = self._sign(Response(request=header.fields.message_id, result=to_table(reply)))

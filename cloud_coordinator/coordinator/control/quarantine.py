@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
@@ -11,15 +11,17 @@ from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.presence_events import Membership
 from fleetfed.cloud_coordinator.coordinator.quarantine import QuarantinedDevice
 from fleetfed.cloud_coordinator.coordinator.quarantine_list import QuarantineList
+from fleetfed.cloud_coordinator.coordinator.service import Coordinator
 from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.withdrawal import withdraw
 from fleetfed.shared.control.commands import QuarantineDevice, UnquarantineDevice, WithdrawDevice
 from fleetfed.shared.control.errors import CommandError
-from fleetfed.shared.control.replies import QuarantineChange, Quarantined, Withdrawal
+from fleetfed.shared.control.replies import QuarantineChange, Quarantined, Withdrawals
 from fleetfed.shared.errors import LocalProtocolError
 from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.tasks import DEFAULT
 from fleetfed.shared.wire.topics import check_id
 
 _WITHDRAWN: Final = "withdrawn; last version without it: "
@@ -36,6 +38,7 @@ class QuarantineCommands:
     clock: Callable[[], int]
     membership: Membership
     status: StatusPublisher
+    tasks: Sequence[Coordinator]
 
     def add(self, command: QuarantineDevice, operator: str) -> Callable[[], Quarantined]:
         """Quarantine a device from the next plan on, even one that has not connected yet."""
@@ -70,18 +73,25 @@ class QuarantineCommands:
 
         return apply
 
-    def withdraw(self, command: WithdrawDevice, operator: str) -> Callable[[], Withdrawal]:
-        """Delete a device's record and its strikes. A quarantine excludes it, because the coordinator cannot revoke."""
+    def withdraw(self, command: WithdrawDevice, operator: str) -> Callable[[], Withdrawals]:
+        """Delete a device's records in all tasks. A quarantine excludes it, because the coordinator cannot revoke."""
         device, entry = command.id, self.quarantine.devices.get(command.id)
         if entry is None:
             self._check_new(device)
         elif entry.reason.startswith(_WITHDRAWN):
             raise CommandError("already_withdrawn", f"{device} is already {entry.reason}")
-        check_no_round(self.machine, "fleet withdraw")
+        for task in self.tasks:
+            check_no_round(task.machine, "fleet withdraw", f" in the task {task.task}" if task.task else "")
 
-        def apply() -> Withdrawal:
-            result = withdraw(self.store, device)
-            self.fleet.owners.pop(device, None)
+        def apply() -> Withdrawals:
+            others = {
+                task.task or DEFAULT: withdraw(task.store, device)
+                for task in self.tasks
+                if task.store is not self.store
+            }
+            result = Withdrawals(**vars(withdraw(self.store, device)), other_tasks=others)
+            for task in self.tasks:
+                task.fleet.owners.pop(device, None)
             # The record is gone, so this reason is the only place to look the version up again.
             entry = self._entry(f"{_WITHDRAWN}{result.last_version_without or 'no record'}", operator)
             self.quarantine.change(self.quarantine.current.remove(device).add(device, entry))

@@ -42,12 +42,12 @@ _MAX_WORDS: Final = 10_000
 _BETWEEN_ROUNDS: Final = frozenset({State.NO_MODEL, State.IDLE, State.WAITING, State.PAUSED, State.FINISHED})
 
 
-def check_no_round(machine: CoordinatorMachine, what: str) -> None:
-    """Raise `CommandError` if a round is open. ``what`` names the command for the error message."""
+def check_no_round(machine: CoordinatorMachine, what: str, where: str = "") -> None:
+    """Raise `CommandError` if a round is open. The error message has ``what``, the command, and ``where``."""
     if machine.state not in _BETWEEN_ROUNDS:
         raise CommandError(
             "round_open",
-            f"`{what}` cannot run while a round is open. "
+            f"`{what}` cannot run while a round is open{where}. "
             "Run `fleetfed round pause` and wait for the round to end, or run `fleetfed round abort`.",
         )
 

@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.control.tasks import task_names
 from fleetfed.cloud_coordinator.coordinator.events import DesiredState, RunRequest
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
 from fleetfed.cloud_coordinator.coordinator.retained import PLAN
@@ -47,9 +48,12 @@ from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.version import FORMAT, VERSION, other_format
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import digest
+from fleetfed.shared.wire.tasks import check_names
 
 _ABOUT: Final = "backup.json"
 _DATABASE: Final = "coordinator.db"
+_TASK: Final = ".task.tar"
+"""Suffix of a named task's backup, which is a member of the fleet's."""
 _ATTEMPTS: Final = 3
 """Snapshots to try: the running coordinator may delete an object of a snapshot before it is copied."""
 
@@ -119,6 +123,7 @@ def _write(
         latest, names = store.latest_version(), store.references()
         # Parts of the manifest before the latest may be gone since a repair; the coordinator runs without them.
         optional = set(store.published())
+        tasks = task_names(store, config.tasks)
     about = Backup(
         fleet=identity.certificate.fleet,
         authority=identity.authority_key.hex(),
@@ -140,6 +145,11 @@ def _write(
             add(f"blobs/{name.hex()}", blobs.get(name))
     for file in sorted(files.keys() & {"audit.head", LOG, TRUST}):
         add(file, files[file])
+    for task in tasks:
+        # A task that was just configured has no database yet.
+        if (own := config.for_task(task)).state.exists() or not database_file(own.database_url):
+            write_backup(own, part := copy.with_name(f"{task}{_TASK}"), now=now)
+            archive.add(part, part.name)
     return about
 
 
@@ -184,12 +194,16 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[
         check_format(state, replaceable=None)
         unpacked = Path(scratch)
         about = _unpack(file, unpacked, identity)
-        blobs = open_blobs(state / "blobs", config.storage.blobs, config.storage.blobs_options)
-        blobs.discard_corrupt()
-        for path in (unpacked / "blobs").iterdir():
-            blobs.put(path.read_bytes())
-        replaced = _set_aside(config, blobs, state / f"replaced-{now}")
+        parts = {path.name.removesuffix(_TASK): path for path in sorted(unpacked.glob(f"*{_TASK}"))}
+        check_names(parts)
+        for name, part in parts.items():
+            _unpack(part, unpacked / "tasks" / name, identity)
+        blobs, replaced = _prepare(config, unpacked, now)
         with closing(CoordinatorStore(config.database_url, blobs)) as store:
+            for name in parts:
+                task, source = config.for_task(name), unpacked / "tasks" / name
+                with closing(CoordinatorStore(task.database_url, _prepare(task, source, now)[0])) as own:
+                    own.replace_content(f"sqlite:///{source / _DATABASE}")
             fetch_files(state, store)
             store.replace_content(f"sqlite:///{unpacked / _DATABASE}")
             for names in ((TRUST,), ("audit.head", LOG)):
@@ -202,9 +216,18 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[
     return about, replaced
 
 
+def _prepare(config: CoordinatorConfig, unpacked: Path, now: int) -> tuple[BlobStore, Path | None]:
+    """Add a backup's objects to a task's store; return the store, and where its old database was moved."""
+    blobs = open_blobs(config.state / "blobs", config.storage.blobs, config.storage.blobs_options)
+    blobs.discard_corrupt()
+    for path in (unpacked / "blobs").iterdir():
+        blobs.put(path.read_bytes())
+    return blobs, _set_aside(config, blobs, config.state / f"replaced-{now}")
+
+
 def _unpack(file: Path, target: Path, identity: Identity) -> Backup:
     """Extract a backup and verify it."""
-    (target / "blobs").mkdir()
+    (target / "blobs").mkdir(parents=True)
     try:
         with tarfile.open(file) as archive:
             for member in archive:

@@ -31,7 +31,7 @@ from fleetfed.cloud_coordinator.coordinator.trust import TrustPublisher
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.monitoring.counters import Counters
 from fleetfed.shared.mqtt.errors import BrokerRejectedError, SessionLostError
-from fleetfed.shared.mqtt.session import Session
+from fleetfed.shared.mqtt.task_session import TaskSession
 from fleetfed.shared.node.member_limits import MemberLimits
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.verifier import Verifier
@@ -77,6 +77,7 @@ class CatchUp:
     No round opens until it has read the broker's messages.
 
     Attributes:
+        is_default: Whether it is the default task's, which alone takes trust metadata and revocations.
         has_read: Whether the broker's retained messages were read, so that they may be replaced.
         report: What was caught up so far, one sentence per step.
     """
@@ -94,6 +95,7 @@ class CatchUp:
     outbox: Outbox
     verifier: Verifier
     key_id: KeyId
+    is_default: bool = True
     rejected: Counters
     clock: Callable[[], int]
 
@@ -119,7 +121,7 @@ class CatchUp:
         """Return whether a message on this topic is for `message`."""
         return topic.startswith(f"{self.topics.root}/b/") or topic.endswith(f"/up/{Verb.HELD}")
 
-    async def run(self, session: Session, connected: asyncio.Event) -> None:
+    async def run(self, session: TaskSession, connected: asyncio.Event) -> None:
         """Read the broker's messages, publish the coordinator's, and from then on fetch every model that is ahead."""
         last = self.topics.broadcast(Broadcast.NODE)
         await connected.wait()
@@ -187,6 +189,8 @@ class CatchUp:
     async def _compare(self, what: Broadcast, payload: bytes, source: str) -> None:
         """Catch up with a message if it is newer than the database."""
         match what:
+            case Broadcast.TRUST | Broadcast.REVOKED if not self.is_default:
+                pass
             case Broadcast.STATUS if source == _BROKER:
                 anchor = self._own(payload, Status, MessageKind.STATUS).audit.encode()
                 try:
@@ -241,7 +245,7 @@ class CatchUp:
 
     # --- Objects ------------------------------------------------------------------------------------------------------
 
-    async def _fetch(self, session: Session, manifest: Manifest) -> bool:
+    async def _fetch(self, session: TaskSession, manifest: Manifest) -> bool:
         """Store all objects of a manifest; return False if a newer manifest arrived meanwhile."""
         blobs = self.blobs
         for ref in (ref for ref in refs_of(manifest) if not blobs.has(ref.digest)):
@@ -260,7 +264,7 @@ class CatchUp:
             await asyncio.to_thread(blobs.put, b"".join(chunks))
         return True
 
-    async def _ask(self, session: Session, ref: BlobRef, index: int) -> None:
+    async def _ask(self, session: TaskSession, ref: BlobRef, index: int) -> None:
         """Ask the current source for one chunk; return when it or a newer manifest is here, or after a while."""
         topic, source = self.topics.blob(ref.digest, index), self._source
         self._changed.clear()

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, Self
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime
@@ -18,22 +18,49 @@ from fleetfed.shared.wire.blobs import publishable_card
 _POLL: Final = 0.5
 
 
+class Given(NamedTuple):
+    """What an operator knows about a task.
+
+    Attributes:
+        version, last: The fleet's latest version and last round, or None if unknown.
+        model: The file of that version, or None for the latest one in the database.
+    """
+
+    version: int | None = None
+    last: int | None = None
+    model: Path | None = None
+
+
 class CatchUpOnce(Runtime):
     """A coordinator that opens no round, and stops when neither the broker nor a gateway has anything newer.
 
     Args:
         config: The configuration.
-        version, last: The fleet's latest version and last round, as an operator gives them, or None if unknown.
-        model: The file of that version, or None for the latest one in the database.
+        given: The operator's values, by task; the default task has the empty name.
         wait: The maximum run time, in seconds.
+        task, default: As for `Runtime`.
     """
 
     def __init__(
-        self, config: CoordinatorConfig, *, version: int | None, last: int | None, model: Path | None, wait: float
+        self,
+        config: CoordinatorConfig,
+        task: str = "",
+        default: Runtime | None = None,
+        *,
+        given: Mapping[str, Given],
+        wait: float,
     ) -> None:
-        super().__init__(config)
+        super().__init__(config, task, default)
         self.coordinator.lag.opens_rounds = False
-        self._version, self._last, self._model, self._wait = version, last, model, wait
+        if default is None and (unknown := given.keys() - {"", *self.task_names}):
+            self._store.close()
+            raise ConfigError(f"the fleet has no task {min(unknown)}. Add a [tasks.NAME] table to coordinator.toml.")
+        self._given, self._wait = given, wait
+        self._version, self._last, self._model = given.get(task, Given())
+
+    def make_task(self, name: str) -> Self:
+        """Return the catch-up of a named task."""
+        return type(self)(self.config.for_task(name), name, self, given=self._given, wait=self._wait)
 
     async def start(self) -> list[Coroutine[Any, Any, None]]:
         """Apply the operator's values, and return the tasks of a coordinator that stops automatically."""
@@ -49,7 +76,7 @@ class CatchUpOnce(Runtime):
                 version += min(max(version - latest.version - 1, 0), MOST_STEPS)
             await coordinator.adoption.pause()
             self.catch_up.report.append(await coordinator.adoption.adopt(source, version=version))
-        return [*tasks, self._stop_when_done()]
+        return tasks if coordinator.task else [*tasks, self._stop_when_done()]
 
     def _source(self) -> SourceModel:
         latest, blobs, model = self.coordinator.versions.latest, self.coordinator.blobs, self._model
@@ -66,8 +93,9 @@ class CatchUpOnce(Runtime):
                 quiet = 0
                 while quiet < 2:
                     await asyncio.sleep(_POLL)
-                    heard = self.catch_up.report or self.coordinator.fleet.device_counts
-                    quiet = (
-                        quiet + 1 if heard and not (self.coordinator.lag.reason or self._session.is_publishing) else 0
-                    )
+                    quiet = quiet + 1 if all(each._is_quiet() for each in self.every_task.values()) else 0
         self.stop()
+
+    def _is_quiet(self) -> bool:
+        heard = self.catch_up.report or self.coordinator.fleet.device_counts
+        return bool(heard) and not (self.coordinator.lag.reason or self._session.is_publishing)

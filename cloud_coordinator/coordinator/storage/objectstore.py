@@ -147,7 +147,8 @@ class ObjectStore(BlobStore):
 
     def _remote_names(self) -> set[str]:
         try:
-            found = self._bucket.find(self._prefix)
+            # The objects of named tasks are further down.
+            found = self._bucket.find(self._prefix, maxdepth=1)
         except FileNotFoundError:
             return set()
         except Exception as error:

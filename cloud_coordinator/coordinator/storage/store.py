@@ -13,6 +13,7 @@ The schema's version is stored with the data; a database with an unknown version
 from __future__ import annotations
 
 import logging
+import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
@@ -24,6 +25,7 @@ from sqlalchemy.engine import Connection, Engine, make_url
 from sqlalchemy.exc import ArgumentError, NoSuchModuleError, StatementError
 from sqlalchemy.pool import NullPool
 
+from fleetfed.cloud_coordinator.coordinator.config import TASK_SCHEMA
 from fleetfed.cloud_coordinator.coordinator.gateway_messages import GOOD, RevealResult, UpdateHeader
 from fleetfed.cloud_coordinator.coordinator.storage import statements, tables
 from fleetfed.cloud_coordinator.coordinator.storage.tables import (
@@ -85,12 +87,17 @@ def _claim_postgresql(connection: Any, _record: Any) -> None:
     """Lock the database, so that only one coordinator on any machine writes to it.
 
     The lock belongs to the connection that all writes use, so a coordinator that lost the lock cannot write either.
-    SQLAlchemy calls this function again when it reconnects.
+    SQLAlchemy calls this function again when it reconnects. A named task has its own schema and its own lock.
     """
     with connection.cursor() as cursor:
         cursor.execute(ALIVE)
-        cursor.execute("SELECT pg_try_advisory_lock(%s)", (CLAIM,))
+        cursor.execute("SHOW search_path")
+        (schema,) = cursor.fetchone()
+        is_task = schema.startswith(TASK_SCHEMA)
+        cursor.execute("SELECT pg_try_advisory_lock(%s)", (CLAIM - zlib.crc32(schema.encode()) * is_task,))
         (free,) = cursor.fetchone()
+        if free and is_task:
+            cursor.execute(f'CREATE SCHEMA IF NOT EXISTS "{schema}"')
     connection.commit()
     if not free:
         connection.close()

@@ -16,6 +16,7 @@ from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import UNKNOWN_COMMAND, NoAnswerError, RejectedError
 from fleetfed.shared.control.replies import DeviceRow, GatewayRow, RoundRow, TrustStatus, history_of
 from fleetfed.shared.wire.messages import MemberState, Status
+from fleetfed.shared.wire.tasks import DEFAULT
 
 T = TypeVar("T")
 
@@ -44,7 +45,7 @@ class Feed:
     """
 
     def __init__(self, client: ControlClient) -> None:
-        self.view = View(fleet=client.topics.fleet, operator=client.id)
+        self.view = View(fleet=client.topics.fleet, operator=client.id, task=client.identity.task or DEFAULT)
         self._client = client
         self._measured = 0
         self._changed = asyncio.Event()
@@ -119,10 +120,13 @@ class Feed:
             metrics, self._measured = await _if_known(client.ask(commands.ShowMetrics())) or metrics, last
         if self.view.status is None:
             self._take(await anext(client.watch()))
+        has_tasks = client.coordinator is not None and client.coordinator.tasks
+        tasks = (await client.ask(commands.ListTasks())).tasks if has_tasks else ()
         trust_warnings = status.trust.warnings if isinstance(status.trust, TrustStatus) else ()
         return replace(
             self.view,
             problem="",
+            tasks=tasks,
             settings=status.settings,
             privacy=status.privacy,
             warnings=(*status.warnings, *trust_warnings, *status.policy_gaps),

@@ -26,6 +26,7 @@ _SCRIPTS: Final = (
     "words.js",
     "buttons.js",
     "now.js",
+    "tasks.js",
     "figures.js",
     "rounds.js",
     "classes.js",

@@ -14,10 +14,12 @@ from fleetfed.shared.control.replies import (
     QuarantineRow,
     ReleaseList,
     RoundRow,
+    TaskRow,
     VersionRow,
 )
 from fleetfed.shared.control.tables import Table
 from fleetfed.shared.wire.messages import Status
+from fleetfed.shared.wire.tasks import DEFAULT
 
 NO_RELEASES: Final = ReleaseList(releases=(), held=False, every=0)
 
@@ -41,6 +43,7 @@ class View:
     Attributes:
         fleet: its name.
         operator: the operator whose identity makes the requests.
+        task, tasks: the task that is shown, and all tasks; none if the fleet has only the default task.
         problem: why the other fields are stale, and what to do. It is empty while the coordinator answers.
         status: the last published status, without the history, or None before the first.
         rounds: the last finished ones, oldest first (`fleetfed round status`).
@@ -59,6 +62,8 @@ class View:
 
     fleet: str
     operator: str
+    task: str = DEFAULT
+    tasks: tuple[TaskRow, ...] = ()
     problem: str = ""
     status: Status | None = None
     rounds: tuple[RoundRow, ...] = ()

@@ -114,7 +114,7 @@ def test_a_directory_that_never_spent_anything_begins_with_an_empty_ledger(tmp_p
 
 
 def test_what_is_spent_is_never_given_back(tmp_path: Path) -> None:
-    ledger = Ledger(tmp_path / "ledger", disk=Disk(), spent=0)
+    ledger = Ledger(tmp_path / "ledger", disk=Disk())
     ledger.save("demo", PrivacySpending(participations=2, rounds={"": 5}))
     for less in (PrivacySpending(participations=1, rounds={"": 6}), PrivacySpending(participations=2, rounds={"": 4})):
         with pytest.raises(LocalProtocolError):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -13,7 +14,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fleetfed.device.events import PreparedUpdate
+from fleetfed.device.modes.ledger import Ledger, PrivacySpending
 from fleetfed.device.modes.plan import SignedPlan
+from fleetfed.device.modes.private import DifferentialPrivacy
 from fleetfed.device.training.trainer import Trained, TrainingDeclinedError
 from fleetfed.device.update import make_update, prepare
 from fleetfed.shared.aggregate.body import decode_body
@@ -21,7 +24,10 @@ from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.privacy.clipping import squared_norm
+from fleetfed.shared.privacy.cost import spent_epsilon
 from fleetfed.shared.privacy.mechanism import device_sigma, ring_noise
+from fleetfed.shared.system.files import Disk
+from fleetfed.shared.trust.policy import PrivacyFloor
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.masking import SecureAggregation
 from fleetfed.shared.wire.messages import DeclineReason, Mode, Plan, Quantization, Quorum, Weighting
@@ -129,3 +135,21 @@ def test_a_training_that_diverges_looks_like_any_other(result: Any) -> None:
     made = make_update(training_jobs.Fixed(result), job, lambda: False)
     values, _ = decode_body(bytes(made.body), dimension=made.dimension, limit=127, meta_words=made.meta_words)
     assert not values.any()
+
+
+def test_the_floor_bounds_all_tasks_together(tmp_path: Path) -> None:
+    plan, ledger = plan_of(Mechanism.SKELLAM), Ledger(tmp_path / "ledger", disk=Disk())
+    assert plan.privacy is not None
+    rules, fresh = DifferentialPrivacy(plan, plan.privacy), PrivacySpending()
+    once = rules.debit(fresh, Digest(b"1" * 32), None, b"")
+    ledger.save("demo", once, "camera")
+    ledger.save("another", once)
+    others, epsilon = ledger.in_other_tasks("demo", ""), spent_epsilon(once.cost, 1e-6)
+    assert (others.participations, ledger.in_other_tasks("demo", "camera").participations) == (1, 0)
+    roomy = PrivacyFloor(max_epsilon=8.0, max_delta=1e-6, max_participations=2)
+    assert rules.rejection(fresh, Digest(b"2" * 32), roomy, others) is None
+    for floor in (replace(roomy, max_epsilon=epsilon), replace(roomy, max_participations=1)):
+        assert rules.rejection(fresh, Digest(b"2" * 32), floor) is None
+        found = rules.rejection(fresh, Digest(b"2" * 32), floor, others)
+        assert found is not None
+        assert found[0] is DeclineReason.PRIVACY_BUDGET

@@ -19,6 +19,7 @@ import pytest
 from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.files import Disk
+from fleetfed.shared.system.state_directory import inherit_trust, task_directory
 
 
 def model(directory: Path, version: int) -> Path:
@@ -169,8 +170,11 @@ def open_directory() -> Iterator[Path]:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs a second user")
-def test_the_group_reads_the_release_and_nothing_else(open_directory: Path) -> None:
-    state = open_directory / "state"
+@pytest.mark.parametrize("task", ["", "camera"])
+def test_the_group_reads_the_release_and_nothing_else(open_directory: Path, task: str) -> None:
+    (open_directory / "state").mkdir(mode=0o700)
+    inherit_trust(open_directory / "state", task)
+    state = task_directory(open_directory / "state", task)
     (state / "models").mkdir(parents=True, mode=0o755)
     (state / "record").write_bytes(b"secret")
     state.chmod(0o700)

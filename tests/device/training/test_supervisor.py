@@ -6,12 +6,16 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
+import numpy as np
 import pytest
 from fleetfed_testing.device_site import CARD, Site, end, next_version
+from fleetfed_testing.small_models import manifest_of, plan_for, small_model
 from fleetfed_testing.waiting import wait_until
 
 from fleetfed.device import config
@@ -20,8 +24,8 @@ from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.device.training import supervisor, worker
 from fleetfed.device.training.child import Heartbeat, UserCodeError
 from fleetfed.device.training.supervisor import ProcessFailedError, TrainerProcess, _Watch
-from fleetfed.device.training.trainer import Signals
-from fleetfed.device.training.work import CheckData
+from fleetfed.device.training.trainer import Signals, TrainingCancelledError
+from fleetfed.device.training.work import CheckData, Train
 from fleetfed.shared import clock
 from fleetfed.shared.wire.messages import DeclineReason, MemberState, Outcome
 
@@ -226,3 +230,53 @@ def test_the_process_holds_no_key_and_dies_with_the_device(site: Site, sensor: P
     assert Path(f"/proc/{pid}/oom_score_adj").read_text() == "1000\n"
     end(device, signal.SIGKILL)
     wait_until(lambda: not is_alive(pid))
+
+
+TAKES_TURNS = """
+import time
+from pathlib import Path
+
+class Trainer:
+    def __init__(self, settings): self.directory = settings.state
+    def prepare(self, card): pass
+    def train(self, task):
+        (self.directory / "until").write_text(str(task.until))
+        while (self.directory / "hold").exists():
+            time.sleep(0.005)
+"""
+
+
+def test_tasks_train_in_turn_and_a_training_time_starts_with_the_turn(tmp_path: Path) -> None:
+    (tmp_path / "takes_turns.py").write_text(TAKES_TURNS)
+    slow, quick = tmp_path / "slow", tmp_path / "quick"
+
+    def trainer(state: Path, shares: TrainerProcess | None = None) -> TrainerProcess:
+        state.mkdir()
+        settings = DeviceConfig(
+            identity=state, state=state, broker=DeviceEndpoint(host="h"), trainer="takes_turns:Trainer"
+        )
+        return TrainerProcess(settings, tmp_path, shares)
+
+    def train(process: TrainerProcess, cancelled: Callable[[], bool] = lambda: False) -> None:
+        plan = plan_for(CARD, manifest_of(*small_model(), version=1, sha256=bytes(32))[0])
+        work = Train(
+            plan=plan, training=plan.training, card=CARD, model=tmp_path, rng=np.random.default_rng(0), compared=(),
+            until=time.monotonic(), slack=1000.0,
+        )  # fmt: skip
+        process.run(work, Signals(cancelled))
+
+    with closing(trainer(slow)) as first, closing(trainer(quick, first)) as second, ThreadPoolExecutor() as pool:
+        (slow / "hold").touch()
+        holding = pool.submit(train, first)
+        wait_until((slow / "until").exists)
+        with pytest.raises(TrainingCancelledError):
+            train(second, lambda: True)
+        polls = Mock(return_value=False)
+        began, waiting = time.monotonic(), pool.submit(train, second, polls)
+        wait_until(lambda: polls.call_count >= 5)
+        assert not (quick / "until").exists()
+        (slow / "hold").unlink()
+        holding.result()
+        waiting.result()
+        # The time was up when the wait began. The wait, which lasted five polls, was added to it.
+        assert float((quick / "until").read_text()) > began + 0.2

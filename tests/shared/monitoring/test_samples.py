@@ -82,3 +82,14 @@ def test_what_is_not_in_the_catalog_cannot_be_exposed() -> None:
         samples.set("fleetfed_privacy_epsilon", 1)
     with pytest.raises(AssertionError, match="fleetfed_rejected_total"):
         samples.set("fleetfed_rejected_total", 1, "late")
+
+
+def test_a_named_task_gets_a_label_and_does_not_repeat_the_metrics_of_the_process() -> None:
+    samples, camera = Samples(MetricSource.COORDINATOR), Samples(MetricSource.COORDINATOR)
+    samples.tasks = {"camera": camera}
+    for version, each in enumerate((samples, camera), 1):
+        each.set("fleetfed_model_version", version)
+        each.set("fleetfed_ready", 1)
+    found = [(each.name, each.labels, each.value) for family in samples.collect() for each in family.samples]
+    versions = [("fleetfed_model_version", {}, 1), ("fleetfed_model_version", {"task": "camera"}, 2)]
+    assert found == [("fleetfed_ready", {}, 1), *versions]

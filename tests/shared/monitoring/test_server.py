@@ -31,7 +31,7 @@ class Somebody:
     def not_ready_reason(self) -> str:
         return self.reason
 
-    def collect(self) -> Samples:
+    def collect_all(self) -> Samples:
         # Only on the loop's thread is the state whole.
         asyncio.get_running_loop()
         if self.broken:

@@ -17,7 +17,7 @@ from fleetfed.shared.trust.certificates import Certificate, Role, claimed_site, 
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.signer import SignedMessage, Signer
-from fleetfed.shared.trust.verifier import ALLOWED_SENDERS, Authority, Verifier
+from fleetfed.shared.trust.verifier import ALLOWED_SENDERS, Authority, Trust, Verifier
 from fleetfed.shared.wire.envelope import MessageKind, open_body, parse_header
 from fleetfed.shared.wire.messages import Decline, DeclineReason, Revocations
 from fleetfed.shared.wire.revocations import extension_of
@@ -272,3 +272,31 @@ def test_a_snapshot_can_be_pickled_and_does_not_follow_later_changes() -> None:
         assert each.certificate(who.encoded_certificate, now=NOW + 2 * YEAR) == who.certificate
     with pytest.raises(RemoteProtocolError, match="untrusted authority"):
         verifier.certificate(who.encoded_certificate, now=NOW)
+
+
+def test_a_message_is_valid_in_one_task_and_a_revocation_in_all() -> None:
+    camera = dataclasses.replace(identity(), task="camera")
+    default, named = identity().verifier(), camera.verifier()
+    named.follow(default)
+    named.open(decline(camera), Decline, kind=MessageKind.DECLINE, now=NOW)
+    assert rejected(decline(camera), verifier=default) is RejectReason.WRONG_FLEET
+    assert rejected(decline(), verifier=named) is RejectReason.WRONG_FLEET
+    revocations = Revocations(version=2, serials=(7,))
+    signed = signer(identity("authority", role=Role.AUTHORITY, serial=1)).sign(
+        MessageKind.REVOCATIONS, revocations, now=NOW
+    )
+    assert named.open_revocations(signed.encode(), now=NOW)[0] == revocations
+    default.revoke(revocations)
+    assert rejected(decline(camera), verifier=named) is RejectReason.REVOKED
+    assert default.snapshot().followers == []
+
+
+def test_a_follower_gets_earlier_and_later_trust_metadata_and_revocations() -> None:
+    leader, follower = identity().verifier(), identity().verifier()
+    leader.install(Trust())
+    leader.revoke(Revocations(version=2, serials=(7,)))
+    follower.follow(leader)
+    assert follower.has_metadata
+    assert follower.is_revoked(7)
+    leader.install(Trust(coordinators=frozenset({identity().certificate.key_id})))
+    assert follower.is_coordinator(identity().certificate.key_id)

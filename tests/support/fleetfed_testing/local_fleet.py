@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import dataclasses
+import json
 import os
 import shutil
 import sys
@@ -55,6 +57,18 @@ class Engine(Protocol):
         """Lose what it had on its disk."""
 
 
+class _TaskDirectory(FleetDirectory):
+    """A fleet's directory, with the status files of a named task."""
+
+    def __init__(self, path: Path, task: str) -> None:
+        super().__init__(path)
+        self._task = task
+
+    def status(self, name: str) -> dict[str, Any]:
+        path = self.role(name) / "state" / "tasks" / self._task / "status.json"
+        return dict(json.loads(path.read_bytes())) if path.exists() else {}
+
+
 class LocalFleet:
     """One fleet in one directory.
 
@@ -90,6 +104,8 @@ class LocalFleet:
         profile: Profile = Profile.NONE,
     ) -> None:
         self.profile = profile
+        self.task = ""
+        self.tasks: dict[str, LocalFleet] = {}
         self.tree = topology.plan(devices=devices, gateways=gateways, tiers=tiers)
         self.directory = FleetDirectory(path)
         self.directory.prepare()
@@ -145,6 +161,21 @@ class LocalFleet:
         data = {name: {"path": str(self.directory.path / f"{name}.npz"), "holdout": 0.2} for name in self.devices}
         self.settings = dataclasses.replace(self.settings, model=self.model, data=data, device={})
 
+    def view_of(self, task: str) -> LocalFleet:
+        """Return this fleet as a named task sees it, which needs its own `connect`."""
+        view = self.tasks[task] = copy.copy(self)
+        view.task, view.tasks, view.directory = task, {}, _TaskDirectory(self.directory.path, task)
+        view.statuses, view._client, view._watching, view._news = [], None, None, asyncio.Condition()
+        return view
+
+    def add_task(self, task: str, **rounds: Any) -> LocalFleet:
+        """Configure a named task with the default task's model and trainer, for all devices; call it before `start`."""
+        own = {"model": {"file": self.model}, "rounds": {**self.settings.rounds, **rounds}}
+        self.settings.tables.setdefault("tasks", {})[task] = own
+        joined = {**self.settings.device.get("tasks", {}), task: {"trainer": self.settings.device.get("trainer", "")}}
+        self.settings = dataclasses.replace(self.settings, device={**self.settings.device, "tasks": joined})
+        return self.view_of(task)
+
     def lay_out(self) -> Keyring:
         """Write keys and settings."""
         keyring = layout.make_keys(self.directory, self.tree, now=unix_ms(), policy=self.policy, helper=self.helper)
@@ -168,7 +199,8 @@ class LocalFleet:
         names = [COORDINATOR, *(gateway.id for gateway in self.tree.gateways), *self.devices]
         names += [HELPER] if self.helper else []
         await asyncio.gather(*(self.fleet.start_role(name) for name in names if name not in without))
-        await self.connect()
+        for each in (self, *self.tasks.values()):
+            await each.connect()
 
     async def start_broker(self, name: str = BROKER) -> None:
         """Start a broker on the port that everybody knows; also after it was killed."""
@@ -189,7 +221,8 @@ class LocalFleet:
 
     async def connect(self) -> None:
         """Connect an operator and follow the coordinator's status."""
-        self._client = ControlClient(OperatorConfig.load(self.directory.operator), timeout=PATIENCE)
+        config = dataclasses.replace(OperatorConfig.load(self.directory.operator), task=self.task or "default")
+        self._client = ControlClient(config, timeout=PATIENCE)
         await self._client.__aenter__()
         self._watching = asyncio.create_task(self._watch(self._client))
 
@@ -208,7 +241,8 @@ class LocalFleet:
 
     async def stop(self) -> None:
         """Stop all that still runs."""
-        await self.disconnect()
+        for each in (self, *self.tasks.values()):
+            await each.disconnect()
         await self.fleet.stop()
         await self.fleet.supervisor.stop()
         self.directory.release()

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR
+from fleetfed.sdk.local.layout import BROKER, COORDINATOR, HELPER
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.wire.messages import Command
 from fleetfed_testing.local_fleet import Engine, LocalFleet, prepared
@@ -27,6 +27,16 @@ ROUNDS: Final = {
     "error_feedback": True,
     "stop_at_divergence": False,
 }
+MASKED: Final = {"mode": "secure", "minimum_cohort": 2, "cohort_cap": 20, "error_feedback": False, "seed_holders": 2}
+PRIVATE: Final = {
+    "mechanism": "skellam",
+    "honest": 2,
+    "noise_multiplier": 40.0,
+    "participations": 500,
+    "clip": 1.0,
+    "epsilon": 8.0,
+}
+"""The two tasks of a run with ``two_tasks``: both are masked with a helper, and the second is also private."""
 _DOWN: Final = (0.0, 4.0)
 """Shortest and longest time in seconds until a killed process is started again."""
 _LOST: Final = 0.3
@@ -46,6 +56,7 @@ class CrashReport:
     Attributes:
         kills: number of kills, by role.
         rounds, versions: how many the coordinator has.
+        by_task: the versions of each task.
         made: number of updates that devices made.
         accepted: number of updates for which devices have a receipt.
         counted: number of updates in a version.
@@ -57,6 +68,7 @@ class CrashReport:
     kills: Counter[str] = field(default_factory=Counter)
     rounds: int = 0
     versions: int = 0
+    by_task: dict[str, int] = field(default_factory=dict)
     made: int = 0
     accepted: int = 0
     counted: int = 0
@@ -75,6 +87,7 @@ async def run(
     pause: float = 5.0,
     seed: int = 0,
     engine: Engine | None = None,
+    two_tasks: bool = False,
     say: Callable[[str], None] = lambda _: None,
 ) -> CrashReport:
     """Run a fleet for ``seconds``, kill a process every ``pause`` seconds on average, then check all results.
@@ -86,25 +99,39 @@ async def run(
         pause: mean seconds between two kills.
         seed: decides which process is killed, and for how long.
         engine: the broker; None for the embedded one.
+        two_tasks: whether to run a masked and a private task instead of one plain task. The report adds them up.
         say: called with a line of progress every minute.
     """
     shape = {"devices": devices, "gateways": gateways, "tiers": tiers}
-    report, rows = CrashReport(), _Rows({})
-    async with prepared(directory, trainer="slow", rounds=ROUNDS, engine=engine, **shape) as fleet:
+    report, rounds = CrashReport(), ROUNDS | MASKED if two_tasks else ROUNDS
+    async with prepared(directory, trainer="slow", rounds=rounds, engine=engine, helper=two_tasks, **shape) as fleet:
         fleet.settings.tables.update(autostart=True, storage={"keep_rounds": 100_000})
+        if two_tasks:
+            fleet.add_task("private", privacy=PRIVATE)
+            fleet.settings.tables["tasks"]["private"]["autostart"] = True
+        rows = {task: _Rows({}) for task in (fleet, *fleet.tasks.values())}
         fleet.lay_out()
-        names = [BROKER, COORDINATOR, *(gateway.id for gateway in fleet.tree.gateways), *fleet.devices]
-        for name in names:
-            await fleet.start_again(name)
-        reading = asyncio.create_task(_read_statuses(fleet, rows))
+        for role in _roles(fleet):
+            for name in role:
+                await fleet.start_again(name)
+        reading = asyncio.gather(*(_read_statuses(*each) for each in rows.items()))
         await _kill_at_random(fleet, report, seconds=seconds, pause=pause, rng=random.Random(seed), say=say)
-        await fleet.connect()
-        await fleet.ask(Command.ROUND_PAUSE)
-        await fleet.until(lambda status: status.state not in ("collecting", "stepping", "opening"))
-        await _all_told(rows)
+        for task, own in rows.items():
+            await task.connect()
+            await task.ask(Command.ROUND_PAUSE)
+            await task.until(lambda status: status.state not in ("collecting", "stepping", "opening"))
+            await _all_told(own)
         reading.cancel()
-    _compare(fleet, report, rows)
+        with contextlib.suppress(asyncio.CancelledError):
+            await reading
+    for task, own in rows.items():
+        _compare(task, report, own)
     return report
+
+
+def _roles(fleet: LocalFleet) -> list[list[str]]:
+    gateways = [gateway.id for gateway in fleet.tree.gateways]
+    return [[BROKER], [COORDINATOR], gateways, fleet.devices, *([[HELPER]] if fleet.helper else [])]
 
 
 async def _kill_at_random(
@@ -116,7 +143,7 @@ async def _kill_at_random(
     rng: random.Random,
     say: Callable[[str], None],
 ) -> None:
-    roles = [[BROKER], [COORDINATOR], [gateway.id for gateway in fleet.tree.gateways], fleet.devices]
+    roles = _roles(fleet)
     end, shown = time.monotonic() + seconds, time.monotonic()
     dead: set[str] = set()
     failed = fleet.fleet.supervisor.failed
@@ -170,7 +197,7 @@ def _waits(row: dict[str, Any]) -> bool:
 
 def _compare(fleet: LocalFleet, report: CrashReport, rows: _Rows) -> None:
     """Compare each device's results with the coordinator's database."""
-    config = CoordinatorConfig.load(fleet.directory.config(COORDINATOR))
+    config = CoordinatorConfig.load(fleet.directory.config(COORDINATOR)).for_task(fleet.task)
     store = CoordinatorStore(config.database_url, BlobStore(config.state / "blobs"))
     try:
         rounds = store.rounds(limit=100_000)
@@ -181,10 +208,15 @@ def _compare(fleet: LocalFleet, report: CrashReport, rows: _Rows) -> None:
             for exchange in store.exchanges(record.number)
             for member in exchange.contributors
         }
+        entries = sum(len(each.contributors) for one in rounds if one.version for each in store.exchanges(one.number))
     finally:
         store.close()
-    report.rounds, report.versions = len(rounds), sum(record.version > 0 for record in rounds)
-    report.counted = len(counted)
+    report.rounds += len(rounds)
+    report.by_task[fleet.task or "default"] = sum(record.version > 0 for record in rounds)
+    report.versions = sum(report.by_task.values())
+    report.counted += len(counted)
+    if len(counted) != entries:
+        report.wrong.append(f"{entries - len(counted)} updates were counted twice")
     for key in sorted({*rows, *counted}):
         row, version = rows.get(key, {"outcome": "nothing", "update_bytes": 0}), counted.get(key, 0)
         accepted = row["outcome"] in ("accepted", "void")
@@ -200,4 +232,6 @@ def _compare(fleet: LocalFleet, report: CrashReport, rows: _Rows) -> None:
         if not good:
             truth = f"is in version {version}" if version else "is in no version"
             name, number = key
-            report.wrong.append(f"round {number}, {name}: {truth}; told: {row['outcome']}, {result or 'nothing'}")
+            report.wrong.append(
+                f"{fleet.task} round {number}, {name}: {truth}; told: {row['outcome']}, {result or 'nothing'}"
+            )

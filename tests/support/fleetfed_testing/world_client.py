@@ -26,6 +26,7 @@ class WorldClient(ControlClient):
         self.id, self.topics, self.away = "op", world.topics, False
         self.identity = world.fleet.identity("op", Role.OPERATOR, "_")
         self._world, self._turn = world, asyncio.Lock()
+        self._coordinator = None
 
     @property
     def is_away(self) -> bool:

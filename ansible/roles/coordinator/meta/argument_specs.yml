@@ -25,6 +25,10 @@ argument_specs:
         type: str
         default: ""
         description: The initial model, a C(.tflite) file and its C(.card) on the control node. Defaults to the built-in digits model.
+      coordinator_task_models:
+        type: dict
+        default: {}
+        description: More tasks by name, each with its initial model as in O(coordinator_model). The policy must allow it.
       coordinator_validation:
         type: str
         default: ""

@@ -34,6 +34,15 @@
     - card
   when: coordinator_model | length > 0
 
+- name: Copy the first models of named tasks
+  ansible.builtin.copy:
+    src: "{{ coordinator_task_models[item.0] | splitext | first }}.{{ item.1 }}"
+    dest: /var/lib/fleetfed-coordinator/model.{{ item.0 }}.{{ item.1 }}
+    owner: fleetfed-coordinator
+    group: fleetfed-coordinator
+    mode: "0600"
+  loop: "{{ coordinator_task_models | product(['tflite', 'card']) }}"
+
 - name: Use the built-in model
   ansible.builtin.shell:
     cmd: >-

@@ -8,6 +8,7 @@ device_broker_host: "{{ fleetfed_broker_host }}"
 device_broker_port: "{{ fleetfed_broker_port | default(8883) }}"
 device_broker: {}
 device_data: ""
+device_task_data: {}
 device_settings: {}
 device_accelerators: []
 device_readers: []

@@ -49,6 +49,10 @@ argument_specs:
         type: str
         default: ""
         description: An C(.npz) on the control node with the examples. Leave empty if O(device_settings) names a sensor or a file.
+      device_task_data:
+        type: dict
+        default: {}
+        description: The named tasks that the device joins, each with an C(.npz) of examples on the control node.
       device_settings:
         type: dict
         default: {}

@@ -23,6 +23,15 @@
     force: true
     follow: false
 
+- name: Link to the models of named tasks
+  ansible.builtin.file:
+    src: "{{ device_home }}/state/tasks"
+    dest: /var/lib/fleetfed/tasks
+    state: link
+    force: true
+    follow: false
+  when: device_tasks | length > 0
+
 - name: Notify an application of new releases
   when: device_application | length > 0
   block:

@@ -32,6 +32,16 @@
   when: device_data | length > 0
   notify: Restart the device
 
+- name: Copy the examples of named tasks
+  ansible.builtin.copy:
+    src: "{{ item.value }}"
+    dest: "{{ device_home }}/data.{{ item.key }}.npz"
+    owner: fleetfed-device
+    group: fleetfed-device
+    mode: "0600"
+  loop: "{{ device_task_data | dict2items }}"
+  notify: Restart the device
+
 - name: Prepare the connection to the broker
   ansible.builtin.include_role:
     name: fleetfed.fleet.common

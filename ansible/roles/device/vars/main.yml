@@ -6,6 +6,7 @@ device_base:
   broker: "{{ common_broker }}"
   release:
     group: fleetfed-device
+device_tasks: "{{ device_task_data | combine(device_settings.tasks | default({})) | list }}"
 device_copied:
   data:
     path: data.npz

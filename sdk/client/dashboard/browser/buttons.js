@@ -18,7 +18,8 @@ function commandButton({ label, line, command, given = () => ({}), done, sure = 
 /** A command line that a click copies. */
 function commandLine(line) {
   const copy = async () => {
-    await navigator.clipboard?.writeText(line + (shown.config ? ` --config ${shown.config}` : ""));
+    const task = shown.tasks?.length && !line.includes("--task") ? ` --task ${shown.task}` : "";
+    await navigator.clipboard?.writeText(line + task + (shown.config ? ` --config ${shown.config}` : ""));
     say("Copied.");
   };
   return element("code", { title: "Copy", onclick: copy }, line);

@@ -9,6 +9,7 @@ const EVERY = 1000;
 const PARTS = [
   [drawNow, "headline", "status", "read_only"],
   [drawTrouble, "trouble"],
+  [drawTasks, "tasks"],
   [drawFigures, "versions", "rounds", "sites", "devices_total", "parameters", "privacy", "settings"],
   [drawRounds, "rounds"],
   [drawClasses, "metrics"],
@@ -54,7 +55,7 @@ async function update() {
 
 function draw(changed) {
   for (const [drawPart, ...names] of PARTS) if (names.some((name) => name in changed)) drawPart();
-  byId("fleet-name").textContent = shown.fleet;
+  byId("fleet-name").textContent = shown.tasks?.length ? `${shown.fleet} · ${shown.task}` : shown.fleet;
   document.title = `${shown.headline.title} · ${shown.fleet} · FleetFed`;
   if (!saved) {
     showConnection(shown.problem ? "old: nobody answers" : `live · ${shown.read_only ? "read-only" : shown.operator}`, !shown.problem);

@@ -50,6 +50,9 @@ ALLOWED: dict[str, tuple[set[str], dict[str, Any]]] = {
     "keys.revoke": (FLEET, {"revocations": b"x"}),
     "keys.publish": (FLEET, {"bundle": b"x"}),
     "audit.list": (ALL, {}),
+    "task.list": (ALL, {}),
+    "task.add": (FLEET, {"name": "camera"}),
+    "task.remove": (FLEET, {"name": "camera"}),
 }
 """The roles that may give each command, and arguments that it decodes."""
 

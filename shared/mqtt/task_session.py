@@ -1,0 +1,248 @@
+"""Share one MQTT session between the tasks of a process, with the translation of `fleetfed.shared.wire.tasks`.
+
+Rules, in addition to those of `fleetfed.shared.mqtt.session`:
+
+- With several tasks, each has its own queue, so a slow handler delays the others only once its queue is full. A message
+  is then acknowledged when it is queued.
+- A message that names no task of this process goes to the first task unchanged, which counts it as malformed.
+- The connection closes gracefully after the last task's goodbye.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
+from typing import Final
+
+from fleetfed.shared.errors import RemoteProtocolError
+from fleetfed.shared.mqtt.config import ConnectionConfig
+from fleetfed.shared.mqtt.errors import SessionLostError
+from fleetfed.shared.mqtt.message import WillMessage
+from fleetfed.shared.mqtt.retained import Payload
+from fleetfed.shared.mqtt.session import OnConnect, OnDisconnect, OnMessage, Session
+from fleetfed.shared.wire import tasks
+
+_QUEUE: Final = 256
+"""Events that may wait for one task."""
+
+
+class TaskSession:
+    """One task's use of a `Session`, with the same methods. Create those of all tasks before any of them runs.
+
+    Args:
+        config, subscriptions, on_connect, on_message, on_disconnect, on_trouble, will, state: as for `Session`. The
+            connection has the ``config`` and ``state`` of the first task.
+        task: the task's name; empty for the default task.
+        shares: the session of another task, whose connection this one uses; None for the first task.
+
+    Attributes:
+        filters: the task's subscriptions, as the broker knows them.
+        left: whether the task has said goodbye. It gets no more events if others share the connection.
+
+    Raises:
+        ConfigError: as `Session`.
+    """
+
+    def __init__(
+        self,
+        config: ConnectionConfig,
+        *,
+        task: str = "",
+        shares: TaskSession | None = None,
+        subscriptions: Sequence[str],
+        on_connect: OnConnect,
+        on_message: OnMessage,
+        on_disconnect: OnDisconnect,
+        on_trouble: Callable[[], None] = lambda: None,
+        will: WillMessage | None = None,
+        state: Path | None = None,
+    ) -> None:
+        self.task, self.will, self.left = task, will, False
+        self.on_connect, self.on_message, self.on_disconnect = on_connect, on_message, on_disconnect
+        self.on_trouble = on_trouble
+        filters = self._at_broker(subscriptions)
+        self.filters = set(filters)
+        self._events: asyncio.Queue[Callable[[], Awaitable[None]]] = asyncio.Queue(_QUEUE)
+        self._router: _Router = shares._router if shares else _Router(config, will, state)
+        self._router.tasks[task] = self
+        self._session = session = self._router.session
+        session.add_subscriptions(filters)
+        self.meter, self.trouble, self.quota = session.meter, session.trouble, session.quota
+        self.certificates, self.statistics = session.certificates, session.statistics
+        self.wait_connected = session.wait_connected
+
+    @property
+    def config(self) -> ConnectionConfig:
+        """The settings of the current connection."""
+        return self._session.config
+
+    @property
+    def connected(self) -> bool:
+        """Whether there is a connection to publish on."""
+        return self._session.connected
+
+    @property
+    def is_publishing(self) -> bool:
+        """Whether retained messages of any task are on their way to the broker."""
+        return self._session.is_publishing
+
+    async def run(self) -> None:
+        """Handle this task's events until cancelled. The first task also keeps the connection."""
+        if len(self._router.tasks) == 1:
+            await self._session.run()
+            return
+        async with asyncio.TaskGroup() as group:
+            if self is self._router.first:
+                group.create_task(self._session.run())
+            while True:
+                handle = await self._events.get()
+                # The event of the lost connection is behind this one in the queue.
+                with contextlib.suppress(SessionLostError):
+                    await handle()
+
+    async def deliver(self, handle: Callable[[], Awaitable[None]]) -> None:
+        """Call one of this task's handlers after the earlier ones."""
+        if len(self._router.tasks) == 1:
+            await handle()
+        elif not self.left:
+            await self._events.put(handle)
+
+    async def publish(self, topic: str, payload: bytes, *, qos: int = 1, retain: bool = False) -> None:
+        """Publish as `Session.publish` does."""
+        if tasks.is_bundled(topic):
+            payload = self._router.bundle(self.task, topic, payload)()
+        else:
+            topic, payload = tasks.to_wire(self.task, topic, payload)
+        await self._session.publish(topic, payload, qos=qos, retain=retain)
+
+    def retain(
+        self, topic: str, payload: Payload, *, later: bool = False, done: Callable[[], None] | None = None
+    ) -> None:
+        """Retain a message as `Session.retain` does. On a fleet-wide topic, only that of the default task counts."""
+        if self.task and tasks.is_fleet_wide(topic):
+            return
+        if tasks.is_bundled(topic) and self._router.tasks.keys() != {""}:
+            payload = self._router.bundle(self.task, topic, payload)
+        self._session.retain(tasks.wire_topic(self.task, topic), payload, later=later, done=done)
+
+    async def say_goodbye(self, payload: bytes, *, patience: float = 1.0) -> None:
+        """Replace this task's will as `Session.say_goodbye` does."""
+        router, will = self._router, self.will
+        self.left = True
+        if will is not None and tasks.is_bundled(will.topic):
+            router.goodbye = router.bundle(self.task, will.topic, payload)()
+        elif not self.task:
+            router.goodbye = payload
+        if all(each.left for each in router.tasks.values()):
+            await self._session.say_goodbye(router.goodbye, patience=patience)
+        elif will is not None and tasks.is_bundled(will.topic):
+            self.retain(will.topic, payload)
+
+    async def subscribe(self, filters: Sequence[str]) -> None:
+        """Add subscriptions as `Session.subscribe` does."""
+        self.filters.update(names := self._at_broker(filters))
+        await self._session.subscribe(names)
+
+    async def unsubscribe(self, filters: Sequence[str]) -> None:
+        """End subscriptions as `Session.unsubscribe` does, except those that another task has too."""
+        self.filters.difference_update(names := self._at_broker(filters))
+        others = self._router.tasks.values()
+        await self._session.unsubscribe([name for name in names if all(name not in each.filters for each in others)])
+
+    def _at_broker(self, filters: Sequence[str]) -> list[str]:
+        return [tasks.wire_topic(self.task, each) for each in filters]
+
+
+class _Router:
+    """Passes a session's events to its tasks, and bundles their retained messages."""
+
+    def __init__(self, config: ConnectionConfig, will: WillMessage | None, state: Path | None) -> None:
+        self.tasks: dict[str, TaskSession] = {}
+        self.goodbye = b""
+        self._sent: dict[str, dict[str, Payload]] = {}
+        # Hashes of the last parts on each member's bundled topics.
+        self._received: dict[str, dict[str, int]] = {}
+        self.session = Session(
+            config,
+            on_connect=self._on_connect,
+            on_message=self._on_message,
+            on_disconnect=self._on_disconnect,
+            on_trouble=self._on_trouble,
+            will=replace(will, payload=self._will) if will and tasks.is_bundled(will.topic) else will,
+            state=state,
+        )
+
+    @property
+    def first(self) -> TaskSession:
+        return next(iter(self.tasks.values()))
+
+    def bundle(self, task: str, topic: str, payload: Payload) -> Callable[[], bytes]:
+        """Set a task's part of a topic, and return a function that builds the whole message."""
+        parts = self._sent.setdefault(topic, {})
+        # A part is built once, so that receivers see which one is new.
+        parts[task] = cache(payload) if callable(payload) else payload
+        return lambda: tasks.bundle({name: _read(parts.get(name)) for name in self.tasks})
+
+    def _will(self) -> bytes:
+        """Return the will of a new connection. Each running task announces itself again on it."""
+        wills = {name: each.will for name, each in self.tasks.items() if each.will and not each.left}
+        parts: dict[str, Payload] = {}
+        for name, will in wills.items():
+            parts = self._sent.setdefault(will.topic, {})
+            parts.pop(name, None)
+        left = {name: _read(part) for name, part in parts.items()}
+        return tasks.bundle(left | {name: will.next_payload() for name, will in wills.items()})
+
+    def _on_trouble(self) -> None:
+        for each in self.tasks.values():
+            each.on_trouble()
+
+    async def _on_connect(self, session_present: bool) -> None:
+        for each in self.tasks.values():
+            await each.deliver(partial(each.on_connect, session_present))
+
+    async def _on_disconnect(self, reason: str) -> None:
+        for each in self.tasks.values():
+            await each.deliver(partial(each.on_disconnect, reason))
+
+    async def _on_message(self, topic: str, payload: bytes, retained: bool) -> None:
+        for each, own_topic, own_payload in self._route(topic, payload, retained):
+            await each.deliver(partial(each.on_message, own_topic, own_payload, retained))
+
+    def _route(self, topic: str, payload: bytes, retained: bool) -> list[tuple[TaskSession, str, bytes]]:
+        if tasks.is_fleet_wide(topic):
+            # A site's node gets its members' topics through a wildcard.
+            readers = [each for each in self.tasks.values() if topic in each.filters] or self.tasks.values()
+            return [(each, topic, payload) for each in readers]
+        if not tasks.is_bundled(topic):
+            task, own_topic, own_payload = tasks.from_wire(topic, payload)
+            return [(self.tasks[task], own_topic, own_payload) if task in self.tasks else (self.first, topic, payload)]
+        try:
+            parts = self._new_parts(topic, tasks.unbundle(payload), retained)
+        except RemoteProtocolError:
+            return [(self.first, topic, payload)]
+        return [(self.tasks[name], topic, part) for name, part in parts.items()]
+
+    def _new_parts(self, topic: str, parts: tasks.Parts, retained: bool) -> dict[str, bytes]:
+        """Return the parts that changed. A task that the member has left gets an empty one, as if it was cleared."""
+        before = self._received.pop(topic, {})
+        new = dict.fromkeys(before.keys() - parts.keys(), b"")
+        own = {name: part for name, part in parts.items() if name in self.tasks}
+        if parts.keys() == {""}:
+            return new | {name: part or b"" for name, part in own.items()}
+        self._received[topic] = {name: hash(part) if part else before.get(name, 0) for name, part in own.items()}
+        if "" in self.tasks and "" not in parts and (retained or not before):
+            new[""] = b""
+        return new | {
+            name: part
+            for name, part in own.items()
+            if part is not None and (retained or hash(part) != before.get(name))
+        }
+
+
+def _read(payload: Payload | None) -> bytes | None:
+    return payload() if callable(payload) else payload

@@ -1,0 +1,36 @@
+"""Make a gateway or a helper serve the tasks that the node above names in its presence."""
+
+from __future__ import annotations
+
+import logging
+from pathlib import Path
+from typing import Final
+
+from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.system.service import Service
+from fleetfed.shared.system.state_directory import inherit_trust
+from fleetfed.shared.wire import limits, tasks
+from fleetfed.shared.wire.messages import MemberState, Presence
+
+_log = logging.getLogger(__name__)
+
+_FILE: Final = "tasks.txt"
+
+
+def stored_tasks(state: Path) -> tuple[str, ...]:
+    """Return the tasks that `follow_tasks` stored last. A corrupt line is skipped, and the next presence repairs it."""
+    lines = (state / _FILE).read_text(errors="replace").split() if (state / _FILE).exists() else []
+    return tuple(dict.fromkeys(filter(tasks.is_name, lines)))[: limits.MAX_TASKS]
+
+
+def follow_tasks(service: Service, state: Path, node: Presence | None) -> None:
+    """Restart the default task's service if the node above serves other tasks than it does."""
+    if node is None or node.state is not MemberState.READY or node.tasks == service.task_names:
+        return
+    names = tuple(dict.fromkeys(filter(tasks.is_name, node.tasks)))
+    if names != service.task_names and not service.asleep:
+        _log.info("restarting, because the fleet's tasks are now: %s", ", ".join((tasks.DEFAULT, *names)))
+        for name in names:
+            inherit_trust(state, name)
+        write_atomic(state / _FILE, "\n".join(names).encode())
+        service.restart()

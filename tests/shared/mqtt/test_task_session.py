@@ -1,0 +1,105 @@
+"""Covers tasks that share one connection to a real broker."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+
+import pytest
+from fleetfed_testing.brokers import RunningBroker
+from fleetfed_testing.waiting import eventually
+
+from fleetfed.shared.mqtt.message import WillMessage
+from fleetfed.shared.mqtt.task_session import TaskSession
+from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
+
+SITE = SiteTopics("demo", "north")
+STATE, UPDATE = (SITE.up(MemberKind.DEVICE, "d-1", verb) for verb in (Verb.STATE, Verb.UPDATE))
+TRUST = SITE.broadcast(Broadcast.TRUST)
+
+
+class Member:
+    """The sessions of one process. It records what each task receives, while that task's gate is open."""
+
+    def __init__(self, broker: RunningBroker, name: str, tasks: list[str], filters: list[str]) -> None:
+        self.sessions: dict[str, TaskSession] = {}
+        self.received: dict[str, list[bytes]] = {task: [] for task in tasks}
+        self.gates = {task: asyncio.Event() for task in tasks}
+        for task in tasks:
+            self.gates[task].set()
+            self.sessions[task] = TaskSession(
+                broker.config(name),
+                task=task,
+                shares=next(iter(self.sessions.values()), None),
+                subscriptions=filters,
+                on_connect=lambda _: asyncio.sleep(0),
+                on_message=self._handler(task),
+                on_disconnect=lambda _: asyncio.sleep(0),
+                will=None if filters else WillMessage(topic=STATE, payload=f"lost {task}".encode(), qos=1, retain=True),
+            )
+        self.running = [asyncio.create_task(session.run()) for session in self.sessions.values()]
+
+    def _handler(self, task: str) -> Callable[[str, bytes, bool], Awaitable[None]]:
+        async def handle(_topic: str, payload: bytes, _retained: bool) -> None:
+            await self.gates[task].wait()
+            self.received[task].append(payload)
+
+        return handle
+
+    async def stop(self) -> None:
+        for each in self.running:
+            each.cancel()
+        await asyncio.wait(self.running)
+
+
+@pytest.fixture
+async def pair(any_broker: RunningBroker) -> AsyncIterator[tuple[Member, Member]]:
+    """A gateway with the tasks "" and "a", and a device that also has the task "unknown"."""
+    gateway = Member(any_broker, "d-2", ["", "a"], [SITE.everything_up(), TRUST])
+    device = Member(any_broker, "d-1", ["", "a", "unknown"], [])
+    for each in (gateway, device):
+        await each.sessions[""].wait_connected()
+    yield gateway, device
+    for each in (device, gateway):
+        await each.stop()
+
+
+async def test_a_slow_task_does_not_hold_up_another(pair: tuple[Member, Member]) -> None:
+    gateway, device = pair
+    gateway.gates[""].clear()
+    for task, payload in (("", b"1"), ("", b"2"), ("a", b"3")):
+        await device.sessions[task].publish(UPDATE, payload)
+    await eventually(lambda: gateway.received == {"": [], "a": [b"3"]})
+    gateway.gates[""].set()
+    await eventually(lambda: gateway.received[""] == [b"1", b"2"])
+
+
+async def test_each_task_gets_only_its_new_presence_and_its_will(pair: tuple[Member, Member]) -> None:
+    gateway, device = pair
+    for task, payload in (("", b"ready"), ("a", b"ready"), ("a", b"resting")):
+        await device.sessions[task].publish(STATE, payload, retain=True)
+    await device.stop()
+    await eventually(lambda: gateway.received == {"": [b"ready", b"lost "], "a": [b"ready", b"resting", b"lost a"]})
+
+
+async def test_the_connection_closes_gracefully_after_the_last_goodbye(pair: tuple[Member, Member]) -> None:
+    gateway, device = pair
+    for session in device.sessions.values():
+        await session.say_goodbye(b"bye")
+    await device.stop()
+    gateway.sessions[""].retain(TRUST, b"later")
+    await eventually(lambda: gateway.received == {"": [b"bye", b"later"], "a": [b"bye", b"later"]})
+
+
+async def test_only_the_default_task_publishes_for_the_whole_fleet(pair: tuple[Member, Member]) -> None:
+    gateway, device = pair
+    device.sessions["a"].retain(TRUST, b"ignored")
+    await gateway.sessions[""].unsubscribe([TRUST])
+    device.sessions[""].retain(TRUST, b"trust")
+    await eventually(lambda: gateway.received == {"": [], "a": [b"trust"]})
+
+
+async def test_a_message_of_an_unknown_task_reaches_the_first_task_to_be_counted(pair: tuple[Member, Member]) -> None:
+    gateway, device = pair
+    await device.sessions["unknown"].publish(UPDATE, b"x")
+    await eventually(lambda: gateway.received == {"": [b"\xc1Tunknown\0x"], "a": []})

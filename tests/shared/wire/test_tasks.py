@@ -1,0 +1,51 @@
+"""Covers the translation of a task's topics and payloads."""
+
+from __future__ import annotations
+
+import pytest
+
+from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.wire import limits, tasks
+from fleetfed.shared.wire.topics import LEVELS, VERBS, Broadcast, Direction, SiteTopics
+
+SITE = SiteTopics("b", "b")
+TOPICS = [
+    *map(SITE.broadcast, Broadcast),
+    SITE.blob(bytes(16), 3),
+    *(
+        (SITE.up if rule.direction is Direction.UP else SITE.down)(rule.kinds[0], "b", verb)
+        for verb, rule in VERBS.items()
+    ),
+]
+OF_ONE_TASK = [topic for topic in TOPICS if not tasks.is_fleet_wide(topic) and not tasks.is_bundled(topic)]
+
+
+@pytest.mark.parametrize("task", ["", "b", "arm-a"])
+def test_every_message_arrives_in_its_own_task_and_no_topic_gets_deeper(task: str) -> None:
+    for topic in OF_ONE_TASK:
+        sent = tasks.to_wire(task, topic, b"\0message")
+        assert tasks.from_wire(*sent) == (task, topic, b"\0message")
+        assert len(sent[0].split("/")) <= LEVELS
+
+
+def test_nothing_of_the_default_task_changes() -> None:
+    assert [tasks.to_wire("", topic, b"x") for topic in TOPICS] == [(topic, b"x") for topic in TOPICS]
+    assert tasks.bundle({"": b"x"}) == b"x"
+
+
+def test_a_bundle_keeps_its_parts_and_a_corrupt_one_is_rejected() -> None:
+    parts = {"": b"one", "camera": None}
+    assert tasks.unbundle(tasks.bundle(parts)) == parts
+    with pytest.raises(RemoteProtocolError):
+        tasks.unbundle(tasks.bundle(parts)[:-1])
+
+
+@pytest.mark.parametrize("name", ["", "..", "a/b", "Camera", "default", "blob", "plan", "a" * 25, "a\n"])
+def test_a_name_that_is_unsafe_in_a_topic_or_a_path_is_rejected(name: str) -> None:
+    with pytest.raises(ConfigError, match="the task name"):
+        tasks.check_names([name])
+
+
+def test_too_many_tasks_are_rejected() -> None:
+    with pytest.raises(ConfigError, match="the limit is"):
+        tasks.check_names([f"t{number}" for number in range(limits.MAX_TASKS + 1)])
