@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 import click
@@ -172,12 +172,15 @@ def run(
     from fleetfed.cloud_coordinator.coordinator.standby import stand_by
     from fleetfed.shared.system import plugins
     from fleetfed.shared.system.logs import configure_logging
+    from fleetfed.shared.trust.certificates import Role
+    from fleetfed.shared.trust.identity import Identity
 
     # Functions named in the settings may be in files in the same directory.
     plugins.search_in(config_path.parent)
     config = CoordinatorConfig.load(config_path)
     configure_logging("coordinator", log_level or config.log_level, log_format=log_format or config.log_format)
-    serve = partial(run_coordinator, config, lambda: Runtime(config).once(wait if once else None))
+    identity = cache(lambda: Identity.load(config.identity, role=Role.COORDINATOR))
+    serve = partial(run_coordinator, config, lambda: Runtime(config, identity=identity()).once(wait if once else None))
     if standby:
         stand_by(config, serve)
     else:

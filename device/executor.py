@@ -89,11 +89,11 @@ class InstructionExecutor:
     @property
     def total_spending(self) -> PrivacySpending:
         """The privacy spending in all tasks."""
-        return self.machine.spending.plus(self._store.ledger.in_other_tasks(self._fleet, self._store.task))
+        return self.machine.spending.plus(self._in_other_tasks())
 
     def handle(self, event: events.Event) -> None:
         """Pass an event to the machine, and execute all resulting instructions before the next event."""
-        self.machine.other_tasks = self._store.ledger.in_other_tasks(self._fleet, self._store.task)
+        self.machine.other_tasks = self._in_other_tasks()
         for instruction in self.machine.handle(event, self._trust.clock()):
             result = self._execute(instruction)
             if result is not None:
@@ -145,6 +145,9 @@ class InstructionExecutor:
     def count_rejection(self, reason: RejectReason, detail: str) -> None:
         """Count and log a rejected message."""
         self._recorder.count_rejection(reason, detail, self.machine.plan)
+
+    def _in_other_tasks(self) -> PrivacySpending:
+        return self._store.ledger.in_other_tasks(self._fleet, self._store.task, inherited=self._spent)
 
     def _make_machine(self) -> DeviceMachine:
         spending = self._store.spending(self._fleet).with_at_least(self._spent)

@@ -24,7 +24,6 @@ from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.system.fatal import single_error
 from fleetfed.shared.system.files import DISK, lock_directory
 from fleetfed.shared.system.logs import MEMBER, in_task, make_thread
-from fleetfed.shared.system.state_directory import inherit_trust
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.version import software_version
@@ -90,7 +89,6 @@ class DeviceProcess:
             runtimes: dict[str, DeviceRuntime] = {}
             ledger = None if "" in tasks else Ledger(config.state / "ledger", disk=DISK)
             for name, task in tasks.items():
-                inherit_trust(config.state, name)
                 store = stack.enter_context(closing(DeviceStore(task.state, task=name, ledger=ledger)))
                 ledger, first = store.ledger, next(iter(runtimes.values()), None)
                 own, software = replace(identity, task=name), software_version("device")

@@ -15,7 +15,7 @@
       answers/       see `fleetfed.device.outbox`
       release/       for applications; see `fleetfed.device.serving.directory`
       status.json    for people and monitoring
-      tasks/NAME/    the same for each named task, except for the ledger
+      tasks/NAME/    the same for each named task, except for the ledger, trust metadata and revocations
 
 There are two kinds of commits: writing the record makes a model current, and renaming an answer's file makes an
 answer. Files that neither refers to are left over from a crash, and the next start removes them. Partial downloads need
@@ -54,7 +54,7 @@ from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.system.files import Disk, add_checksum, lock_directory, strip_checksum, write_atomic
 from fleetfed.shared.system.mirrored_file import MirroredFile
-from fleetfed.shared.system.state_directory import check_format
+from fleetfed.shared.system.state_directory import check_format, make_task_directory, member_directory
 from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.bulletin import TOPIC_OF, MessageCache
@@ -111,6 +111,7 @@ class DeviceStore:
     Attributes:
         downloads: model files, cards and patches, as they were published; they may be incomplete.
         ledger: the privacy ledger.
+        shared: the directory with the files that all tasks share.
 
     Raises:
         ConfigError: another process uses the directory.
@@ -121,6 +122,9 @@ class DeviceStore:
         self, directory: Path, *, disk: Disk | None = None, task: str = "", ledger: Ledger | None = None
     ) -> None:
         self.directory, self.task = directory, task
+        self.shared = member_directory(directory, task)
+        if task:
+            make_task_directory(directory)
         self._disk = disk or Disk()
         self._models, self._cards = directory / "models", directory / "cards"
         self._answers = directory / "answers"
@@ -474,21 +478,21 @@ class DeviceStore:
 
     def save_revocations(self, message: bytes) -> None:
         """Store a verified revocation list, as it was signed."""
-        self._replace(self.directory / "revoked", message)
+        self._replace(self.shared / "revoked", message)
 
     def revocations(self) -> bytes | None:
         """Return the revocation list that was stored last; None if there is none."""
-        return self._read_if_present("revoked")
+        return self._read_if_present(self.shared / "revoked")
 
     def save_own_revocation(self, receipt: bytes) -> None:
         """Store the gateway's verified receipt that this device is revoked, as it was signed."""
-        self._replace(self.directory / "revoked-own", receipt)
+        self._replace(self.shared / "revoked-own", receipt)
 
     def own_revocation(self) -> bytes | None:
         """Return what `save_own_revocation` stored last; None if there is none."""
-        return self._read_if_present("revoked-own")
+        return self._read_if_present(self.shared / "revoked-own")
 
-    def _read_if_present(self, name: str) -> bytes | None:
+    def _read_if_present(self, name: str | Path) -> bytes | None:
         try:
             return (self.directory / name).read_bytes()
         except FileNotFoundError:

@@ -52,7 +52,7 @@ class DeviceTrust:
         self._ask_if_revoked = ask_if_revoked
         self._on_coordinator_removed = on_coordinator_removed
         self.verifier = identity.verifier()
-        self._metadata = TrustStore(store.directory / "trust.bin", identity, self.verifier)
+        self._metadata = TrustStore(store.shared / "trust.bin", identity, self.verifier)
         self.clock = FleetClock(identity.certificate, own=clock, steady=steady, last=self._metadata.issued)
         self.verifier.expiry_lead = lambda: self.clock.expiry_lead
         self.receiver = DeviceReceiver(

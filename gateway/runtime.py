@@ -54,7 +54,7 @@ from fleetfed.shared.system import health
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.system.on_demand import IdleWatch, Workload
 from fleetfed.shared.system.service import Service
-from fleetfed.shared.system.state_directory import task_directory
+from fleetfed.shared.system.state_directory import member_directory, task_directory
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.sequence import SequenceFile
@@ -110,7 +110,8 @@ class Gateway(Service):
         self._verifier = identity.verifier()
         state = config.state
         state.mkdir(parents=True, exist_ok=True)
-        self.trust = TrustStore(state / "trust.bin", identity, self._verifier)
+        self._shared = member_directory(state, identity.task)
+        self.trust = TrustStore(self._shared / "trust.bin", identity, self._verifier)
         self.clock = FleetClock(certificate, own=unix_ms, steady=steady_ms, last=self.trust.issued)
         self._verifier.expiry_lead = lambda: self.clock.expiry_lead
         self._clock_answered = asyncio.Event()
@@ -205,7 +206,7 @@ class Gateway(Service):
         self._timer_changed = asyncio.Event()
         self._deadline: int | None = None
         self._site_connected = asyncio.Event()
-        if revoked := self.receiver.load_revocations(state / "revoked.bin"):
+        if revoked := self.receiver.load_revocations(self._shared / "revoked.bin"):
             self._relay_revocations(revoked)
         if self.trust.bundle:
             self._below.retain(self.site.broadcast(Broadcast.TRUST), self.trust.bundle)
@@ -467,7 +468,7 @@ class Gateway(Service):
         await self._above.publish(topic, codec.encode(need))
 
     def _on_revocations(self, raw: bytes) -> None:
-        write_atomic(self.config.state / "revoked.bin", raw)
+        write_atomic(self._shared / "revoked.bin", raw)
         self._relay_revocations(raw)
         self._handle(self._active_revocations())
 

@@ -121,6 +121,7 @@ class Runtime(Service):
     Args:
         config: The configuration.
         task, default: The named task to run, and the runtime of the default task.
+        identity: The coordinator's identity, if it is loaded already. A restart then asks for no passphrase.
 
     Attributes:
         coordinator: The coordinator without its connection.
@@ -131,10 +132,16 @@ class Runtime(Service):
         StorageError: Durable state is corrupt.
     """
 
-    def __init__(self, config: CoordinatorConfig, task: str = "", default: Runtime | None = None) -> None:
-        identity = (
-            replace(default._identity, task=task) if default else Identity.load(config.identity, role=Role.COORDINATOR)
-        )
+    def __init__(
+        self,
+        config: CoordinatorConfig,
+        task: str = "",
+        default: Runtime | None = None,
+        *,
+        identity: Identity | None = None,
+    ) -> None:
+        identity = default._identity if default else identity or Identity.load(config.identity, role=Role.COORDINATOR)
+        identity = replace(identity, task=task)
         self._identity: Identity = identity
         super().__init__("coordinator", identity.certificate, config.state, config.monitoring)
         self.config = config

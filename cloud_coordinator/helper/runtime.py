@@ -39,7 +39,7 @@ from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.system.on_demand import IdleWatch, Workload
 from fleetfed.shared.system.service import Service
-from fleetfed.shared.system.state_directory import task_directory
+from fleetfed.shared.system.state_directory import member_directory, task_directory
 from fleetfed.shared.trust import certificates
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
@@ -125,7 +125,8 @@ class Helper(Service):
         self._waiting = PendingBroadcasts()
         self._coordinator: Presence | None = None
         config.state.mkdir(parents=True, exist_ok=True)
-        self.trust = TrustStore(config.state / "trust.bin", identity, self._verifier)
+        self._shared = member_directory(config.state, identity.task)
+        self.trust = TrustStore(self._shared / "trust.bin", identity, self._verifier)
         self._signer = identity.signer(sequence=SequenceFile(config.state / "sequence"), randomness=secrets.token_bytes)
         self.store = HelperStore(config.state / "helper.db")
         try:
@@ -318,7 +319,7 @@ class Helper(Service):
         _log.warning("rejected a message: %s: %s", reason, detail, extra={"reason": str(reason)})
 
     def _load_revocations(self) -> None:
-        path = self.config.state / "revoked.bin"
+        path = self._shared / "revoked.bin"
         if path.exists():
             try:
                 self._verifier.restore(path.read_bytes(), now=self.clock())
@@ -329,7 +330,7 @@ class Helper(Service):
         kind = MessageKind.REVOCATIONS
         revocations, _, certificate = self._verifier.open(payload, Revocations, kind=kind, now=self.clock())
         if self._verifier.revoke(revocations, by=certificate):
-            write_atomic(self.config.state / "revoked.bin", payload)
+            write_atomic(self._shared / "revoked.bin", payload)
 
     def _admit(self, header: SignedHeader) -> None:
         self._verifier.header(header, kind=MessageKind.MASK_REQUEST, now=self.clock())

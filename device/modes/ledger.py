@@ -120,12 +120,15 @@ class Ledger:
         """Return the spending in a task."""
         return self._accounts.get(_account(fleet, task), NO_SPENDING)
 
-    def in_other_tasks(self, fleet: str, task: str) -> PrivacySpending:
-        """Return the total spending in the fleet's other tasks, including those that the device has left."""
+    def in_other_tasks(self, fleet: str, task: str, *, inherited: int = 0) -> PrivacySpending:
+        """Return the total spending in the fleet's other tasks, including those that the device has left.
+
+        Every task starts from the participations that were ``inherited`` at enrollment, so they are left out.
+        """
         total, own = NO_SPENDING, _account(fleet, task)
         for name, spending in self._accounts.items():
             if name != own and name.partition("/")[0] == fleet:
-                total = total.plus(spending)
+                total = total.plus(replace(spending, participations=max(spending.participations - inherited, 0)))
         return total
 
     def save(self, fleet: str, spending: PrivacySpending, task: str = "") -> None:

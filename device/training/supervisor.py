@@ -77,6 +77,7 @@ class _Slot:
     lock: threading.Lock = field(default_factory=threading.Lock)
     child: _Child | None = None
     idle: threading.Timer | None = None
+    users: set[TrainerProcess] = field(default_factory=set)
 
 
 class TrainerProcess:
@@ -98,6 +99,7 @@ class TrainerProcess:
         self._config = config
         self._search_path = [*map(Path, sys.path), directory]
         self._slot: _Slot = shares._slot if shares else _Slot()
+        self._slot.users.add(self)
         self._closed = threading.Event()
         self._longest_pause = 0.0
         self.hang_seconds = config.run.hang_seconds
@@ -135,6 +137,9 @@ class TrainerProcess:
             except ProcessFailedError:
                 self.failed = True
                 raise
+            except ProcessClosedError:
+                self._end()
+                raise
             self._slot.idle = threading.Timer(IDLE_SECONDS, self._end_if_idle)
             self._slot.idle.daemon = True
             self._slot.idle.start()
@@ -159,8 +164,11 @@ class TrainerProcess:
             self._slot.lock.release()
 
     def close(self) -> None:
-        """End the process and any work in progress, permanently. Any thread may call this."""
+        """End any work in progress, permanently, and the process unless another task uses it. Any thread may call."""
         self._closed.set()
+        self._slot.users.discard(self)
+        if self._slot.users:
+            return
         with self._slot.lock:
             if self._slot.idle is not None:
                 self._slot.idle.cancel()

@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
@@ -339,10 +340,11 @@ class TrainingWorker:
         Args:
             pause: for repeated work, the seconds that it gets in any case, even if a release waits.
         """
-        began = time.monotonic()
+        # The work begins with the first call, after any wait for another task.
+        began = cache(time.monotonic)
 
         def is_overdue() -> bool:
-            elapsed = time.monotonic() - began
+            elapsed = -began() + time.monotonic()
             if pause is None:
                 return elapsed > self._hang_seconds
             return elapsed > pause and (elapsed > self._hang_seconds or self._idle_work is not None)

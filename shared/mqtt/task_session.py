@@ -4,7 +4,8 @@ Rules, in addition to those of `fleetfed.shared.mqtt.session`:
 
 - With several tasks, each has its own queue, so a slow handler delays the others only once its queue is full. A message
   is then acknowledged when it is queued.
-- A message that names no task of this process goes to the first task unchanged, which counts it as malformed.
+- A member's message for no task of this process goes to the first task unchanged, which counts it as rejected.
+- A broadcast of such a task ends its subscription, which the broker has kept since the process left the task.
 - The connection closes gracefully after the last task's goodbye.
 """
 
@@ -210,6 +211,9 @@ class _Router:
             await each.deliver(partial(each.on_disconnect, reason))
 
     async def _on_message(self, topic: str, payload: bytes, retained: bool) -> None:
+        if tasks.is_broadcast(topic) and tasks.from_wire(topic, b"")[0] not in self.tasks:
+            await self.session.unsubscribe([topic])
+            return
         for each, own_topic, own_payload in self._route(topic, payload, retained):
             await each.deliver(partial(each.on_message, own_topic, own_payload, retained))
 

@@ -8,7 +8,6 @@ from typing import Final
 
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.system.service import Service
-from fleetfed.shared.system.state_directory import inherit_trust
 from fleetfed.shared.wire import limits, tasks
 from fleetfed.shared.wire.messages import MemberState, Presence
 
@@ -30,7 +29,5 @@ def follow_tasks(service: Service, state: Path, node: Presence | None) -> None:
     names = tuple(dict.fromkeys(filter(tasks.is_name, node.tasks)))
     if names != service.task_names and not service.asleep:
         _log.info("restarting, because the fleet's tasks are now: %s", ", ".join((tasks.DEFAULT, *names)))
-        for name in names:
-            inherit_trust(state, name)
         write_atomic(state / _FILE, "\n".join(names).encode())
         service.restart()

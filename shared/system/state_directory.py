@@ -18,7 +18,6 @@ _log = logging.getLogger(__name__)
 
 MARKER: Final = "format"
 """Name of the file with the format's number and the version that wrote it. Its own layout never changes."""
-_TRUST: Final = ("trust.bin", "revoked.bin", "revoked")
 
 
 def check_format(directory: Path, *, replaceable: Collection[str] | None) -> None:
@@ -73,13 +72,12 @@ def task_directory(state: Path, task: str) -> Path:
     return state / "tasks" / task if task else state
 
 
-def inherit_trust(state: Path, task: str) -> None:
-    """Give a new task the trust metadata and the revocations of the others, so that it accepts no older ones."""
-    if not task or (directory := task_directory(state, task)).exists():
-        return
-    known = [path for name in _TRUST for path in (*state.glob(f"tasks/*/{name}"), *state.glob(name))]
-    directory.mkdir(mode=0o700, parents=True)
-    # Applications pass through it to a task's release.
+def member_directory(state: Path, task: str) -> Path:
+    """Undo `task_directory`. Trust metadata and revocations are kept there, so that no task accepts older ones."""
+    return state.parents[1] if task else state
+
+
+def make_task_directory(directory: Path) -> None:
+    """Create a named task's state directory. Applications may pass through its parent, to reach the task's release."""
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     directory.parent.chmod(0o711)
-    for path in sorted(known, key=lambda each: each.stat().st_mtime_ns):
-        write_atomic(directory / path.name, path.read_bytes())

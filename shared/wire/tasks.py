@@ -83,11 +83,16 @@ def is_bundled(topic: str) -> bool:
     return topic.rpartition("/")[2] in _BUNDLED
 
 
+def is_broadcast(topic: str) -> bool:
+    """Return whether a topic is a broadcast of one task."""
+    return topic.split("/", 4)[3:4] == ["b"] and not is_fleet_wide(topic)
+
+
 def wire_topic(task: str, topic: str) -> str:
     """Return the name at the broker of a task's topic or filter."""
-    levels = topic.split("/") if task else []
-    if levels[3:4] != ["b"] or is_fleet_wide(topic):
+    if not task or not is_broadcast(topic):
         return topic
+    levels = topic.split("/")
     if levels[4] == _BLOB:
         levels[5] = f"{task}-{levels[5]}"
     else:

@@ -7,6 +7,7 @@ import json
 import subprocess
 import sys
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -79,7 +80,9 @@ async def test_an_operator_adds_trains_and_removes_a_task(tmp_path: Path) -> Non
 
         rows = json.loads(await operate(fleet, "task", "list", "--json"))["tasks"]
         assert [(row["name"], row["version"], row["devices"]) for row in rows] == [("default", 2, 3), ("camera", 3, 2)]
-        await operate(fleet, "model", "export", "--task", "camera", "--latest", "--out", tmp_path / "camera.tflite")
+        await operate(
+            fleet, "model", "export", "--task", "camera", "--latest", "--trainable", "--out", tmp_path / "camera.tflite"
+        )
         await eventually(lambda: camera.directory.status(both)["model_version"] == 3)
         await operate(fleet, "dashboard", "--task", "camera", "--save", tmp_path / "camera.html")
         assert '"task": "camera", "tasks": [{"name": "default"' in (tmp_path / "camera.html").read_text()
@@ -189,3 +192,32 @@ async def test_random_kills_lose_no_result_in_either_task(tmp_path: Path) -> Non
     report = await random_kills.run(tmp_path, seconds=30, devices=4, gateways=1, pause=6.0, two_tasks=True)
     assert not report.wrong
     assert all(report.by_task.values())
+
+
+async def test_a_task_whose_storage_fails_is_not_added(tmp_path: Path) -> None:
+    async with prepared(tmp_path, devices=1) as fleet:
+        await fleet.start(without=fleet.devices)
+        await fleet.ask(Command.ROUND_STATUS)
+        database = fleet.directory.role(COORDINATOR) / "state" / "tasks" / "camera" / "coordinator.db"
+        database.mkdir(parents=True)
+        with pytest.raises(RejectedError, match="storage cannot be opened"):
+            await fleet.ask(Command.TASK_ADD, name="camera")
+        assert len((await fleet.ask(Command.TASK_LIST))["tasks"]) == 1
+
+
+async def test_a_device_that_runs_once_answers_every_task_and_keeps_one_copy_of_the_trust(tmp_path: Path) -> None:
+    async with prepared(tmp_path, devices=1) as fleet:
+        camera, (device,) = fleet.add_task("camera"), fleet.devices
+        run_once = partial(
+            command, "run", "--once", "--config", fleet.directory.config(device), module="fleetfed.device"
+        )
+        await fleet.start(without=fleet.devices)
+        await run_once()
+        for task in (fleet, camera):
+            await task.begin(1)
+            await task.until(lambda status: status.state == "collecting")
+        while not all(task.statuses[-1].history for task in (fleet, camera)):
+            await run_once()
+        assert [(await task.finished(1))["contributors"] for task in (fleet, camera)] == [1, 1]
+        state = fleet.directory.role(device) / "state"
+        assert [*state.rglob("trust.bin")] == [state / "trust.bin"]

@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
+import tarfile
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import sqlalchemy as sa
 from fleetfed_testing import takeovers
 from fleetfed_testing.postgresql import PostgreSQL
-from fleetfed_testing.waiting import eventually
+from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.cli.app import run
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, TaskConfig
+from fleetfed.cloud_coordinator.coordinator.recovery.backup import write_backup
+from fleetfed.sdk.fleet import Fleet
 from fleetfed.shared.wire.messages import Command
 
 pytestmark = pytest.mark.slow
@@ -50,3 +56,18 @@ def test_a_standby_needs_shared_state(
     assert run(["coordinator", "init"]) == 0
     assert run(["coordinator", "run", "--standby"]) == 2
     assert "storage.blobs" in capsys.readouterr().err
+
+
+async def test_tasks_on_postgresql_are_backed_up_and_taken_over(tmp_path: Path, server: PostgreSQL) -> None:
+    first, second = takeovers.NAMES
+    async with takeovers.pair(tmp_path, server.new_database(), members=False) as both:
+        operator = Fleet(both.fleet.directory.operator, timeout=PATIENCE)
+        await both.stand_by(second)
+        await asyncio.to_thread(operator.add_task, "arm-b", both.fleet.model)
+        config = CoordinatorConfig.load(both.fleet.directory.config(first))
+        write_backup(replace(config, tasks={"never-run": TaskConfig()}), tmp_path / "fleet.tar", now=0)
+        with tarfile.open(tmp_path / "fleet.tar") as backup:
+            assert [name for name in backup.getnames() if "task" in name] == ["arm-b.task.tar"]
+        await both.fleet.kill(first)
+        tasks = await asyncio.to_thread(operator.tasks)
+        assert [(each["name"], each["version"]) for each in tasks] == [("default", 1), ("arm-b", 1)]

@@ -116,7 +116,7 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
         ),
         tasks=TaskCommands(
             store=default.store,
-            configured=default.config.tasks,
+            config=default.config,
             rows=lambda: TaskList(tasks=tuple(map(_task_row, coordinator.tasks))),
             restart=restart,
         ),

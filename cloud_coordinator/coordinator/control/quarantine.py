@@ -78,7 +78,9 @@ class QuarantineCommands:
         device, entry = command.id, self.quarantine.devices.get(command.id)
         if entry is None:
             self._check_new(device)
-        elif entry.reason.startswith(_WITHDRAWN):
+        again = entry is not None and entry.reason.startswith(_WITHDRAWN)
+        # A task that was removed during the first withdrawal may be back.
+        if entry and again and not any(task.store.device(device) for task in self.tasks):
             raise CommandError("already_withdrawn", f"{device} is already {entry.reason}")
         for task in self.tasks:
             check_no_round(task.machine, "fleet withdraw", f" in the task {task.task}" if task.task else "")
@@ -94,7 +96,8 @@ class QuarantineCommands:
                 task.fleet.owners.pop(device, None)
             # The record is gone, so this reason is the only place to look the version up again.
             entry = self._entry(f"{_WITHDRAWN}{result.last_version_without or 'no record'}", operator)
-            self.quarantine.change(self.quarantine.current.remove(device).add(device, entry))
+            if not again:
+                self.quarantine.change(self.quarantine.current.remove(device).add(device, entry))
             self.membership.update()
             return result
 

@@ -6,10 +6,13 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import Final
 
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.storage.objectstore import open_blobs
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.shared.control.commands import AddTask, RemoveTask
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import Empty, TaskList
+from fleetfed.shared.errors import StorageError
 from fleetfed.shared.wire.tasks import check_names
 
 _TASKS: Final = "tasks"
@@ -37,27 +40,34 @@ class TaskCommands:
 
     Attributes:
         store: The default task's database.
-        configured: The tasks in ``coordinator.toml``.
+        config: The default task's settings.
         rows: Returns the state of the running tasks.
         restart: Restarts the coordinator with the stored tasks, after the response is sent.
     """
 
     store: CoordinatorStore
-    configured: Collection[str]
+    config: CoordinatorConfig
     rows: Callable[[], TaskList]
     restart: Callable[[], None]
 
     def add(self, command: AddTask) -> Callable[[], Empty]:
         """Add a task. If it existed before, it continues with its model and its rounds."""
-        names = task_names(self.store, self.configured)
+        names = task_names(self.store, self.config.tasks)
         if command.name in names:
             raise CommandError("task_exists", f"the task {command.name} already exists")
         check_names((*names, command.name))
+        own = self.config.for_task(command.name)
+        try:
+            # A task whose storage fails would keep the coordinator from starting again.
+            blobs = open_blobs(own.state / "blobs", own.storage.blobs, own.storage.blobs_options)
+            CoordinatorStore(own.database_url, blobs).close()
+        except (StorageError, OSError) as error:
+            raise CommandError("storage", f"the task's storage cannot be opened: {error}") from error
         return lambda: self._store(_added(self.store) | {command.name})
 
     def remove(self, command: RemoveTask) -> Callable[[], Empty]:
         """Stop serving a task. Its database and its files stay."""
-        if command.name in self.configured:
+        if command.name in self.config.tasks:
             remedy = f"Remove [tasks.{command.name}] there, and restart the coordinator."
             raise CommandError("task_configured", f"the task {command.name} is defined in coordinator.toml. {remedy}")
         if command.name not in _added(self.store):

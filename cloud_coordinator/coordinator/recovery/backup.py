@@ -33,7 +33,7 @@ from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
 from fleetfed.cloud_coordinator.coordinator.retained import PLAN
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import open_blobs
 from fleetfed.cloud_coordinator.coordinator.storage.shared_log import TRUST, fetch_files, open_audit_log
-from fleetfed.cloud_coordinator.coordinator.storage.store import NOISE, RUN, CoordinatorStore, database_file
+from fleetfed.cloud_coordinator.coordinator.storage.store import NOISE, RUN, CoordinatorStore, database_file, has_tables
 from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST
 from fleetfed.shared import schema
 from fleetfed.shared.audit.log import LOG, RESTORE, AuditEntry, signed_part
@@ -147,7 +147,7 @@ def _write(
         add(file, files[file])
     for task in tasks:
         # A task that was just configured has no database yet.
-        if (own := config.for_task(task)).state.exists() or not database_file(own.database_url):
+        if has_tables((own := config.for_task(task)).database_url):
             write_backup(own, part := copy.with_name(f"{task}{_TASK}"), now=now)
             archive.add(part, part.name)
     return about

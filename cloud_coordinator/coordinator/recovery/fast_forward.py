@@ -57,6 +57,7 @@ class Adoption:
     store: CoordinatorStore
     outbox: Outbox
     signer: Signer
+    task: str = ""
     clock: Callable[[], int]
 
     async def pause(self) -> None:
@@ -160,6 +161,8 @@ class Adoption:
             return self._record(text, from_version=before, fleet_version=version, version=record.version)
 
     def _record(self, text: str, **about: int) -> str:
-        self.status.write_audit(AuditEntry(who="fleetfed", what=CATCH_UP, about=about))
+        self.status.write_audit(
+            AuditEntry(who="fleetfed", what=CATCH_UP, about={**about, **({"task": self.task} if self.task else {})})
+        )
         _log.warning("catch-up: %s", text)
         return text

@@ -112,6 +112,13 @@ def database_file(url: str) -> Path | None:
     return Path(url.removeprefix("sqlite:///")) if url.startswith("sqlite:///") else None
 
 
+def has_tables(url: str) -> bool:
+    """Return whether a coordinator has created its tables in a database that is known to be reachable."""
+    if file := database_file(url):
+        return file.exists()
+    return bool(sa.inspect(sa.create_engine(url, poolclass=NullPool)).get_table_names())
+
+
 def own_message(message: bytes, cls: type[T]) -> tuple[T, SignedHeader]:
     """Decode a stored message, which was verified or signed before it was stored.
 

@@ -146,6 +146,7 @@ def test_the_floor_bounds_all_tasks_together(tmp_path: Path) -> None:
     ledger.save("another", once)
     others, epsilon = ledger.in_other_tasks("demo", ""), spent_epsilon(once.cost, 1e-6)
     assert (others.participations, ledger.in_other_tasks("demo", "camera").participations) == (1, 0)
+    assert ledger.in_other_tasks("demo", "", inherited=1).participations == 0
     roomy = PrivacyFloor(max_epsilon=8.0, max_delta=1e-6, max_participations=2)
     assert rules.rejection(fresh, Digest(b"2" * 32), roomy, others) is None
     for floor in (replace(roomy, max_epsilon=epsilon), replace(roomy, max_participations=1)):

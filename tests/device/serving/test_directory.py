@@ -19,7 +19,7 @@ import pytest
 from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system.files import Disk
-from fleetfed.shared.system.state_directory import inherit_trust, task_directory
+from fleetfed.shared.system.state_directory import make_task_directory, task_directory
 
 
 def model(directory: Path, version: int) -> Path:
@@ -173,8 +173,9 @@ def open_directory() -> Iterator[Path]:
 @pytest.mark.parametrize("task", ["", "camera"])
 def test_the_group_reads_the_release_and_nothing_else(open_directory: Path, task: str) -> None:
     (open_directory / "state").mkdir(mode=0o700)
-    inherit_trust(open_directory / "state", task)
     state = task_directory(open_directory / "state", task)
+    if task:
+        make_task_directory(state)
     (state / "models").mkdir(parents=True, mode=0o755)
     (state / "record").write_bytes(b"secret")
     state.chmod(0o700)

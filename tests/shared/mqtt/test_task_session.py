@@ -103,3 +103,19 @@ async def test_a_message_of_an_unknown_task_reaches_the_first_task_to_be_counted
     gateway, device = pair
     await device.sessions["unknown"].publish(UPDATE, b"x")
     await eventually(lambda: gateway.received == {"": [b"\xc1Tunknown\0x"], "a": []})
+
+
+@pytest.mark.parametrize(("left", "kept"), [("", "a"), ("a", "")])
+async def test_the_broadcasts_of_a_task_that_was_left_reach_no_other(
+    any_broker: RunningBroker, left: str, kept: str
+) -> None:
+    plan = SITE.broadcast(Broadcast.PLAN)
+    await (before := Member(any_broker, "d-2", ["", "a"], [plan])).sessions[""].wait_connected()
+    await before.stop()
+    gateway, device = Member(any_broker, "d-1", ["", "a"], []), Member(any_broker, "d-2", [kept], [plan])
+    await asyncio.gather(gateway.sessions[""].wait_connected(), device.sessions[kept].wait_connected())
+    for task, payload in ((left, b"left"), (kept, b"kept")):
+        await gateway.sessions[task].publish(plan, payload)
+    await eventually(lambda: device.received[kept])
+    await asyncio.gather(gateway.stop(), device.stop())
+    assert device.received[kept] == [b"kept"]
