@@ -32,6 +32,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 ENVIRONMENT = os.environ | {
     "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
     "BROWSER": "true",
+    "MLFLOW_HTTP_REQUEST_MAX_RETRIES": "0",
     "PYTHONUNBUFFERED": "1",
 }
 LONG = re.compile(r"^fleetfed (demo|dashboard(?! --save)|round watch|quickstart|simulate|bench)\b|^fleetfed-enroll run")
@@ -42,9 +43,11 @@ CIRCUMSTANCES = re.compile(
             # What only the user has.
             "needs [Tt]ensor[Ff]low",
             r"(\.npz|\.zip|\.safetensors|\.key|\.request|\.answer|next\.json|\*/device\.toml|inventory\.toml|helper\.toml"
-            r"|/gateway/identity|fleet\.tar|model\.tflite)\W+(No such file|is not there|does not exist)",
+            r"|/gateway/identity|fleet\.tar|model\.tflite|camera\.tflite|acme\.pem|viewer\.toml)"
+            r"\W+(No such file|is not there|does not exist)",
             "a token has the form OWNER|3b6a…|5e884898da",
             r"host='localhost', port=5000",
+            "access the right TPM|tpm2-tools",
             # The state of this fleet.
             "fewer updates than minimum_cohort|no metrics for site 'north'",
             "in use by another process|the check would disconnect it|there is no fleet yet",

@@ -85,7 +85,7 @@ async def test_an_operator_adds_trains_and_removes_a_task(tmp_path: Path) -> Non
         )
         await eventually(lambda: camera.directory.status(both)["model_version"] == 3)
         await operate(fleet, "dashboard", "--task", "camera", "--save", tmp_path / "camera.html")
-        assert '"task": "camera", "tasks": [{"name": "default"' in (tmp_path / "camera.html").read_text()
+        assert '"task": "camera", "tasks": [{"devices": 3, "name": "default"' in (tmp_path / "camera.html").read_text()
         shown = await command("status", "--config", fleet.directory.config(both), module="fleetfed.device")
         assert "[default]" in shown
         assert "[camera]" in shown
