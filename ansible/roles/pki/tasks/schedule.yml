@@ -1,7 +1,8 @@
 ---
 # Runs on the control node, because the `rotate` playbook needs the inventory and access to every broker.
 - name: Look for cron
-  ansible.builtin.shell: command -v crontab
+  # `command` is a builtin of the shell.
+  ansible.builtin.shell: command -v crontab # noqa: command-instead-of-shell
   register: pki_crontab
   changed_when: false
   check_mode: false
