@@ -23,11 +23,11 @@ from fleetfed_testing.local_fleet import prepared
 LIMIT_MB, ROUNDS = 15, 5
 
 
-def connections(pid: int) -> int:
-    """Count the TCP sockets of a process."""
-    tables = "".join(Path(f"/proc/{pid}/net/{name}").read_text() for name in ("tcp", "tcp6"))
-    sockets = {f"socket:[{line.split()[9]}]" for line in tables.splitlines()}
-    return sum(str(each.readlink()) in sockets for each in Path(f"/proc/{pid}/fd").iterdir())
+def connections(pid: int, port: int) -> int:
+    """Count the TCP connections of a process to a port."""
+    rows = [line.split() for line in Path(f"/proc/{pid}/net/tcp").read_text().splitlines()[1:]]
+    sockets = {f"socket:[{row[9]}]" for row in rows if row[2].endswith(f":{port:04X}")}
+    return len(sockets.intersection(str(each.readlink()) for each in Path(f"/proc/{pid}/fd").iterdir()))
 
 
 async def measure(directory: Path, named: list[str]) -> tuple[float, int]:
@@ -46,7 +46,7 @@ async def measure(directory: Path, named: list[str]) -> tuple[float, int]:
         while not training.done():
             peak = max(peak, await asyncio.to_thread(pss_alone_mb, pid))
         assert all(last["contributors"] == 2 for last in training.result())
-        return peak, connections(pid)
+        return peak, connections(pid, fleet.port)
 
 
 def main() -> int:

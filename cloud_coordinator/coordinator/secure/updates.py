@@ -171,10 +171,13 @@ class MaskedUpdates(PlainUpdates):
                 detail = "the gateway has already sent a different reveal in this round"
                 raise RemoteProtocolError(RejectReason.CONFLICT, detail)
             return None
-        if reveal.reason is not None:
-            return self._rejected(event, reveal)
         record = self._store.exchange(self.plan.round, gateway)
         assert record is not None
+        if record.reveal_header is not None:
+            # The first copy was unmasked after this one was admitted. The machine repeats its receipt.
+            return event
+        if reveal.reason is not None:
+            return self._rejected(event, reveal)
         pending = self._pending[gateway] = _Pending(event=event)
         try:
             pending.sums = await self._subtract_own_masks(reveal, record)

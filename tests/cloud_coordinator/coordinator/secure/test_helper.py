@@ -13,9 +13,10 @@ from fleetfed_testing.signed_fleet import opened
 from fleetfed.cloud_coordinator.coordinator.secure.unmask import RevealedSum
 from fleetfed.shared.control.states import State
 from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.wire.chunks import split
 from fleetfed.shared.wire.masking import SealKey
 from fleetfed.shared.wire.messages import Command, MemberState, Mode, Outcome
-from fleetfed.shared.wire.topics import Verb
+from fleetfed.shared.wire.topics import MemberKind, Verb
 from tests.cloud_coordinator.coordinator.secure.rounds import DEVICES, secure_settings
 
 # --- The helper -------------------------------------------------------------------------------------------------------
@@ -133,3 +134,23 @@ async def test_after_a_restart_the_helper_is_asked_again_and_its_first_answer_se
     await helper.say(world, answer)
     assert world.store.latest_version().version == 2
     await helper.join(world, MemberState.READY, session=3)
+
+
+async def test_a_repeated_reveal_that_the_helpers_masks_overtake_is_answered_again(worlds: Any) -> None:
+    world = worlds(rounds=secure_settings(seed_holders=2))
+    helper = ScriptedHelper(world.fleet)
+    gateway, slow = ScriptedGateway(world.fleet, "g", DEVICES[:6]), ScriptedGateway(world.fleet, "slow", DEVICES[6:])
+    await helper.join(world)
+    await world.join(gateway, slow)
+    plan, plan_hash, ring = world.plan()
+    headers = [update.message.header.encode() for update in gateway.train(plan, plan_hash, ring)]
+    await world.deliver("g", Verb.PROPOSE, gateway.propose(plan, plan_hash, headers, longest=gateway.longest))
+    commit, commit_hash, _ = world.commits("g")[-1]
+    reveal = gateway.reveal(plan, ring, commit, commit_hash)
+    await world.deliver("g", Verb.REVEAL, reveal)
+    answer = helper.answer(world, helper.asked(world)[0][0])
+    # The copy is handled in a task of its own, which starts only after the masks.
+    for frame in split(reveal.id, reveal.encode()):
+        await world.inbox.message(world.topics.up(MemberKind.GATEWAY, "g", Verb.REVEAL), frame)
+    await helper.say(world, answer)
+    assert [receipt.reason for receipt in world.receipts("g")] == [None, None]
