@@ -148,7 +148,8 @@ def test_a_demo_fills_every_panel_and_raises_no_alert(scraped: Prometheus) -> No
     # Devices report telemetry at most once a minute.
     deadline = time.monotonic() + 60 + PATIENCE
     # The demo's model is a classifier, so it has an accuracy and no error.
-    missing = [(title, query) for name in NAMES for title, query in queries(name) if query != "fleetfed_model_error"]
+    absent = 'fleetfed_model_error{task=""}'
+    missing = [(title, query) for name in NAMES for title, query in queries(name) if query != absent]
     while missing and time.monotonic() < deadline:
         missing = [(title, query) for title, query in missing if not scraped.shows(query)]
         if missing:
