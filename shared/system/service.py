@@ -18,6 +18,7 @@ import os
 import signal
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Coroutine, Iterable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, Final, Protocol, Self, cast
 
@@ -123,20 +124,22 @@ class Service(ABC):
         self._restarting = False
         self._stop = asyncio.Event()
         self._status_due = asyncio.Event()
+        # A cancelled write continues in its thread. With a single thread, the last write cannot overtake it.
+        self._status_thread = ThreadPoolExecutor(1, thread_name_prefix="status")
 
     # --- What a role adds ---------------------------------------------------------------------------------------------
 
     @abstractmethod
     async def start(self) -> Iterable[Coroutine[Any, Any, None]]:
-        """Begin the work, and return the tasks that continue it until they are cancelled."""
+        """Begin the work, and return the coroutines that continue it until they are cancelled."""
 
     @abstractmethod
     async def say_goodbye(self) -> None:
-        """Send the last messages of a clean stop, while the tasks still run."""
+        """Send the last messages of a clean stop, while the coroutines still run."""
 
     @abstractmethod
     async def close(self) -> None:
-        """Release files, threads and connections after the last task has ended, even if `start` failed."""
+        """Release files, threads and connections after the last coroutine has ended, even if `start` failed."""
 
     @abstractmethod
     def not_ready_reason(self) -> str:
@@ -188,7 +191,7 @@ class Service(ABC):
 
         Raises:
             ConfigError: the address in ``[monitoring] listen`` cannot be listened on.
-            ExceptionGroup: a task failed.
+            ExceptionGroup: a coroutine failed.
         """
         monitoring: MonitoringServer | None = None
         try:
@@ -210,14 +213,15 @@ class Service(ABC):
                 if not self._restarting:
                     self.systemd.stopping()
                 await asyncio.gather(*(each.say_goodbye() for each in self.every_task.values()))
-                for task in running:
-                    task.cancel()
+                for future in running:
+                    future.cancel()
         finally:
             if monitoring is not None:
                 monitoring.close()
             for each in reversed(self.every_task.values()):
                 await each.close()
-                write_unsynced(each._state / STATUS_FILE, each._status())
+                await each._write_status()
+                each._status_thread.shutdown()
         return self._restarting
 
     @property
@@ -266,15 +270,19 @@ class Service(ABC):
         """Write the status when it changed, and regularly as a sign of life."""
         while True:
             self._status_due.clear()
-            try:
-                await asyncio.to_thread(write_unsynced, self._state / STATUS_FILE, self._status())
-            except OSError as error:
-                # A full disk also stops the database, whose error ends the process. This file alone must not.
-                _log.warning("cannot write %s: %s", self._state / STATUS_FILE, error)
+            await self._write_status()
             await asyncio.sleep(health.PAUSE)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(health.EVERY):
                     await self._status_due.wait()
+
+    async def _write_status(self) -> None:
+        path = self._state / STATUS_FILE
+        try:
+            await asyncio.get_running_loop().run_in_executor(self._status_thread, write_unsynced, path, self._status())
+        except OSError as error:
+            # A full disk also stops the database, whose error ends the process. This file alone must not.
+            _log.warning("cannot write %s: %s", path, error)
 
     def _status(self) -> bytes:
         status = {

@@ -6,19 +6,20 @@ import asyncio
 import json
 import os
 import signal
+import threading
 from collections.abc import Coroutine
 from pathlib import Path
 from typing import Any
 
 import pytest
 from fleetfed_testing.signed_fleet import SignedFleet
-from fleetfed_testing.waiting import eventually
+from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.monitoring.catalog import MetricSource
 from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.monitoring.samples import Samples
-from fleetfed.shared.system.files import lock_directory
+from fleetfed.shared.system.files import lock_directory, write_unsynced
 from fleetfed.shared.system.service import STATUS_FILE, Service, run_program
 from fleetfed.shared.trust.certificates import Role
 
@@ -88,6 +89,36 @@ async def test_a_task_that_fails_ends_it_without_a_goodbye(tmp_path: Path) -> No
         await idler.run()
     assert caught.value.exceptions == (idler.failure,)
     assert idler.story == ["start", "close"]
+
+
+async def test_the_last_status_follows_a_slow_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    started, released, stories = threading.Event(), threading.Event(), []
+
+    def write(path: Path, data: bytes) -> None:
+        if not started.is_set():
+            started.set()
+            released.wait(PATIENCE)
+        write_unsynced(path, data)
+        stories.append(json.loads(data)["story"])
+
+    monkeypatch.setattr("fleetfed.shared.system.service.write_unsynced", write)
+    idler = Idler(tmp_path)
+    running = asyncio.create_task(idler.run())
+    await eventually(started.is_set)
+    idler.stop()
+    await eventually(lambda: "close" in idler.story)
+    released.set()
+    await running
+    assert stories == [["start"], idler.story]
+
+
+async def test_an_unwritable_status_does_not_hide_the_error(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    idler = Idler(tmp_path / "missing")
+    idler.failure = RuntimeError("broken")
+    with pytest.raises(ExceptionGroup) as caught:
+        await idler.run()
+    assert caught.value.exceptions == (idler.failure,)
+    assert "cannot write" in caplog.text
 
 
 def test_a_signal_stops_a_program_and_one_error_ends_it(tmp_path: Path) -> None:
