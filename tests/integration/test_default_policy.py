@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import sys
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
 import pytest
+from fleetfed_testing.command_line import run_module
 from fleetfed_testing.local_fleet import LocalFleet, prepared
 from fleetfed_testing.waiting import PATIENCE
 
@@ -36,18 +35,10 @@ async def fleet(tmp_path: Path) -> AsyncIterator[LocalFleet]:
         yield made
 
 
-async def run(module: str, *words: object) -> str:
-    command = (sys.executable, "-P", "-m", f"fleetfed.{module}", *map(str, words))
-    process = await asyncio.create_subprocess_exec(
-        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
-    )
-    printed = (await process.communicate())[0].decode()
-    assert process.returncode == 0, printed
-    return printed
-
-
 async def sign(fleet: LocalFleet, *words: object) -> str:
-    return await run("cli", "keys", "policy", *words, "--dir", fleet.directory.keys, "-c", fleet.directory.operator)
+    return await run_module(
+        "cli", "keys", "policy", *words, "--dir", fleet.directory.keys, "-c", fleet.directory.operator
+    )
 
 
 async def test_an_operator_cannot_read_one_device(fleet: LocalFleet) -> None:
@@ -113,7 +104,7 @@ async def test_operator_and_device_see_that_the_policy_allows_less(fleet: LocalF
     await fleet.finished()
     await fleet.held_by_all(2)
     warning = "the policy allows plain rounds; to forbid this, run `fleetfed keys policy set modes=secure`"
-    assert warning in await run("cli", "round", "status", "-c", fleet.directory.operator)
-    assert warning in await run("device", "status", "--config", fleet.directory.config(fleet.devices[0]))
+    assert warning in await run_module("cli", "round", "status", "-c", fleet.directory.operator)
+    assert warning in await run_module("device", "status", "--config", fleet.directory.config(fleet.devices[0]))
     assert fleet._client is not None
     assert warning in (await Feed(fleet._client).look()).warnings

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import sys
 from pathlib import Path
 from typing import Any
 
 import pytest
+from fleetfed_testing.command_line import run_module
 from fleetfed_testing.local_fleet import LocalFleet, running
 from fleetfed_testing.waiting import PATIENCE
 
@@ -15,16 +15,6 @@ from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.wire.messages import Command
 
 pytestmark = pytest.mark.slow
-
-
-async def run(module: str, *words: object) -> str:
-    command = (sys.executable, "-P", "-m", f"fleetfed.{module}", *map(str, words))
-    process = await asyncio.create_subprocess_exec(
-        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
-    )
-    printed = (await process.communicate())[0].decode()
-    assert process.returncode == 0, printed
-    return printed
 
 
 async def contributors(fleet: LocalFleet, number: int) -> list[str]:
@@ -41,15 +31,15 @@ async def test_floor_consent_pause_and_withdrawal(tmp_path: Path) -> None:
         await fleet.start_again("d-03")
         await fleet.held_by_all(1)
 
-        assert "paused     the owner has not consented yet" in await run("device", "status", "--config", config)
+        assert "paused     the owner has not consented yet" in await run_module("device", "status", "--config", config)
         await fleet.begin(**secure)
         assert await contributors(fleet, 1) == others
 
-        await run("device", "resume", "--config", config)
+        await run_module("device", "resume", "--config", config)
         await fleet.begin(start_when=3)
         assert await contributors(fleet, 2) == others
         assert (await fleet.finished(2))["declined"] == {"policy": 1}
-        assert "in device.toml, mode plain is not allowed" in await run("device", "status", "--config", config)
+        assert "in device.toml, mode plain is not allowed" in await run_module("device", "status", "--config", config)
         await fleet.begin(start_when=3, **secure)
         assert await contributors(fleet, 3) == fleet.devices
         without = await fleet.ask(Command.MODEL_SHOW, version=3)
@@ -58,7 +48,7 @@ async def test_floor_consent_pause_and_withdrawal(tmp_path: Path) -> None:
         fleet.hold("d-03")
         await fleet.begin(start_when=3, **secure)
         await fleet.training("d-03")
-        await run("device", "pause", "--config", config)
+        await run_module("device", "pause", "--config", config)
         fleet.release("d-03")
         assert await contributors(fleet, 4) == others
         await fleet.kill("d-03")
@@ -66,18 +56,18 @@ async def test_floor_consent_pause_and_withdrawal(tmp_path: Path) -> None:
         await fleet.begin(**secure)
         assert await contributors(fleet, 5) == others
 
-        await run("device", "resume", "--config", config)
+        await run_module("device", "resume", "--config", config)
         await fleet.begin(start_when=3, **secure)
         assert await contributors(fleet, 6) == fleet.devices
 
-        printed = await run("cli", "fleet", "withdraw", "d-03", "-c", operator)
+        printed = await run_module("cli", "fleet", "withdraw", "d-03", "-c", operator)
         assert "Rounds with its updates: 2.\nVersion 3 is the last" in printed
         assert "run `fleetfed model rollback 3`" in printed
         await fleet.begin(**secure)
         assert await contributors(fleet, 7) == others
         revoke, unquarantine = (line.partition("#")[0].split()[1:] for line in printed.splitlines()[-2:])
-        await run("cli", *revoke, "--dir", fleet.directory.keys)
-        await run("cli", *unquarantine)
+        await run_module("cli", *revoke, "--dir", fleet.directory.keys)
+        await run_module("cli", *unquarantine)
         assert (await fleet.ask(Command.MODEL_ROLLBACK, version=3))["sha256"] == without["sha256"]
         await fleet.begin(**secure)
         assert await contributors(fleet, 8) == others

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import sys
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -39,3 +41,14 @@ def commands(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tup
             child = command.get_command(context, name)
             assert child is not None
             yield from commands(child, (*path, name))
+
+
+async def run_module(module: str, *words: object) -> str:
+    """Run ``fleetfed.MODULE`` as a process that must succeed, and return its output."""
+    command = (sys.executable, "-P", "-m", f"fleetfed.{module}", *map(str, words))
+    process = await asyncio.create_subprocess_exec(
+        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
+    )
+    printed = (await process.communicate())[0].decode()
+    assert process.returncode == 0, printed
+    return printed
