@@ -21,7 +21,7 @@ from enum import StrEnum
 from typing import Annotated, Final
 
 from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
-from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
+from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord
 from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.errors import HeldBack
 from fleetfed.shared.model.metric import Metric, Score, worse_by
@@ -183,8 +183,10 @@ class ReleaseLog:
         elif log != self:
             # Devices of the old stage that are not in the new one must receive a later decision.
             log = log._again(ReleaseStage.ACTIVE, now)
+        # Later releases repeat a rollback, for the devices that were offline.
+        rollbacks = (release.rollback, *(each.release.rollback for each in self.records))
         record = ReleaseRecord(
-            release=replace(release, decided=now),
+            release=replace(release, decided=now, rollback=max(each for each in rollbacks if each <= release.version)),
             stage=ReleaseStage.CANARY if canary else ReleaseStage.ACTIVE,
             score=0.0 if score is None else score.value,
             metric="" if score is None else _name(score),
@@ -199,6 +201,8 @@ class ReleaseLog:
 
     def add_published(self, release: Release, record: VersionRecord) -> ReleaseLog:
         """Release a version that an operator published or rolled back to, because it is meant for applications."""
+        if record.origin is Origin.ROLLBACK:
+            release = replace(release, rollback=record.version)
         return self.forget_scores().add(release, Score.of(record.metrics), now=record.created, reason="published")
 
     def keep_allowed(self, allows_card: Callable[[bytes], bool]) -> ReleaseLog:

@@ -41,6 +41,7 @@ from fleetfed.shared.errors import ConfigError, HeldBack
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.metric import Metric, worse_by
 from fleetfed.shared.model.tensors import iterate_weights, map_file
+from fleetfed.shared.wire.messages import Release
 
 _log = logging.getLogger(__name__)
 
@@ -129,16 +130,14 @@ class Releases:
         path: Path,
         interrupted: Callable[[], bool],
         *,
-        decided: int = 0,
-        canary: bool = False,
+        decision: Release | None = None,
     ) -> bool:
         """Check a version, release it, and tune its personal layers; return False if that was interrupted.
 
         Args:
             model, card, path: the version, its card and its file.
             interrupted: returns whether to stop.
-            decided: when the fleet chose this version for applications; 0 for the latest version.
-            canary: whether this is a canary release.
+            decision: the fleet's release of this version; None if applications use the latest version.
         """
         self._settled = False
         before = self.directory.current()
@@ -147,9 +146,9 @@ class Releases:
         if before is None or is_new:
             try:
                 # The fleet rolls back to an older version because the one in use is not good, whatever it scores here.
-                compared = None if model.version < version and not canary else before
-                scores = self._check(card, path, compared, interrupted)
-                about = describe(model, card, scores) | ({"decided": decided} if decided else {})
+                is_rollback = decision.rolls_back(version) if decision else model.version < version
+                scores = self._check(card, path, None if is_rollback else before, interrupted)
+                about = describe(model, card, scores) | ({"decided": decision.decided} if decision else {})
                 before = self.directory.put(path, card.encode(), about | self._calibrate(card, path, interrupted))
             except InterruptedCheckError:
                 return False

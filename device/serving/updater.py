@@ -73,9 +73,7 @@ class ApplicationUpdater:
         if choice != self._scheduled:
             self._retry_at, self._pause = now + FIRST_PAUSE, FIRST_PAUSE
         self._scheduled = choice
-        decided = 0 if choice.release is None else choice.release.decided
-        canary = choice.release is not None and choice.release.is_canary
         self._worker.when_idle(
-            partial(self._releases.release, choice.model, choice.card, choice.path, decided=decided, canary=canary)
+            partial(self._releases.release, choice.model, choice.card, choice.path, decision=choice.release)
         )
         return None

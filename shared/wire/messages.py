@@ -78,6 +78,8 @@ class Release:
         card, file: the model card and the whole file.
         decided: when it was chosen; each decision is later than the one before, also if it goes back to an old version.
         fraction, labels, sites: the devices that use it, which all three must fit; no sites for every site.
+        rollback: the latest version up to this one that `fleetfed model rollback` made; 0 for none. A device that uses
+            a version before it takes this release even if it scores worse.
     """
 
     version: Positive
@@ -88,11 +90,16 @@ class Release:
     fraction: Fraction = 1.0
     labels: Annotated[dict[str, str], Length(0, 32)] = field(default_factory=dict)
     sites: Annotated[tuple[Id, ...], Length(0, 100)] = ()
+    rollback: Count = field(default=0, metadata=SPARSE)
 
     @property
     def is_canary(self) -> bool:
         """Whether it is for some devices only."""
         return self.fraction < 1 or bool(self.labels or self.sites)
+
+    def rolls_back(self, version: int) -> bool:
+        """Return whether the fleet has abandoned ``version``, by a rollback of the release or of the model."""
+        return not self.is_canary and not self.rollback <= version <= self.version
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

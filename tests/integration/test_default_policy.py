@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from fleetfed_testing.command_line import run_module
 from fleetfed_testing.local_fleet import LocalFleet, prepared
-from fleetfed_testing.waiting import PATIENCE
+from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.models import zoo
 from fleetfed.sdk.client.dashboard.feed import Feed
@@ -79,6 +79,18 @@ async def test_a_far_rollback_and_a_large_step_need_no_owners(fleet: LocalFleet,
     status = await fleet.ask(Command.ROUND_STATUS)
     assert status["policy_gaps"] == []
     assert any("largest_step" in warning for warning in status["warnings"])
+
+
+async def test_applications_follow_a_rollback_to_a_worse_model(fleet: LocalFleet) -> None:
+    def released() -> set[int]:
+        return {fleet.directory.status(name)["release"]["version"] for name in fleet.devices}
+
+    await fleet.begin(10, training={"optimizer": "adam", "learning_rate": 0.005, "epochs": 10})
+    await fleet.finished(10)
+    await fleet.ask(Command.RELEASE_PROMOTE, version=11)
+    await eventually(lambda: released() == {11})
+    version = (await fleet.ask(Command.MODEL_ROLLBACK, version=1))["version"]
+    await eventually(lambda: released() == {version})
 
 
 async def test_the_owners_allow_a_new_architecture_with_one_command(fleet: LocalFleet, tmp_path: Path) -> None:

@@ -58,6 +58,14 @@ def test_a_version_may_be_a_little_worse_than_the_best_release_and_not_than_the_
     assert errors.is_worse(Score(Metric.ERROR, 2.05), 0.02)
 
 
+def test_releases_of_later_versions_repeat_a_model_rollback() -> None:
+    log = ReleaseLog().add(release(5, rollback=5), None, now=1)
+    for version in range(6, 100):
+        log = log.add(release(version), None, now=1)
+    assert log.named[0].rollback == 5
+    assert log.add(release(4), None, now=1).named[0].rollback == 0
+
+
 def test_a_release_that_devices_hold_back_is_rolled_back() -> None:
     log = ReleaseLog().add(release(1), score(0.9), now=1).add(release(11), score(0.95), now=2)
     assert judge(log, devices(20, held_back=4), 100).named == log.named, "a fifth is not more than a fifth"

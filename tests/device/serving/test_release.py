@@ -34,6 +34,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Adam, Model
 from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.mqtt.meter import ByteCount
+from fleetfed.shared.wire.messages import BlobRef, Release
 
 DIGITS = zoo.load("digits", seed=1)
 CARD = DIGITS.card
@@ -81,12 +82,14 @@ class ReleaseHarness:
             ReleaseConfig(**settings), self.released, trainer or TfliteTrainer(config), self._said.put
         )
 
-    def offer(self, version: int, data: bytes, card: ModelCard = CARD, *, canary: bool = False) -> ReleaseState:
+    def offer(self, version: int, data: bytes, card: ModelCard = CARD, **decided: Any) -> ReleaseState:
         """Let the device install a version; returns what came of it."""
         path = self.directory / f"{version}.tflite"
         path.write_bytes(data)
         model = HeldModel(version=version, sha256=hashlib.sha256(data).digest(), card=bytes(16))
-        self.worker.when_idle(partial(self.releases.release, model, card, path, canary=canary))
+        ref = BlobRef(digest=bytes(32), size=1, raw_size=1, chunk=1, parts=bytes(16))
+        release = Release(version=version, sha256=model.sha256, card=ref, file=ref, decided=1, **decided)
+        self.worker.when_idle(partial(self.releases.release, model, card, path, decision=release if decided else None))
         return self._said.get(timeout=PATIENCE)
 
     @property
@@ -314,8 +317,19 @@ def test_an_older_version_is_compared_in_a_stage_and_not_in_a_rollback(tmp_path:
     np.savez(tmp_path / "data.npz", x=x, y=y)
     harness = ReleaseHarness(tmp_path)
     harness.offer(7, with_weights(weights))
-    assert harness.offer(1, DIGITS.data, canary=True).held_back == HeldBack.WORSE
-    assert harness.offer(1, DIGITS.data) == ReleaseState(1)
+    assert harness.offer(1, DIGITS.data, fraction=0.5).held_back == HeldBack.WORSE
+    assert harness.offer(1, DIGITS.data, fraction=1.0) == ReleaseState(1)
+
+
+@pytest.mark.parametrize(("rollback", "used"), [(0, 7), (7, 7), (8, 9), (9, 9)])
+def test_a_model_rollback_replaces_a_better_version_from_before_it(
+    tmp_path: Path, trained: Any, rollback: int, used: int
+) -> None:
+    weights, x, y = trained
+    np.savez(tmp_path / "data.npz", x=x, y=y)
+    harness = ReleaseHarness(tmp_path)
+    harness.offer(7, with_weights(weights))
+    assert harness.offer(9, DIGITS.data, rollback=rollback).version == used
 
 
 def test_only_a_release_that_succeeded_needs_no_repetition(tmp_path: Path, trained: Any) -> None:

@@ -126,7 +126,7 @@ class Device:
             self._deliver()
             choice = look()
         if choice and choice.release and choice.card:
-            self._releases.release(choice.model, choice.card, choice.path, bool, decided=choice.release.decided)
+            self._releases.release(choice.model, choice.card, choice.path, bool, decision=choice.release)
         assert in_use(self._state) == wanted.model
 
 
