@@ -51,11 +51,11 @@ def add(name: str, model: Path | None, config: Path, timeout: float, as_json: bo
     """
     from fleetfed.sdk.fleet import Fleet
 
-    Fleet(operator_config(config), timeout=timeout).add_task(name, model)
+    added = Fleet(operator_config(config), timeout=timeout).add_task(name, model)
     if as_json:
         output.print_json({"task": name})
     else:
-        step = "round start" if model else "model publish FILE"
+        step = "round start" if added.status()["version"] else "model publish FILE"
         print(f"Added the task {name}. Next: fleetfed {step} --task {name}")
 
 

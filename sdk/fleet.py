@@ -69,17 +69,30 @@ class Fleet:
         return list(self.request(Command.TASK_LIST)["tasks"])
 
     def add_task(self, name: str, model: str | Path | None = None) -> Fleet:
-        """Add a task, publish its first ``model`` if one is given, and return the client that controls the task."""
+        """Add a task, publish its first ``model`` if one is given, and return the client that controls the task.
 
-        async def add(client: ControlClient) -> None:
+        Raises:
+            RejectedError: The task already exists, or the policy does not allow the model.
+            ConfigError: The model cannot be read. Or a removed task has resumed with its own model, which is kept.
+        """
+        first = None if model is None else as_run(model)
+
+        async def add(client: ControlClient) -> int:
             await client.ask(commands.AddTask(name=name))
             # The coordinator answers no more requests until it has restarted.
-            await client.ask(commands.ListTasks())
+            return max(
+                (row.version for row in (await client.ask(commands.ListTasks())).tasks if row.name == name), default=0
+            )
 
-        self._connected(add)
+        version = self._connected(add)
         added = Fleet(self._config, task=name, timeout=self._timeout)
-        if model is not None:
-            added.publish(model)
+        if first is not None:
+            if version:
+                raise ConfigError(
+                    f"{model} was not published, because the task {name} has resumed with its version {version}. "
+                    f"To replace that version, run `fleetfed model publish {model} --task {name}`."
+                )
+            added.publish(first)
         return added
 
     def request(self, command: str, **arguments: Any) -> Table:

@@ -102,6 +102,23 @@ async def test_an_operator_adds_trains_and_removes_a_task(tmp_path: Path) -> Non
         assert (await fleet.finished(2))["contributors"] == 3
 
 
+async def test_task_add_can_be_repeated_and_never_replaces_a_model(tmp_path: Path) -> None:
+    async with prepared(tmp_path, devices=1) as fleet:
+        await fleet.start(without=fleet.devices)
+        add, corrupt = ("task", "add", "camera"), tmp_path / "corrupt.tflite"
+        corrupt.write_bytes(b"not a model")
+        await operate(fleet, *add, "--model", corrupt, code=2)
+        assert "camera" not in await operate(fleet, "task", "list")
+        assert "Next: fleetfed model publish" in await operate(fleet, *add)
+        assert "Next: fleetfed round start" in await operate(fleet, *add, "--model", fleet.model)
+        assert "already exists" in await operate(fleet, *add, "--model", fleet.model, code=5)
+
+        await operate(fleet, "task", "remove", "camera")
+        assert "has resumed with its version 1" in await operate(fleet, *add, "--model", fleet.model, code=2)
+        assert json.loads(await operate(fleet, "round", "status", "--task", "camera", "--json"))["version"] == 1
+        assert "cannot be removed" in await operate(fleet, "task", "remove", "default", code=5)
+
+
 async def test_tasks_share_quarantine_revocations_and_the_audit_log(tmp_path: Path) -> None:
     async with prepared(tmp_path, devices=4) as fleet:
         camera = fleet.add_task("camera", start_when=2)

@@ -13,7 +13,7 @@ from fleetfed.shared.control.commands import AddTask, RemoveTask
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import Empty, TaskList
 from fleetfed.shared.errors import StorageError
-from fleetfed.shared.wire.tasks import check_names
+from fleetfed.shared.wire.tasks import DEFAULT, check_names
 
 _TASKS: Final = "tasks"
 """Name of the default task's stored document with the names of the tasks that operators added."""
@@ -54,6 +54,9 @@ class TaskCommands:
         """Add a task. If it existed before, it continues with its model and its rounds."""
         names = task_names(self.store, self.config.tasks)
         if command.name in names:
+            # If its first model was rejected, the operator repeats the whole command.
+            if any(row.name == command.name and not row.version for row in self.rows().tasks):
+                return Empty
             raise CommandError("task_exists", f"the task {command.name} already exists")
         check_names((*names, command.name))
         own = self.config.for_task(command.name)
@@ -67,6 +70,8 @@ class TaskCommands:
 
     def remove(self, command: RemoveTask) -> Callable[[], Empty]:
         """Stop serving a task. Its database and its files stay."""
+        if command.name == DEFAULT:
+            raise CommandError("invalid", "the default task cannot be removed. To stop it, run `fleetfed round pause`.")
         if command.name in self.config.tasks:
             remedy = f"Remove [tasks.{command.name}] there, and restart the coordinator."
             raise CommandError("task_configured", f"the task {command.name} is defined in coordinator.toml. {remedy}")
