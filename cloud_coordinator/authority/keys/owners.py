@@ -15,6 +15,7 @@ Changes are staged, signed with the available keys, and activated once both thre
 
 from __future__ import annotations
 
+import logging
 import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -33,6 +34,8 @@ from fleetfed.shared.trust.tuf import Ed25519Key, Metadata, Root, Snapshot, Targ
 from fleetfed.shared.trust.verifier import Authority
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.trust import TrustBundle
+
+_log = logging.getLogger(__name__)
 
 ROLES: Final = (Root.type, Targets.type, Snapshot.type, Timestamp.type)
 OFFLINE: Final = (Root.type, Targets.type)
@@ -286,17 +289,25 @@ class Owners:
 
         Returns:
             the signatures that are still missing.
+
+        Raises:
+            ConfigError: a key cannot be unlocked, and the others are too few. Their signatures are kept.
         """
+        locked: list[ConfigError] = []
         at_hand = {key.id: key for key in (*_keys_in(self.directory).values(), *keys)}
         root, word = self.staged(Root), self.staged(Targets)
         if root is not None:
-            _sign_rightful(root, (self.root.signed, root.signed), Root.type, list(at_hand.values()))
+            locked += _sign_rightful(root, (self.root.signed, root.signed), Root.type, list(at_hand.values()))
             write_atomic(self.directory / "staged" / "root.json", root.to_bytes())
         if word is not None:
             by = root.signed if root is not None else self.root.signed
-            _sign_rightful(word, (by,), Targets.type, list(at_hand.values()))
+            locked += _sign_rightful(word, (by,), Targets.type, list(at_hand.values()))
             write_atomic(self.directory / "staged" / "targets.json", word.to_bytes())
         missing = self.missing()
+        if missing and locked:
+            raise ConfigError(f"{locked[0]}. The change stays staged. Continue with `fleetfed keys sign`.")
+        for error in locked:
+            _log.warning("%s. The other keys were enough", error)
         if not missing:
             self._activate()
         return missing
@@ -375,9 +386,18 @@ def _new_key(directory: Path, name: str, passphrase: str) -> SigningKey:
     return key
 
 
-def _sign_rightful(metadata: Metadata[tuf.S], by: Sequence[Root], role: str, keys: Sequence[SigningKey]) -> None:
+def _sign_rightful(
+    metadata: Metadata[tuf.S], by: Sequence[Root], role: str, keys: Sequence[SigningKey]
+) -> list[ConfigError]:
+    """Sign with each key of the role; return the errors of the keys that cannot be unlocked."""
+    errors = []
     rightful = {key for root in by for key in tuf.keys_of(root, role)}
-    tuf.sign(metadata, *(key for key in keys if key.id in rightful))
+    for key in (key for key in keys if key.id in rightful):
+        try:
+            tuf.sign(metadata, key)
+        except ConfigError as error:
+            errors.append(error)
+    return errors
 
 
 def _missing(metadata: Metadata[tuf.S], by: Root, role: str) -> MissingSignatures | None:

@@ -60,3 +60,17 @@ def test_only_commands_that_sign_need_the_passphrase(
         assert (keys / "members.json").read_bytes() == registry
     monkeypatch.setenv(VARIABLE, str(secret))
     assert run(issue) == 0
+
+
+def test_keys_with_different_passphrases_sign_in_turn(
+    tmp_path: Path, secret: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    keys, other = tmp_path / "keys", tmp_path / "other"
+    other.write_text("battery staple")
+    assert call(capsys, "keys", "init", "--fleet", "demo", "--targets-keys", "2/2", "--dir", keys)[0] == 0
+    for path, file in zip(sorted(keys.glob("trust/offline/targets-*")), (other, secret), strict=True):
+        assert call(capsys, "keys", "passphrase", path, "--new-passphrase-file", file)[0] == 0
+    assert run(["keys", "policy", "set", "minimum_cohort=6", "--dir", str(keys)]) == 2
+    assert "The change stays staged" in capsys.readouterr().err
+    other.replace(secret)
+    assert call(capsys, "keys", "sign", "--dir", keys)[1]["active"]
