@@ -79,7 +79,7 @@ def _text(name: str, value: Any) -> str:
             ]
         )
     if isinstance(value, dict):
-        return ", ".join(f"{key} {item}" for key, item in value.items())
+        return ", ".join(f"{key} {item}" for key, item in value.items() if item not in ("", []))
     return "; ".join(map(str, value)) if isinstance(value, list) else str(value)
 
 
