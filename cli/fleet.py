@@ -274,6 +274,10 @@ def withdraw(device: str, config: Path, timeout: float, as_json: bool) -> None:
     console.print_lines(
         *_withdrawal_lines(result, operator_config(config).task if result.other_tasks else ""),
         *(f"[{task}] {line}" for task, each in result.other_tasks.items() for line in _withdrawal_lines(each, task)),
+    )
+    if not any(each.contributions for each in (result, *result.other_tasks.values())):
+        print(f"Check the id. If it is wrong, run `fleetfed fleet unquarantine {device}`, and do not revoke it.")
+    console.print_lines(
         f"{device} is quarantined, but not revoked. To revoke it, run:",
         f"  fleetfed keys revoke {device} --config {config}    # if it enrolled: fleetfed-enroll revoke",
         f"  fleetfed fleet unquarantine {device} --config {config}",
@@ -291,6 +295,6 @@ def _withdrawal_lines(result: Withdrawal, task: str = "") -> Iterator[str]:
         else:
             yield "That version's file is no longer kept (storage.keep_versions). Publish it from a backup."
     else:
-        yield f"There is no record of an update from {device}. Check the id."
+        yield f"There is no record of an update from {device}."
     if result.uncertain:
         yield "The records of some rounds were lost in a restore. Versions from those rounds may contain its updates."

@@ -26,13 +26,19 @@ def controls_fleet(certificate: Certificate) -> bool:
     return certificate.role is Role.OPERATOR and certificate.site == CLOUD_SITE
 
 
-def check_access(sender: Certificate, command: Operation[Any], site_of: Callable[[str], str | None]) -> None:
+def check_access(
+    sender: Certificate,
+    command: Operation[Any],
+    site_of: Callable[[str], str | None],
+    is_withdrawn: Callable[[str], bool],
+) -> None:
     """Reject a command that the sender may not give.
 
     Args:
         sender: The verified certificate of an operator or a viewer.
         command: The decoded command.
         site_of: Returns a device's site, or None if no gateway lists the device.
+        is_withdrawn: Returns whether `fleetfed fleet withdraw` has quarantined a device.
 
     Raises:
         CommandError: The sender's role does not allow the command.
@@ -47,6 +53,8 @@ def check_access(sender: Certificate, command: Operation[Any], site_of: Callable
     elif (site := site_of(command.id)) != sender.site:
         found = f"no gateway lists {command.id}" if site is None else f"{command.id} is at site {site}"
         reason = f"{sender.id} is {role}, but {found}"
+    elif is_withdrawn(command.id):
+        reason = f"{sender.id} is {role}, but {command.id} was withdrawn from the fleet"
     else:
         return
     raise CommandError(NOT_ALLOWED, f"{command.command} is not allowed: {reason}. Ask an operator of the whole fleet.")

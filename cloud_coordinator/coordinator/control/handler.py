@@ -81,7 +81,7 @@ class CommandHandler:
             if issubclass(kind, Change):
                 self._check_expiry(header)
             command = _decode(request)
-            check_access(sender, command, self.fleet.site_of)
+            check_access(sender, command, self.fleet.site_of, self.dispatcher.quarantine.is_withdrawn)
             if isinstance(command, Change):
                 await self._change(operator, request, header, command)
             else:

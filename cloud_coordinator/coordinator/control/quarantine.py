@@ -78,12 +78,12 @@ class QuarantineCommands:
         device, entry = command.id, self.quarantine.devices.get(command.id)
         if entry is None:
             self._check_new(device)
-        again = entry is not None and entry.reason.startswith(_WITHDRAWN)
+        again = self.is_withdrawn(device)
         # A task that was removed during the first withdrawal may be back.
         if entry and again and not any(task.store.device(device) for task in self.tasks):
             raise CommandError("already_withdrawn", f"{device} is already {entry.reason}")
         for task in self.tasks:
-            check_no_round(task.machine, "fleet withdraw", f" in the task {task.task}" if task.task else "")
+            check_no_round(task.machine, "fleet withdraw", (task.task or DEFAULT) if len(self.tasks) > 1 else "")
 
         def apply() -> Withdrawals:
             others = {
@@ -102,6 +102,11 @@ class QuarantineCommands:
             return result
 
         return apply
+
+    def is_withdrawn(self, device: str) -> bool:
+        """Return whether a device is quarantined because it was withdrawn."""
+        entry = self.quarantine.devices.get(device)
+        return entry is not None and entry.reason.startswith(_WITHDRAWN)
 
     def _entry(self, reason: str, operator: str) -> QuarantinedDevice:
         return QuarantinedDevice(reason=reason, since=self.clock(), round=self.machine.last_round, by=operator)

@@ -42,13 +42,14 @@ _MAX_WORDS: Final = 10_000
 _BETWEEN_ROUNDS: Final = frozenset({State.NO_MODEL, State.IDLE, State.WAITING, State.PAUSED, State.FINISHED})
 
 
-def check_no_round(machine: CoordinatorMachine, what: str, where: str = "") -> None:
-    """Raise `CommandError` if a round is open. The error message has ``what``, the command, and ``where``."""
+def check_no_round(machine: CoordinatorMachine, what: str, task: str = "") -> None:
+    """Raise `CommandError` if a round is open. The message names the command ``what``, and ``task`` if given."""
     if machine.state not in _BETWEEN_ROUNDS:
+        where, option = (f" in the task {task}", f" --task {task}") if task else ("", "")
         raise CommandError(
             "round_open",
             f"`{what}` cannot run while a round is open{where}. "
-            "Run `fleetfed round pause` and wait for the round to end, or run `fleetfed round abort`.",
+            f"Run `fleetfed round pause{option}` and wait for the round to end, or run `fleetfed round abort{option}`.",
         )
 
 

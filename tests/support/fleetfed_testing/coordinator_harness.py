@@ -275,11 +275,11 @@ class World:
             assert to_table(decoded) == response.result, "a client must be able to decode every reply without loss"
         return response
 
-    async def ask_again(self, message: SignedMessage) -> Response:
+    async def ask_again(self, message: SignedMessage, operator: str = "op") -> Response:
         """The same request once more."""
-        await self.inbox.message(self.topics.up(MemberKind.OPERATOR, "op", Verb.REQUEST), message.encode())
+        await self.inbox.message(self.topics.up(MemberKind.OPERATOR, operator, Verb.REQUEST), message.encode())
         await self.settle()
-        topic = self.topics.down(MemberKind.OPERATOR, "op", Verb.RESPONSE)
+        topic = self.topics.down(MemberKind.OPERATOR, operator, Verb.RESPONSE)
         return opened(self.sent.on(topic)[-1], Response)
 
 

@@ -88,6 +88,17 @@ async def test_a_site_operator_cannot_reach_other_devices(
     assert not world.coordinator.quarantine.devices
 
 
+async def test_a_site_operator_cannot_undo_a_withdrawal(world: World, north: ScriptedGateway) -> None:
+    await world.ask("fleet.withdraw", id="a")
+    body = Request(command="fleet.unquarantine", arguments={"id": "a"})
+    signer = world.fleet.signer("carol", Role.OPERATOR, "north")
+    answer = await world.ask_again(
+        signer.sign(MessageKind.REQUEST, body, now=world.clock.now, lifetime=60_000), "carol"
+    )
+    assert (answer.error, "a was withdrawn" in answer.detail) == (NOT_ALLOWED, True)
+    assert not (await world.ask("fleet.unquarantine", id="a")).result["quarantined"]
+
+
 async def test_a_copy_of_a_rejected_command_fails_after_the_device_is_listed(world: World) -> None:
     body = Request(command="fleet.quarantine", arguments={"id": "a"})
     signer = world.fleet.signer("op", Role.OPERATOR, "north")
