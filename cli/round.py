@@ -304,7 +304,8 @@ def status_line(status: Status) -> str:
     last = history_of(status)[-1] if status.history else None
     ended = last if last is not None and last.round == status.round else None
     counted = status.accepted if ended is None else ended.contributors
-    score = None if last is None else last.score
+    # After a publish or a rollback, the last round's score belongs to another model.
+    score = None if last is None or (last.version and last.version != status.version) else last.score
     expected = max(counted, status.expected)
     parts = [
         f"{status.state}: round {status.round}",

@@ -49,6 +49,10 @@ def test_a_round_that_is_over_shows_the_devices_that_were_counted() -> None:
     assert round.status_line(status(MADE)) == "finished: round 7, version 8, 2 of 2 devices, accuracy 0.9412 (held-out)"
 
 
+def test_a_published_version_does_not_inherit_the_last_score() -> None:
+    assert round.status_line(status(MADE, version=9)) == "finished: round 7, version 9, 2 of 2 devices"
+
+
 def test_a_model_that_gives_numbers_has_an_error_and_no_accuracy(capsys: pytest.CaptureFixture[str]) -> None:
     now = {name: value for name, value in MADE.items() if name != "holdout_accuracy"} | {"round": 8, "error": 2.34567}
     assert round.status_line(status(now)).endswith(", error 2.346")
