@@ -281,6 +281,9 @@ class DeviceRuntime:
     def _start(self) -> None:
         self._trust.load_revocations()
         self._executor.check_consent()
+        # Applications have their model even if the device cannot connect.
+        if not self._status.release.held_back and (released := self._releases.directory.current()):
+            self._status.release = ReleaseState(released.version)
         self._on_release_state(self._status.release)
         self._reporter.write_status()
         self._use_latest_model()

@@ -84,3 +84,13 @@ def test_a_file_that_is_not_the_named_release_is_rejected(site: Site) -> None:
     status = site.wait_status(lambda s: s["rejected"])
     assert status["rejected"] == {RejectReason.BODY_MISMATCH: 1}
     assert not (site.directory / "state/release/model.tflite").exists()
+
+
+def test_the_status_names_the_release_after_a_restart_without_a_broker(site: Site) -> None:
+    stop = site.thread()
+    publish(site, site.manifest, release_of(site.manifest, decided=1), blobs=site.blobs)
+    site.wait_status(lambda s: s["release"]["version"] == 1)
+    stop()
+    site.broker.stop()
+    process = site.process()
+    assert site.wait_status(lambda s: s["pid"] == process.pid)["release"]["version"] == 1
