@@ -53,14 +53,15 @@ def measure(devices: int) -> tuple[int, int, int]:
     sizes, now, number = [], START, 0
     while now < START + DAY:
         number += 1
-        for name in names:
-            listing.record_answer(name, now - rng.randrange(60_000))
         accepted = (DeviceOutcome.ACCEPTED, "")
         ended = {name: accepted if rng.random() < 0.95 else (DeviceOutcome.DECLINED, "busy") for name in names}
         listing.take_outcomes(plan(number), ended, now)
         due = listing.next_deadline()
         assert due is not None
-        now = max(now, due)
+        # Answers arrive in order, because the listing takes an earlier time for a clock that was set back.
+        for at, name in sorted((rng.randint(max(now, due - 60_000), due), name) for name in names):
+            listing.record_answer(name, at)
+        now = due
         made = listing.make(now)
         # One list in a hundred is enough to know their size.
         if number % 100 == 1:
