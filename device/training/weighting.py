@@ -23,8 +23,10 @@ MOST_COMPENSATION: Final = 5.0
 """Most times that partial work counts: more would mostly amplify noise."""
 MOST_SCALE: Final = 1.5
 """The part of that compensation which scales the delta."""
-_FILL: Final = 0.8 * HARMLESS_FILL
-"""Leaves room for the noise of rounding."""
+_COMPARED_FILL: Final = 0.8 * HARMLESS_FILL
+"""The largest rms of an update, relative to the clip, in rounds that detect outliers. It allows for rounding noise."""
+_MASKED_FILL: Final = 0.5
+"""The same limit in rounds that only add masked updates. A larger update would lose much of its norm to clipping."""
 
 
 def weigh(trained: Trained, plan: Plan, training: Training, card: ModelCard) -> Trained:
@@ -52,8 +54,10 @@ def weigh(trained: Trained, plan: Plan, training: Training, card: ModelCard) -> 
         levels = sum(square / plan.quantization.clips[index] ** 2 for index, square in squares.items())
         size = sum(card.tensors[index].size for index in parts)
         fill = scale * weight / plan.quantization.weight_cap * math.sqrt(levels / size)
-        if fill > _FILL:
-            wanted = weight / min(fill / _FILL, extra)
+        # A lower weight biases the model against this device's data, so the strict limit applies only where needed.
+        limit = _COMPARED_FILL if plan.quantization.compared else _MASKED_FILL
+        if fill > limit:
+            wanted = weight / min(fill / limit, extra)
             weight = max(math.floor(wanted), 1)
             scale *= min(wanted, 1.0)
     if scale != 1:

@@ -17,6 +17,7 @@ from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
 from fleetfed.shared.aggregate.analytics import COMPARISON_WORDS
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.meta import meta_words
+from fleetfed.shared.aggregate.robust import Robust
 from fleetfed.shared.aggregate.scheme import NO_TENSORS
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE, ModelCard
@@ -25,6 +26,7 @@ from fleetfed.shared.wire.analytics import AnalyticsQuery, StatisticsQuery
 from fleetfed.shared.wire.messages import (
     TRAINING_MARGIN,
     Eligibility,
+    Mode,
     Plan,
     Quantization,
     Quorum,
@@ -221,4 +223,5 @@ def _quantization(config: RoundConfig, base: PlanBase, card: ModelCard, *, live:
         error_feedback=config.error_feedback,
         statistics=card.statistics,
         usual_work=base.clips.work,
+        compared=config.mode is Mode.PLAIN or config.robust is not Robust.NONE,
     )

@@ -149,7 +149,12 @@ WEARABLES: Final = Paper(
             title="14 activities from a wrist's accelerometer, one volunteer on each device",
             model="wrist",
             # With Adam on the devices, the fleet ends six points below central training.
-            settings={"rounds": 80, "learning_rate": 0.02, "server": {"name": "momentum", "beta1": 0.7}},
+            settings={
+                "rounds": 80,
+                "mode": "secure",
+                "learning_rate": 0.02,
+                "server": {"name": "momentum", "beta1": 0.7},
+            },
             later={"rounds": 20, "learning_rate": 0.004},
             baselines=True,
         )

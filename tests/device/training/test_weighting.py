@@ -38,6 +38,14 @@ def test_a_long_update_loses_only_as_much_weight_as_its_work_explains(seen: int,
     assert weigh(result, plan(quantization=quantization), Training(), CARD).weight == weight
 
 
+@pytest.mark.parametrize(("compared", "rms", "weight"), [(True, 0.45, 22), (False, 0.45, 50), (False, 2.2, 11)])
+def test_a_large_update_keeps_more_weight_if_it_cannot_be_an_outlier(compared: bool, rms: float, weight: int) -> None:
+    quantization = dataclasses.replace(plan().quantization, usual_work=100.0, compared=compared)
+    result = dataclasses.replace(trained(examples=50), seen=10_000)
+    result.delta[:] = rms * quantization.clips[0]
+    assert weigh(result, plan(quantization=quantization), Training(), CARD).weight == weight
+
+
 @pytest.mark.slow
 @pytest.mark.smoke
 @pytest.mark.parametrize("weighting", ["examples", "uniform"])

@@ -13,6 +13,7 @@ from fleetfed.cloud_coordinator.coordinator.config import TrainingConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History, Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan
+from fleetfed.shared.aggregate.robust import Robust
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import INFERENCE, SIGNATURES, TensorKind
@@ -60,6 +61,13 @@ def test_a_plan_says_which_tensors_are_statistics_and_since_when_the_model_is_tr
     plan = plan_of(card=replace(CARD, kinds=(TensorKind.TRAINED, TensorKind.VARIANCE)))
     assert plan.quantization.statistics == (1,)
     assert plan.since == 5
+
+
+def test_a_plan_says_whether_the_round_detects_outliers() -> None:
+    assert plan_of().quantization.compared
+    assert plan_of(mode=Mode.SECURE, bucket=5, robust=Robust.REWEIGHTED_MEAN).quantization.compared
+    assert not plan_of(mode=Mode.SECURE, bucket=5).quantization.compared
+    assert not plan_of(mode=Mode.SECURE).quantization.compared
 
 
 def test_clipping_is_rejected_where_the_models_file_cannot_clip() -> None:
