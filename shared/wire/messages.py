@@ -299,7 +299,8 @@ class Quantization:
             an odd but honest sensor has odd ones.
         usual_work: the work that the clips fit: a typical device's examples over all epochs, times its
             weight / weight_cap. A device that does more lowers its weight until its update fits. 0 for no such rule.
-        compared: whether the round compares updates or buckets to detect outliers. If not, larger updates fit.
+        compared: whether the round compares updates or buckets to detect outliers. If it does not, a device with
+            much data keeps more of its weight.
     """
 
     bits: Annotated[int, Range(2, 16)]
