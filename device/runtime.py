@@ -438,6 +438,8 @@ class DeviceRuntime:
             return
         for each in messages:
             self._on_message(*each, retained=retained)
+        if missing := self._receiver.take_missing():
+            self._session.subscribe(*map(self._topics.broadcast, missing))
         self._presence.node_serial = self._receiver.node_serial
 
     def _on_message(self, topic: str, payload: bytes, *, retained: bool) -> None:

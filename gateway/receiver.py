@@ -206,6 +206,10 @@ class GatewayReceiver:
         for where, message in self._server.limits.due(self._clock()):
             self.receive(self._site.up(where.kind, where.member, where.verb), message)
 
+    def take_missing(self) -> list[str]:
+        """Return the upstream topics to subscribe to again, because a rejected broadcast may depend on them."""
+        return [self._upstream.broadcast(what) for what in self._waiting_broadcasts.take_missing()]
+
     def round_over(self) -> None:
         """Drop incomplete messages of the round that is over."""
         for reassembler in (self._updates, self._proposals, self._reveals):

@@ -441,6 +441,8 @@ class Gateway(Service):
         self.receiver.receive(topic, payload, live=not retained)
         if not self._identity.task:
             follow_tasks(self, self.config.state, self.receiver.node)
+        if missing := self.receiver.take_missing():
+            await self._above.refetch(missing)
         # The broker gets its acknowledgment only after this, which slows down senders while memory is short.
         await self._worker.room()
         await self.writer.room()
@@ -524,7 +526,7 @@ class Gateway(Service):
             await self._on_upstream_connected(True)
             # Messages that were rejected as expired may be valid by the corrected time.
             renewed = (what for what in UPSTREAM_BROADCASTS if what is not Broadcast.QUARANTINE)
-            await self._above.subscribe([*map(self.upstream.broadcast, renewed)])
+            await self._above.refetch([*map(self.upstream.broadcast, renewed)])
 
     def connections(self) -> list[tuple[str, SessionStatistics, ByteCount]]:
         """Return the MQTT connections with their statistics: ``site`` and, if it is another one, ``upstream``."""

@@ -301,11 +301,14 @@ class Helper(Service):
                     if self._coordinator.state is MemberState.READY and not retained:
                         await self._greet()
                 case MemberTopic(member=self.id, verb=Verb.ASK):
-                    await self._ask(payload)
+                    await self._ask(topic, payload)
                 case MemberTopic(member=self.id, verb=Verb.RECEIPT):
                     self._compare_clocks(payload)
         except RemoteProtocolError as error:
             self._count(error.reason, error.detail)
+            self._waiting.rejected(topic, payload, error.reason)
+        if missing := self._waiting.take_missing():
+            await self._session.refetch([*map(self.topics.broadcast, missing)])
         for waiting, message in self._waiting.ready():
             await self._on_message(waiting, message, True)
 
@@ -340,7 +343,7 @@ class Helper(Service):
                 f"the request is {header.fields.raw_size} bytes, but the limit is {_LARGEST_REQUEST}",
             )
 
-    async def _ask(self, payload: bytes) -> None:
+    async def _ask(self, topic: str, payload: bytes) -> None:
         complete = await self._in_thread(lambda: self._assembler.feed(payload))
         if complete is None:
             return
@@ -354,6 +357,7 @@ class Helper(Service):
         try:
             await self._process(ev.MasksRequested(request_hash, request))
         except RemoteProtocolError as error:
+            self._waiting.rejected(topic, payload, error.reason)
             await self._reject(request, error)
         self.update_status()
 

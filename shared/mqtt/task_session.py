@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import cache, partial
@@ -21,11 +22,13 @@ from typing import Final
 
 from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.mqtt.config import ConnectionConfig
-from fleetfed.shared.mqtt.errors import SessionLostError
+from fleetfed.shared.mqtt.errors import SessionLostError, SubscribeRejectedError
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.retained import Payload
 from fleetfed.shared.mqtt.session import OnConnect, OnDisconnect, OnMessage, Session
 from fleetfed.shared.wire import tasks
+
+_log = logging.getLogger(__name__)
 
 _QUEUE: Final = 256
 """Events that may wait for one task."""
@@ -147,6 +150,13 @@ class TaskSession:
         """Add subscriptions as `Session.subscribe` does."""
         self.filters.update(names := self._at_broker(filters))
         await self._session.subscribe(names)
+
+    async def refetch(self, topics: Sequence[str]) -> None:
+        """Have the broker send the retained messages of subscribed topics again. A failure is only logged."""
+        try:
+            await self.subscribe(topics)
+        except (SessionLostError, SubscribeRejectedError) as error:
+            _log.warning("could not subscribe to %s again: %s", ", ".join(topics), error)
 
     async def unsubscribe(self, filters: Sequence[str]) -> None:
         """End subscriptions as `Session.unsubscribe` does, except those that another task has too."""

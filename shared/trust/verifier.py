@@ -303,6 +303,8 @@ class Verifier:
             RemoteProtocolError: `BELOW_POLICY` or `STALE_TRUST`.
         """
         if self._trust is not None:
+            if not self._trust.expires:
+                raise RemoteProtocolError(RejectReason.STALE_TRUST, "no current trust metadata has arrived yet")
             own = now + self.expiry_lead()
             if own >= self._trust.expires:
                 until = format_time(self._trust.expires)

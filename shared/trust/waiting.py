@@ -1,7 +1,11 @@
 """Hold broadcasts until the trust metadata or revocation list that they depend on arrives.
 
 Brokers deliver different topics in any order. A member that lost its state or slept long may lack what its first
-message depends on. Such a message waits, one per topic, and is verified again when a prerequisite arrives. No I/O.
+message depends on. Such a message waits, one per topic, and is verified again when a prerequisite arrives.
+
+The prerequisite may also have been missed. A broker cluster can deliver a message neither live nor retained, if it is
+published while a client subscribes (https://github.com/vernemq/vernemq/issues/2251). So the member subscribes again,
+once for each rejected message. No I/O.
 """
 
 from __future__ import annotations
@@ -11,6 +15,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.wire.topics import Broadcast
 
 RETRYABLE: Final = frozenset(
     {
@@ -26,9 +31,16 @@ time of issue sets a clock that is behind."""
 
 
 class PendingBroadcasts:
-    """Broadcasts that wait for the trust metadata or the revocation list that they need."""
+    """Broadcasts that wait for the trust metadata or the revocation list that they need.
 
-    def __init__(self) -> None:
+    Args:
+        revocations: the broadcast from which this member reads the revocation list.
+    """
+
+    def __init__(self, revocations: Broadcast = Broadcast.REVOKED) -> None:
+        self._revocations = revocations
+        self._rejected: dict[str, int] = {}
+        self._missing: set[Broadcast] = set()
         self._messages: dict[str, bytes] = {}
         self._changed = False
 
@@ -41,7 +53,22 @@ class PendingBroadcasts:
         except RemoteProtocolError as error:
             if error.reason in RETRYABLE:
                 self.keep(topic, payload)
+            self.rejected(topic, payload, error.reason)
             raise
+
+    def rejected(self, topic: str, payload: bytes, reason: RejectReason | None) -> None:
+        """Record which prerequisites could lift a rejection, so that `take_missing` returns them."""
+        # A refetched prerequisite can cause the same rejection again, which must not start a loop.
+        if reason in RETRYABLE and self._rejected.get(topic) != hash(payload):
+            self._rejected[topic] = hash(payload)
+            self._missing.add(Broadcast.TRUST)
+            if reason is RejectReason.STALE_TRUST:
+                self._missing.add(self._revocations)
+
+    def take_missing(self) -> list[Broadcast]:
+        """Remove and return the broadcasts to subscribe to again."""
+        missing, self._missing = self._missing, set()
+        return sorted(missing)
 
     def keep(self, topic: str, payload: bytes) -> None:
         """Hold a message, replacing the previous one on its topic."""

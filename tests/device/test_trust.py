@@ -262,6 +262,23 @@ def test_what_comes_before_any_trust_metadata_is_judged_again(site: Site) -> Non
     site.gateway.wait(lambda: len(site.gateway.updates) == 1)
 
 
+@pytest.mark.parametrize("has_old_metadata", [False, True])
+def test_missed_trust_metadata_is_fetched_again(site: Site, miss_once: set[str], has_old_metadata: bool) -> None:
+    if has_old_metadata:
+        site.owners.now -= 2 * DAY
+        site.device = replace(site.device, bundle=site.owners.bundle())
+        site.owners.now += 2 * DAY
+        site.owners.next()
+    miss_once.add(site.gateway.topics.broadcast(Broadcast.TRUST))
+    site.publish_trust()
+    site.start()
+    site.gateway.wait(lambda: not miss_once)
+    site.publish_model()
+    site.publish_plan(1)
+    site.gateway.wait(lambda: len(site.gateway.updates) == 1)
+    assert not site.gateway.declines
+
+
 def test_when_nothing_says_that_trust_is_current_it_makes_no_update(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

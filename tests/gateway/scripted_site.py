@@ -6,6 +6,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -68,8 +69,8 @@ class Site:
         self._stack.push_async_callback(end)
         return task
 
-    def gateway(self, name: str, site: str, *, upstream: str = "_", upstream_port: int = 0) -> Gateway:
-        identity = self.fleet.identity(name, Role.GATEWAY, site)
+    def gateway(self, name: str, site: str, *, upstream: str = "_", upstream_port: int = 0, **trust: Any) -> Gateway:
+        identity = replace(self.fleet.identity(name, Role.GATEWAY, site), **trust)
         other = Endpoint(host="127.0.0.1", port=upstream_port or self.port, tls=False, reconnect_cap=0.1)
         config = GatewayConfig(
             identity=self.directory / name / "identity",

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing.trust_repository import DAY, Owners
 from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.shared.aggregate.accumulator import decode_words
@@ -93,6 +94,26 @@ async def test_a_round_from_the_manifest_to_the_receipt(site: Site) -> None:
     await eventually(
         lambda: codec.decode(Presence, coordinator.last(state), limit=65536).state is MemberState.DISCONNECTED
     )
+
+
+async def test_missed_trust_metadata_is_fetched_again(
+    embedded_broker: Callable[..., Any], miss_once: set[str], tmp_path: Path
+) -> None:
+    async with site_on(embedded_broker(tls=False).port, tmp_path) as site:
+        fleet, coordinator, device = site.fleet, await site.coordinator(), await site.device("d-1")
+        listed = [fleet.coordinator.certificate.public_key]
+        owners = Owners(now=fleet.now - 2 * DAY, authority=fleet.authority, coordinators=listed)
+        gateway = site.gateway("g-north", "north", root=owners.roots[0], bundle=owners.bundle())
+        owners.now = fleet.now
+        owners.next()
+        miss_once.add(site.up.broadcast(Broadcast.TRUST))
+        await coordinator.session.publish(site.up.broadcast(Broadcast.TRUST), owners.bundle(), retain=True)
+        await site.publish_model(coordinator, 1)
+        await site.start(gateway.run())
+        await eventually(lambda: not miss_once)
+        _, plan = fleet.plan(1, policy=1)
+        await coordinator.session.publish(site.up.broadcast(Broadcast.PLAN), plan.encode(), retain=True)
+        await eventually(lambda: device.heard[gateway.site.broadcast(Broadcast.PLAN)])
 
 
 def device_count(raw: bytes) -> DeviceCount:

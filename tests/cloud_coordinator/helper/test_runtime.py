@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from fleetfed_testing.helper_round import HELPER_TOML, HelperRound
 from fleetfed_testing.signed_fleet import SignedFleet
-from fleetfed_testing.trust_repository import Owners
+from fleetfed_testing.trust_repository import DAY, Owners
 from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.cloud_coordinator.helper import cli, runtime
@@ -275,6 +275,28 @@ async def test_a_revocation_list_that_comes_before_the_trust_metadata_waits_for_
             await coordinator.session.publish(CLOUD.broadcast(what), message, retain=True)
         await eventually(lambda: helper._verifier.revocations.version == 2)
         assert helper.counters.snapshot() == {"bad_certificate": 1}
+
+
+@pytest.mark.parametrize("has_old_metadata", [False, True])
+async def test_missed_trust_metadata_is_fetched_again(
+    world: tuple[Coordinator, Path], miss_once: set[str], has_old_metadata: bool
+) -> None:
+    coordinator, config = world
+    fleet = coordinator.fleet
+    listed = [fleet.coordinator.certificate.public_key]
+    owners = Owners(now=fleet.now - 2 * DAY, authority=fleet.authority, coordinators=listed)
+    identity = replace(fleet.identity(NAME, Role.HELPER, "_"), root=owners.roots[0])
+    shutil.rmtree(config.parent / "identity")
+    (replace(identity, bundle=owners.bundle()) if has_old_metadata else identity).save(config.parent / "identity")
+    owners.now = fleet.now
+    owners.next()
+    miss_once.add(CLOUD.broadcast(Broadcast.TRUST))
+    await coordinator.session.publish(CLOUD.broadcast(Broadcast.TRUST), owners.bundle(), retain=True)
+    async with inside(config) as helper:
+        await eventually(lambda: not miss_once)
+        rnd = with_key(fleet, config, await coordinator.key(), policy=1)
+        await coordinator.ask(rnd, rnd.request())
+        await eventually(lambda: helper.trust.trust and helper.trust.trust.expires > fleet.now)
 
 
 async def test_the_pinned_policy_is_the_owners(world: tuple[Coordinator, Path]) -> None:

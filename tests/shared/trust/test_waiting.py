@@ -6,6 +6,7 @@ import pytest
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.waiting import PendingBroadcasts
+from fleetfed.shared.wire.topics import Broadcast
 
 
 def reject(waiting: PendingBroadcasts, topic: str, payload: bytes, reason: RejectReason) -> None:
@@ -47,3 +48,15 @@ def test_one_premise_gives_one_more_attempt() -> None:
     waiting.ready()
     reject(waiting, "plan", b"6", RejectReason.STALE_TRUST)
     assert waiting.ready() == []
+
+
+def test_prerequisites_are_fetched_once_for_each_rejected_message() -> None:
+    waiting = PendingBroadcasts(Broadcast.REVOKED_SHORT)
+    for payload, reason, missing in (
+        (b"6", RejectReason.STALE_TRUST, {Broadcast.TRUST, Broadcast.REVOKED_SHORT}),
+        (b"6", RejectReason.STALE_TRUST, set()),
+        (b"7", RejectReason.WRONG_ROLE, {Broadcast.TRUST}),
+        (b"8", RejectReason.MALFORMED, set()),
+    ):
+        reject(waiting, "plan", payload, reason)
+        assert set(waiting.take_missing()) == missing

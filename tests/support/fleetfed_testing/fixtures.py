@@ -73,6 +73,24 @@ def start_any_broker(request: pytest.FixtureRequest) -> StartBroker:
 
 
 @pytest.fixture
+def miss_once(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """Topics whose next delivery the embedded broker skips, as a cluster may. A skipped topic leaves the set."""
+    from fleetfed.broker.embedded.router import Router
+
+    topics: set[str] = set()
+    deliver = Router.deliver
+
+    def deliver_or_skip(router: Router, session: Any, message: Any, qos: int, retain: bool) -> bool:
+        if message.topic in topics:
+            topics.remove(message.topic)
+            return True
+        return deliver(router, session, message, qos, retain)
+
+    monkeypatch.setattr(Router, "deliver", deliver_or_skip)
+    return topics
+
+
+@pytest.fixture
 def any_broker(start_any_broker: StartBroker) -> RunningBroker:
     """A broker with mutual TLS that allows everything, once as Mosquitto and once as the embedded one."""
     broker: RunningBroker = start_any_broker()
