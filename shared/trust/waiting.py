@@ -3,7 +3,7 @@
 Brokers deliver different topics in any order. A member that lost its state or slept long may lack what its first
 message depends on. Such a message waits, one per topic, and is verified again when a prerequisite arrives.
 
-The prerequisite may also have been missed. A broker cluster can deliver a message neither live nor retained, if it is
+The prerequisite may also have been missed. A broker cluster can fail to deliver a retained message that is
 published while a client subscribes (https://github.com/vernemq/vernemq/issues/2251). So the member subscribes again,
 once for each rejected message. No I/O.
 """
