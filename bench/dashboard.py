@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 import overhead
-from load_client import cpu_seconds
+from process_usage import cpu_seconds
 from rich.console import Console
 
 from fleetfed.cli import terminal

@@ -34,7 +34,7 @@ from fleetfed_testing.lone_gateway import LoneGateway, write_settings
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import manifest_of, plan_for
 from flower import RECORDED
-from load_client import children
+from process_usage import children, memory_mb
 
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.models import zoo
@@ -56,16 +56,6 @@ ANCHORS = (
     ("Flower 1.42 client, 1,000,000 float32 in a NumPy vector, no training", "222 MB"),
     ("Flower 1.42 idle client, two processes", "262 MB"),
 )
-
-
-def memory_mb(pid: int, key: str, file: str = "smaps_rollup") -> float:
-    """Sum of one figure over a process and its children, in MB."""
-    total = 0
-    for each in (pid, *children(pid)):
-        with contextlib.suppress(OSError):
-            lines = Path(f"/proc/{each}/{file}").read_text().splitlines()
-            total += sum(int(line.split()[1]) for line in lines if line.startswith(f"{key}:"))
-    return total * 1024 / 1e6
 
 
 def pss_alone_mb(pid: int) -> float:

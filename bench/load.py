@@ -40,7 +40,7 @@ import load_devices
 import load_peers
 import overhead
 from fleetfed_testing.mosquitto import MosquittoProcess
-from load_client import cpu_seconds, peak_megabytes
+from process_usage import cpu_seconds, peak_megabytes
 
 from fleetfed.broker.config import BrokerConfig, BrokerLimits, broker_tls
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring

@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from load_client import KEEPALIVE, Line, cpu_seconds
+from load_client import KEEPALIVE, Line
+from process_usage import cpu_seconds
 
 from fleetfed.broker.embedded.packets import WillMessage
 from fleetfed.device import update as updates

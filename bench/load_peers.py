@@ -18,7 +18,8 @@ from concurrent.futures import ThreadPoolExecutor
 from multiprocessing.connection import Connection
 from pathlib import Path
 
-from load_client import KEEPALIVE, Line, cpu_seconds
+from load_client import KEEPALIVE, Line
+from process_usage import cpu_seconds
 
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.trust.identity import Identity

@@ -23,7 +23,7 @@ from typing import Any
 
 import numpy as np
 from flower import run_with_flower
-from load_client import children, cpu_seconds
+from process_usage import children, cpu_seconds
 
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.local import layout, topology

@@ -31,9 +31,9 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from unittest import mock
 
-from load_client import cpu_seconds, peak_megabytes
 from load_devices import Crew, SimulatedDevice, Workers
 from overhead import write_model
+from process_usage import cpu_seconds, peak_megabytes
 
 from fleetfed.device.bulletin import BulletinReader
 from fleetfed.device.state_machine import FIRST_RESEND

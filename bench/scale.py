@@ -40,7 +40,8 @@ from typing import Any
 from unittest import mock
 
 import numpy as np
-from load_client import Line, children, cpu_seconds, peak_megabytes
+from load_client import Line
+from process_usage import children, cpu_seconds, peak_megabytes
 
 from fleetfed.broker.mosquitto import find_mosquitto
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring

@@ -2,10 +2,11 @@
 
 Devices train the digits model on a few examples each, so that a round lasts a fraction of a second. The first third of
 the rounds fills caches and rings; growth is counted over the rest. The limit beside each figure keeps a year of hourly
-rounds (8,760) within 7 MB of memory and 100 MB on disk. Gateway and broker gain up to 0.6 kB of
-memory per round until Python's lists of free tuples and the broker's cache of topics are full, after some 2,000 rounds.
+rounds (8,760) within 7 MB of memory and 100 MB on disk. A device gains up to 2 kB of
+memory per round while Python's free lists of tuples fill, and levels off after about 2,000 rounds. A run of 1,000
+rounds therefore exceeds the limit. A device's child is its training process.
 
-    python bench/soak.py --rounds 1000
+    python bench/soak.py      # 12 minutes
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import numpy as np
+from process_usage import children
 
 from fleetfed.models import zoo
 from fleetfed.sdk.client.control import ControlClient
@@ -52,7 +54,7 @@ class Series:
 
         A device that happens to train holds more for a moment, so a reading counts as far as none after it is lower;
         the last two have too few after them. One step is no leak: Python's table of interned strings, which `pathlib`
-        fills with the names of files, doubles once, by 1 MB, after some hundreds of rounds.
+        fills with the names of files, grows once, by 1 to 2 MB.
         """
         floor = np.minimum.accumulate(self.values[::-1])[::-1]
         window = slice(len(self.rounds) // 3, -2)
@@ -84,10 +86,10 @@ def on_disk(directory: Path) -> int:
 def sample(fleet: FleetProcesses, rounds: int, found: dict[tuple[str, str], Series]) -> None:
     """Add one reading of every process."""
     for name in fleet.supervisor.names():
-        readings = {
-            "memory": held_memory(fleet.supervisor.pid(name)),
-            "disk": on_disk(fleet.directory.role(name) / "state"),
-        }
+        pid = fleet.supervisor.pid(name)
+        readings = {"memory": held_memory(pid), "disk": on_disk(fleet.directory.role(name) / "state")}
+        if child_pids := children(pid):
+            readings["child memory"] = sum(map(held_memory, child_pids))
         for what, value in readings.items():
             series = found.setdefault((name, what), Series())
             series.rounds.append(rounds)
@@ -138,7 +140,7 @@ async def run(*, devices: int, rounds: int, mode: str, root: Path) -> dict[tuple
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=1000)
+    parser.add_argument("--rounds", type=int, default=3000)
     parser.add_argument("--devices", type=int, default=2)
     parser.add_argument("--mode", choices=("plain", "secure"), default="plain")
     parser.add_argument("--json", action="store_true")

@@ -6,7 +6,7 @@ your own systemd (``systemctl --user``). After the measured rounds come three mo
 coordinator and a device are killed with SIGKILL while one update is accepted and another is not made yet.
 
 An update is lost unless its device was told which version counts it, and the coordinator's database has counted it too.
-Processes, their processor time and their resident memory are read from /proc ten times a second.
+Processes and their CPU time are read from /proc ten times a second, and their memory (PSS) once a second.
 
     python bench/timers.py --rounds 20      # 25 minutes
 """
@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from local_run import LocalRun, lay_out
+from process_usage import memory_mb
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
@@ -53,7 +54,7 @@ class Sampler:
     """Samples the processes of one fleet.
 
     Attributes:
-        pids: the processes that exist now, by role.
+        pids: the main process of each role that runs now.
         empty: unix milliseconds of the samples that found no process.
     """
 
@@ -65,20 +66,24 @@ class Sampler:
         self._ticks: dict[int, int] = {}
         self._wire: dict[str | int, int] = {}
         self._megabyte_seconds = self._running = 0.0
-        self._last = time.monotonic()
+        self._last = self._memory_read = time.monotonic()
 
     def sample(self) -> None:
         """Find the processes by their command lines, whoever started them."""
         before, self._last = self._last, time.monotonic()
-        self.pids = {}
+        names, parents = {}, {}
         for pid in map(int, filter(str.isdigit, os.listdir("/proc"))):
             with contextlib.suppress(OSError):
                 last_argument = Path(f"/proc/{pid}/cmdline").read_bytes().rstrip(b"\0").rpartition(b"\0")[2]
                 if name := self._names.get(last_argument):
-                    self.pids[name] = pid
                     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
                     self._ticks[pid] = int(fields[11]) + int(fields[12])
-                    self._megabyte_seconds += int(fields[21]) * os.sysconf("SC_PAGE_SIZE") / 1e6 * (self._last - before)
+                    names[pid], parents[pid] = name, int(fields[1])
+        # A device forks its training process, so both have the same command line and share many pages.
+        self.pids = {name: pid for pid, name in names.items() if parents[pid] not in names}
+        if (seconds := self._last - self._memory_read) >= 1:
+            self._megabyte_seconds += seconds * sum(memory_mb(pid, "Pss") for pid in self.pids.values())
+            self._memory_read = self._last
         if self.pids:
             self._running += self._last - before
         else:
