@@ -3,8 +3,8 @@
 Devices train the digits model on a few examples each, so that a round lasts a fraction of a second. The first third of
 the rounds fills caches and rings; growth is counted over the rest. The limit beside each figure keeps a year of hourly
 rounds (8,760) within 7 MB of memory and 100 MB on disk. A device gains up to 2 kB of
-memory per round while Python's free lists of tuples fill, and levels off after about 2,000 rounds. A run of 1,000
-rounds therefore exceeds the limit. A device's child is its training process.
+memory per round at first, probably because Python's free lists of tuples fill. It levels off after about 2,000 rounds,
+so a run of 1,000 rounds exceeds the limit. A device's child is its training process.
 
     python bench/soak.py      # 12 minutes
 """
