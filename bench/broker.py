@@ -33,6 +33,7 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(ROOT))
 
 from fleetfed_testing.mosquitto import MosquittoProcess  # noqa: E402
+from process_usage import cpu_seconds, peak_megabytes  # noqa: E402
 
 from fleetfed.broker.config import BrokerConfig, BrokerLimits  # noqa: E402
 from fleetfed.broker.embedded.codec import encode  # noqa: E402
@@ -274,29 +275,19 @@ class Server(AbstractContextManager["Server"]):
         assert self.process.stdout is not None
         self.process.stdout.close()
 
-    def cpu_seconds(self) -> float:
-        fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-    def peak_megabytes(self) -> float:
-        for line in Path(f"/proc/{self.pid}/status").read_text().splitlines():
-            if line.startswith("VmHWM"):
-                return int(line.split()[1]) / 1024
-        return 0.0
-
 
 def measure(kind: str, load: Load, *, tls: bool, authority: Authority, directory: Path) -> Result:
     names = [authority.issue(f"bench-{index}") for index in range(load.publishers + 1)]
     context = [(str(authority.ca), str(cert), str(key)) for cert, key in names] if tls else None
     with Server(kind, authority, directory) as server:
-        before = server.cpu_seconds()
+        before = cpu_seconds(server.pid)
         spawn = multiprocessing.get_context("spawn")
         out = spawn.Queue()
         process = spawn.Process(target=client, args=(server.port if tls else server.plain_port, load, context, out))
         process.start()
         elapsed = out.get(timeout=40)
         process.join(30)
-        cpu = server.cpu_seconds() - before
+        cpu = cpu_seconds(server.pid) - before
         count = load.count // load.publishers * load.publishers
         return Result(
             broker=kind,
@@ -305,7 +296,7 @@ def measure(kind: str, load: Load, *, tls: bool, authority: Authority, directory
             messages_per_second=count / elapsed,
             megabytes_per_second=count * load.size / elapsed / 1e6,
             cpu_microseconds_per_message=cpu / count * 1e6,
-            rss_megabytes=server.peak_megabytes(),
+            rss_megabytes=peak_megabytes(server.pid),
         )
 
 

@@ -14,7 +14,6 @@ import argparse
 import asyncio
 import contextlib
 import multiprocessing
-import os
 import ssl
 import statistics
 import subprocess
@@ -29,6 +28,7 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path[:0] = [str(ROOT), str(ROOT / "tests" / "support")]
 
 from fleetfed_testing.mosquitto import MosquittoProcess  # noqa: E402
+from process_usage import cpu_seconds, peak_megabytes  # noqa: E402
 
 from fleetfed.broker.config import BrokerConfig, BrokerLimits  # noqa: E402
 from fleetfed.broker.embedded.packets import Publish, Subscribe, Subscription, WillMessage  # noqa: E402
@@ -202,18 +202,6 @@ async def measure(
         attacker.join()
     times = "".join(f"{statistics.median(each):8.1f}{max(each):8.0f}" for each in list(found.values())[:2])
     return f"{name:11}{kind:11}{times}{found['connect'][0]:10.0f}{cpu:9.1f}{memory:9.0f}"
-
-
-def cpu_seconds(pid: int) -> float:
-    """Processor time of a process."""
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
-def peak_megabytes(pid: int) -> float:
-    """The most memory that a process had."""
-    (line,) = (each for each in Path(f"/proc/{pid}/status").read_text().splitlines() if each.startswith("VmHWM"))
-    return int(line.split()[1]) / KB
 
 
 def main() -> int:
