@@ -3,7 +3,8 @@
 The device runs as it is installed, over mutual TLS. The figures are the proportional set size (PSS) of the device and
 its training process together, sampled as often as possible. The training process is one that the device started after
 idle time: the very first one is a fork, and shares more memory. The device is idle once that process has ended, so this
-takes two minutes of waiting.
+takes two minutes of waiting. Plans have the coordinator's default quantization and sketch. The model never changes, so
+the device applies no patches.
 
 The second part is the peak of a device that trains on 252 MiB of data, for each format.
 
@@ -23,6 +24,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -37,9 +39,14 @@ from flower import RECORDED
 from process_usage import children, memory_mb
 
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
+from fleetfed.cloud_coordinator.coordinator.config import ClipConfig, RoundConfig
+from fleetfed.cloud_coordinator.coordinator.storage.tables import History
+from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState, default_bits
+from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan
 from fleetfed.models import zoo
+from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.wire.messages import Optimizer, Training
+from fleetfed.shared.wire.messages import Mode, Optimizer, Training
 
 LIMITS = {"training_peak_mb": 115, "idle_mb": 55, "data_peak_mib": 370}
 DATA_MIB = 252
@@ -151,6 +158,24 @@ def write_data(path: Path, source: Path | None, examples: int) -> str:
     return f"{examples} images of MNIST"
 
 
+def default_encoding(card: ModelCard, number: int, *, secure: bool) -> dict[str, Any]:
+    """Return the quantization and sketch that a coordinator with ten devices chooses for round ``number``."""
+    bits = ClipConfig().first_bits if number == 1 else default_bits(card.parameters, sketched=secure)
+    clips = ClipState(bits=bits, clips=(0.05,) * len(card.tensors), multipliers=(1.0,) * len(card.tensors))
+    plan = make_plan(
+        RoundConfig(mode=Mode.SECURE if secure else Mode.PLAIN),
+        base=SimpleNamespace(version=1, sha256=bytes(32), clips=clips),
+        card=card,
+        history=History(since=1, rounds=number - 1),
+        devices=10,
+        number=number,
+        tiers=1,
+        now=0,
+        nonce=bytes(16),
+    )
+    return {"quantization": plan.quantization, "sketch": plan.sketch}
+
+
 def measure(
     directory: Path, *, source: Path | None, examples: int, rounds: int, model: str, secure: bool
 ) -> dict[str, Any]:
@@ -171,7 +196,8 @@ def measure(
         for number in range(1, rounds + 1):
             training = Training(optimizer=Optimizer.ADAM if number % 2 else Optimizer.SGD, learning_rate=0.001)
             masks: dict[str, Any] = {"secure": gateway.fleet.secure()} if secure else {}
-            plan = plan_for(loaded.card, manifest, round_=number, seconds=300, training=training, **masks)
+            encoding = default_encoding(loaded.card, number, secure=secure)
+            plan = plan_for(loaded.card, manifest, round_=number, seconds=300, training=training, **masks, **encoding)
             plan_hash = gateway.publish_plan(plan)
             if secure:
                 gateway.publish_cosign(plan, plan_hash)
