@@ -17,13 +17,13 @@ def children(pid: int) -> list[int]:
 
 
 def cpu_seconds(pid: int) -> float:
-    """Processor seconds of a process so far."""
+    """Return the CPU time that a process has used, in seconds."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def memory_mb(pid: int, key: str, file: str = "smaps_rollup") -> float:
-    """Sum of one figure over a process and its children, in MB."""
+    """Return the sum of the field ``key`` over a process and its children, in MB."""
     total = 0
     for each in (pid, *children(pid)):
         with contextlib.suppress(OSError):
@@ -33,8 +33,8 @@ def memory_mb(pid: int, key: str, file: str = "smaps_rollup") -> float:
 
 
 def peak_megabytes(pid: int) -> float:
-    """Most resident memory that a process has had, in MB of 10^6 bytes."""
+    """Return the peak resident memory of a process in MB; raise `OSError` if it has exited."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
         if line.startswith("VmHWM"):
             return int(line.split()[1]) * 1024 / 1e6
-    return 0.0
+    raise ProcessLookupError(f"cannot read the peak memory of process {pid}, because it has exited; check its log")
