@@ -50,6 +50,10 @@ dev: $(VENV)/.dev ## Set up .venv for development
 test: $(VENV)/.dev ## Run the default tests
 	$(BIN)/python -m pytest $(PARALLEL)
 
+.PHONY: test-fresh
+test-fresh: ## Run `make demo` and `make test` without root on a bare Debian; needs Debian's mmdebstrap
+	tests/fresh.sh
+
 .PHONY: coverage
 coverage: $(VENV)/.dev ## Run the default tests, and report the branch coverage of the product
 	@mkdir -p runs/coverage

@@ -31,13 +31,14 @@ import numpy as np
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
 
-from fleetfed_testing.brokers import MOSQUITTO, Embedded, FleetPki, Mosquitto
+from fleetfed_testing.brokers import Embedded, FleetPki, Mosquitto
 from fleetfed_testing.lone_gateway import LoneGateway, write_settings
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import manifest_of, plan_for
 from flower import RECORDED
 from process_usage import children, memory_mb
 
+from fleetfed.broker.mosquitto import find_mosquitto
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.coordinator.config import ClipConfig, RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History
@@ -115,7 +116,7 @@ FORMATS = ("npz", "npz of float64", "npy", "idx", "csv", "function")
 def running_device(directory: Path, data: str) -> Iterator[tuple[LoneGateway, int]]:
     """Run a device with this ``[data]`` table; provide its gateway and its process id."""
     pki = FleetPki(directory / "pki")
-    broker: Any = (Embedded if MOSQUITTO is None else Mosquitto)(directory / "broker", pki)
+    broker: Any = (Embedded if find_mosquitto() is None else Mosquitto)(directory / "broker", pki)
     fleet = SignedFleet(live=True)
     gateway = LoneGateway(broker.config("g-north", MemberRole.GATEWAY), fleet)
     device = fleet.identity("d-1", Role.DEVICE)

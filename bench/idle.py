@@ -30,12 +30,13 @@ import numpy as np
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
 
-from fleetfed_testing.brokers import MOSQUITTO, Embedded, FleetPki, Mosquitto
+from fleetfed_testing.brokers import Embedded, FleetPki, Mosquitto
 from fleetfed_testing.lone_gateway import LoneGateway, write_settings
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import manifest_of, plan_for
 from flower import RECORDED
 
+from fleetfed.broker.mosquitto import find_mosquitto
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.models import zoo
 from fleetfed.shared.trust.certificates import Role
@@ -126,7 +127,7 @@ def _wait(directory: Path, *, keepalive: int, pings: int, telemetry: bool) -> di
     directory.mkdir()
     loaded = zoo.load("digits")
     pki = FleetPki(directory / "pki")
-    broker: Any = (Embedded if MOSQUITTO is None else Mosquitto)(directory / "broker", pki)
+    broker: Any = (Embedded if find_mosquitto() is None else Mosquitto)(directory / "broker", pki)
     proxy = CountingProxy(broker.port)
     fleet = SignedFleet(live=True)
     gateway = LoneGateway(broker.config("g-north", MemberRole.GATEWAY), fleet)

@@ -32,6 +32,7 @@ from fleetfed_testing.fixtures import (
     mqtt_versions_forgotten,
     start_any_broker,
 )
+from fleetfed_testing.programs import pytest_runtest_setup, pytest_terminal_summary
 
 __all__ = [
     "any_broker",
@@ -44,6 +45,8 @@ __all__ = [
     "mlflow_uri",
     "mosquitto_broker",
     "mqtt_versions_forgotten",
+    "pytest_runtest_setup",
+    "pytest_terminal_summary",
     "start_any_broker",
 ]
 

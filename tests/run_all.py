@@ -25,7 +25,7 @@ LOGS: Final = ROOT / "runs" / "test-all"
 CHECKS: Final = ("lint", "types", "docs")
 """Targets that pass or fail as a whole."""
 LANES: Final = (
-    (*CHECKS, "test", "test-slow"),
+    (*CHECKS, "test", "test-slow", "test-fresh"),
     ("test-builder", "test-tflite-runtime", "test-arm", "test-executors", "test-torch"),
     ("test-containers", "test-ansible"),
 )

@@ -55,18 +55,6 @@ _FLAGS: Final = (
 _CHANGED: Final = re.compile(r"^(\S+)\s+:\s+ok=(\d+)\s+changed=(\d+)\s+unreachable=(\d+)\s+failed=(\d+)", re.MULTILINE)
 
 
-def why_not() -> str:
-    """Why no bed can be made here; empty where one can."""
-    if os.geteuid() != 0:
-        return "needs root for Docker and systemd in containers"
-    for program in ("docker", "ssh-keygen"):
-        if shutil.which(program) is None:
-            return f"needs {program}"
-    if _run("docker", "info", check=False).returncode:
-        return "no container engine is running"
-    return ""
-
-
 def environment() -> Path:
     """A virtual environment with Ansible, made once; its ``bin``."""
     directory = Path(os.environ.get("FLEETFED_ANSIBLE_VENV", "/tmp/ansible-venv"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import time
 import tomllib
@@ -11,10 +12,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from fleetfed_testing.compose_fleet import require_engine
+from fleetfed_testing.programs import require
 from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.models import zoo
-from tests.ansible.bed import CLOUD, DEVICES, GATEWAY, HOSTS, HUB, SECRET, SITE, Bed, Play, why_not
+from tests.ansible.bed import CLOUD, DEVICES, GATEWAY, HOSTS, HUB, SECRET, SITE, Bed, Play
 
 pytestmark = [
     pytest.mark.docker,
@@ -52,9 +55,10 @@ ExecStart=/bin/sh -c "cp /var/lib/fleetfed/release/model.* /var/lib/vision && ex
 
 @pytest.fixture(scope="module")
 def bed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Bed]:
-    reason = why_not()
-    if reason:
-        pytest.skip(f"{reason}: the roles are not run")
+    if os.geteuid() != 0:
+        pytest.skip("needs root for systemd in containers")
+    require("ssh-keygen")
+    require_engine()
     made = Bed(tmp_path_factory.mktemp("ansible"), "fleetfed-test-ansible")
     try:
         made.up()

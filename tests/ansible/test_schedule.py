@@ -17,7 +17,7 @@ from fleetfed.shared.clock import DAY, unix_ms
 from fleetfed.shared.trust import x509
 from tests.ansible.bed import ROOT, environment
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(not shutil.which("crontab"), reason="needs Debian's cron")]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("crontab")]
 
 
 def test_the_scheduled_job_renews_the_lists_without_an_environment_and_reports_failures(tmp_path: Path) -> None:

@@ -15,7 +15,6 @@ from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.broker.config import BrokerConfig, BrokerLimits
 from fleetfed.broker.embedded.server import EmbeddedBroker
-from fleetfed.broker.mosquitto import find_mosquitto
 from tests.broker.certificates import Authority
 from tests.broker.harness import BrokerHarness, check
 from tests.broker.rawclient import RawClient
@@ -83,13 +82,11 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
     return Authority(tmp_path_factory.mktemp("pki"))
 
 
-KINDS = [pytest.param("embedded"), pytest.param("mosquitto", marks=pytest.mark.mosquitto)]
+KINDS = [pytest.param("embedded"), pytest.param("mosquitto", marks=pytest.mark.needs("mosquitto"))]
 
 
 @contextlib.contextmanager
 def serve(kind: str, config: BrokerConfig, authority: Authority, directory: Path) -> Iterator[Running]:
-    if kind == "mosquitto" and find_mosquitto() is None:
-        pytest.skip("mosquitto is not installed (Debian package `mosquitto`)")
     loop = LoopThread()
     broker = EmbeddedBroker(config) if kind == "embedded" else MosquittoProcess(config, directory)
     try:

@@ -8,12 +8,10 @@ from fleetfed_testing.mosquitto import MosquittoProcess
 
 from fleetfed.broker import mosquitto
 from fleetfed.broker.config import BrokerConfig
-from fleetfed.broker.mosquitto import find_mosquitto, probe, render_config
+from fleetfed.broker.mosquitto import probe, render_config
 from fleetfed.shared.errors import ConfigError
 from tests.broker.certificates import Authority
 from tests.broker.rawclient import RawClient
-
-installed = pytest.mark.skipif(find_mosquitto() is None, reason="mosquitto is not installed")
 
 
 def test_2_1_loads_the_acl_as_a_plugin_where_it_is_installed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -51,14 +49,12 @@ def test_without_the_program_the_error_says_what_to_do(monkeypatch: pytest.Monke
         probe()
 
 
-@installed
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 def test_the_version_is_known() -> None:
     assert probe() >= (2, 0, 0)
 
 
-@installed
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 async def test_it_starts_restarts_on_its_port_and_stops(authority: Authority) -> None:
     broker = MosquittoProcess(BrokerConfig(tls=authority.server_files(), plain_port=0))
     await broker.start()
@@ -80,8 +76,7 @@ async def test_it_starts_restarts_on_its_port_and_stops(authority: Authority) ->
         os.kill(pid, 0)
 
 
-@installed
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 async def test_what_keeps_it_from_starting_is_quoted_from_its_log(tmp_path: Path) -> None:
     acl = tmp_path / "acl"
     acl.write_text("nonsense\n")

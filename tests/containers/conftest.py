@@ -6,14 +6,12 @@ import time
 from collections.abc import Iterator
 
 import pytest
-from fleetfed_testing.compose_fleet import CONTAINERS, ComposeFleet, no_engine, run
+from fleetfed_testing.compose_fleet import CONTAINERS, ComposeFleet, require_engine, run
 
 
 @pytest.fixture(scope="session")
 def fleet() -> Iterator[ComposeFleet]:
-    reason = no_engine()
-    if reason:
-        pytest.skip(f"{reason}: containers are not tested")
+    require_engine()
     fleet = ComposeFleet()
     run("sh", str(CONTAINERS / "standins" / "build.sh"), timeout=1800)
     # One service per image: docker-compose 1.29 would go through all of them.

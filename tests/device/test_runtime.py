@@ -124,7 +124,7 @@ def test_a_plan_that_is_rejected_is_declined_and_shown(site: Site) -> None:
     assert gateway.updates == []
 
 
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 def test_a_round_and_a_sleep_over_mosquitto(mosquitto_site: Site) -> None:
     """What was said while it slept is waiting for it."""
     site = mosquitto_site

@@ -205,7 +205,7 @@ def test_the_will_speaks_for_a_device_that_ends_without_a_last_word(
     assert watcher.collect(1) == [b"lost"]
 
 
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 def test_kill_of_the_broker_ends_tokens_and_sends_no_ghost(
     mosquitto_broker: Callable[..., Mosquitto], device: MakeDevice
 ) -> None:

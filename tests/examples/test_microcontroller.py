@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 from fleetfed_testing.local_fleet import LocalFleet, prepared
+from fleetfed_testing.programs import require
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.waiting import PATIENCE
 
@@ -44,8 +45,7 @@ Message = tuple[str, bytes]
 
 
 def build(main: Path, out: Path, *libraries: str) -> Path:
-    if not shutil.which("gcc") or not all(Path(f"/usr/include/{name}.h").exists() for name in libraries):
-        pytest.skip("needs gcc, libsodium-dev and libmosquitto-dev")
+    require("gcc", *(f"{name}.h" for name in libraries))
     checks = ("-fsanitize=address,undefined", "-fno-sanitize-recover=all")
     linked = [f"-l{name}" for name in libraries]
     subprocess.run(["gcc", *STRICT, *checks, main, EXAMPLE / "follower.c", *linked, "-o", out], check=True)
@@ -194,7 +194,7 @@ def test_the_caller_chooses_the_prefix_up_to_the_size_of_a_topic(follow: Followe
         follow(*messages, prefix=f"p{prefix}")
 
 
-@pytest.mark.skipif(not shutil.which("clang"), reason="needs clang")
+@pytest.mark.needs("clang")
 def test_the_follower_fits_a_cortex_m3_without_heap_or_c_library(tmp_path: Path) -> None:
     target = ("--target=thumbv7m-none-eabi", "-mcpu=cortex-m3", "-Os", "-ffreestanding", "-fstack-usage")
     out = tmp_path / "follower.o"

@@ -87,7 +87,7 @@ async def world(mosquitto_broker: Callable[..., Any], tmp_path: Path) -> AsyncIt
 
 @pytest.mark.slow
 @pytest.mark.smoke
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 async def test_killed_in_mid_round_twice_it_ends_the_round_with_everything_it_promised(
     world: tuple[Everybody, Path],
 ) -> None:

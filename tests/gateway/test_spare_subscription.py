@@ -17,7 +17,7 @@ from fleetfed.shared.wire.topics import Broadcast, SiteTopics
 from tests.gateway.scripted_site import site_on
 
 
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 async def test_ten_subscriptions_suffice_for_downloads_and_the_quarantine_list(
     managed_broker: ManagedBroker, tmp_path: Path
 ) -> None:
@@ -48,7 +48,7 @@ async def test_ten_subscriptions_suffice_for_downloads_and_the_quarantine_list(
     assert managed_broker.most_subscriptions["g-north"] == 10
 
 
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 async def test_a_gateway_that_died_during_a_download_ends_its_subscription(
     managed_broker: ManagedBroker, tmp_path: Path
 ) -> None:

@@ -16,7 +16,7 @@ from fleetfed.sdk.local.layout import COORDINATOR
 from fleetfed.shared.mqtt.profiles import Profile
 from fleetfed.shared.wire.limits import MAX_SUBSCRIPTIONS
 
-pytestmark = [pytest.mark.slow, pytest.mark.mosquitto]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mosquitto")]
 
 # The model, its patches, the updates and the sums each take several chunks.
 FLEET: dict[str, Any] = {"devices": 2, "width": 40_000, "trainer": "repeatable"}

@@ -18,15 +18,10 @@ from paho.mqtt.enums import CallbackAPIVersion
 from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from fleetfed.broker.config import BrokerConfig
-from fleetfed.broker.mosquitto import find_mosquitto
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.shared.wire.topics import VERBS, Broadcast
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.mosquitto,
-    pytest.mark.skipif(find_mosquitto() is None, reason="mosquitto is not installed"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mosquitto")]
 
 PREFIXES = ("lab/a", "lab/b")
 GARBAGE = bytes(range(256))

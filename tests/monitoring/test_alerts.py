@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import subprocess
 from pathlib import Path
 from typing import Any, Final
@@ -21,10 +20,6 @@ REAL: Final = ROOT / "tests/monitoring/test_real_alerts.py"
 RUNBOOKS: Final = ROOT / "docs/runbooks"
 _PROMETHEUS: Final = {"up"}
 _NAME: Final = re.compile(r"\b(?:fleetfed|process)_[a-z_]+\b")
-
-needs_promtool = pytest.mark.skipif(
-    shutil.which("promtool") is None, reason="promtool is not installed (Debian package `prometheus`)"
-)
 
 
 def rules() -> list[dict[str, Any]]:
@@ -64,14 +59,14 @@ def _which(alert: str) -> str:
 
 @pytest.mark.slow
 @pytest.mark.smoke
-@needs_promtool
+@pytest.mark.needs("promtool")
 def test_every_alert_fires_on_what_it_is_for_and_a_healthy_fleet_is_quiet(tmp_path: Path) -> None:
     cases = [(alert, series, 1) for alert, series in FIRING.items()]
     done = _replay(tmp_path, [*cases, ("", HEALTHY, 0)])
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@needs_promtool
+@pytest.mark.needs("promtool")
 def test_what_the_enrollment_service_published_expires_sooner_than_the_rest(tmp_path: Path) -> None:
     """It is good for a week and published anew each day, so a warning of two weeks would never end."""
     series = 'fleetfed_trust_expiry_timestamp_seconds{metadata="devices"}'
@@ -80,7 +75,7 @@ def test_what_the_enrollment_service_published_expires_sooner_than_the_rest(tmp_
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@needs_promtool
+@pytest.mark.needs("promtool")
 def test_a_test_of_an_alert_can_fail(tmp_path: Path) -> None:
     assert _replay(tmp_path, [("FleetfedRoundsWait", HEALTHY, 1)]).returncode != 0
 
@@ -121,7 +116,7 @@ def test_time_is_made_shorter_and_nothing_else() -> None:
     assert second == {"alert": "B", "expr": "b > 3600"}
 
 
-@needs_promtool
+@pytest.mark.needs("promtool")
 def test_rules_are_valid_before_and_after(tmp_path: Path) -> None:
     faster = tmp_path / "faster.yml"
     faster.write_text(hurried(ALERTS.read_text(), factor=120.0, least=3.0))

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import pytest
 import yaml
-from fleetfed_testing.prometheus import Prometheus, needs_prometheus
+from fleetfed_testing.prometheus import Prometheus
 from fleetfed_testing.waiting import PATIENCE, wait_until
 from grafana_foundation_sdk.cog import plugins
 from grafana_foundation_sdk.cog.encoder import JSONEncoder
@@ -143,7 +143,7 @@ def scraped(tmp_path: Path) -> Iterator[Prometheus]:
 
 
 @pytest.mark.slow
-@needs_prometheus
+@pytest.mark.needs("prometheus")
 def test_a_demo_fills_every_panel_and_raises_no_alert(scraped: Prometheus) -> None:
     # Devices report telemetry at most once a minute.
     deadline = time.monotonic() + 60 + PATIENCE

@@ -32,7 +32,7 @@ from fleetfed_testing.monitored_fleet import (
     set_behavior,
     small_disk,
 )
-from fleetfed_testing.prometheus import ALERTS, needs_prometheus
+from fleetfed_testing.prometheus import ALERTS
 from fleetfed_testing.proxies import Proxy
 from fleetfed_testing.trainers import DRIFTED
 
@@ -44,7 +44,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.topics import Verb
 
-pytestmark = [pytest.mark.slow, needs_prometheus]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("prometheus")]
 
 LONGEST: Final = 900.0
 """Seconds: the longest ``for`` that a rule has."""

@@ -10,6 +10,7 @@ import zipfile
 from pathlib import Path
 
 import pytest
+from fleetfed_testing.programs import require
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("broker", "cli", "cloud_coordinator", "device", "gateway", "models", "sdk", "shared")
@@ -36,7 +37,7 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> zipfile.ZipFile:
 
 
 def test_every_module_and_data_file_is_in_the_wheel_and_nothing_else(wheel: zipfile.ZipFile) -> None:
-    tracked = run("git", "ls-files", *PACKAGES, cwd=ROOT).split() if (ROOT / ".git").exists() else []
+    tracked = run(require("git"), "ls-files", *PACKAGES, cwd=ROOT).split() if (ROOT / ".git").exists() else []
     held = {name for name in wheel.namelist() if ".dist-info/" not in name}
     moved = {"sdk/exports.py": "__init__.py", "sdk/py.typed": "py.typed"}
     assert {f"fleetfed/{moved.get(name, name)}" for name in (*tracked, *moved)} <= held

@@ -13,7 +13,7 @@ NEEDS_ECHO = {"wills", "retained size"}
 
 
 @pytest.mark.slow
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize(
     ("name", "untested"),
     [
@@ -35,7 +35,7 @@ def test_every_role_passes_under_the_rendered_access_list(
 
 
 @pytest.mark.slow
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize("name", ["d-1", "g-1", "coordinator"])
 def test_a_broker_without_an_access_list_fails(command: Command, start_any_broker: StartBroker, name: str) -> None:
     broker = start_any_broker()
@@ -47,7 +47,7 @@ def test_a_broker_without_an_access_list_fails(command: Command, start_any_broke
 
 
 @pytest.mark.slow
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize(
     ("name", "removed", "failed", "untested"),
     [
@@ -70,7 +70,7 @@ def test_too_strict_an_access_list_does_not_pass(
 
 
 @pytest.mark.slow
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 def test_without_reason_codes_a_confirmation_is_no_evidence(
     command: Command, mosquitto_broker: StartBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,7 +16,7 @@ from tests.broker.check.command import ACL, DENIED, Command, StartBroker, having
 
 
 @pytest.mark.slow
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize(
     ("name", "extra", "failed"),
     [
@@ -36,21 +36,21 @@ def test_a_setting_of_mosquitto_is_named(
 
 
 @pytest.mark.slow
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 def test_a_broker_without_qos_1_is_named(command: Command, mosquitto_broker: StartBroker) -> None:
     rows = command.rows("g-1", mosquitto_broker(acl=ACL, extra="max_qos 0"))
     assert {rows[each]["fix"] for each in having(rows, "failed")} == {"Allow QoS 1 (Mosquitto: max_qos)"}
 
 
 @pytest.mark.slow
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 def test_a_smaller_chunk_fixes_a_size_limit(command: Command, mosquitto_broker: StartBroker) -> None:
     broker = mosquitto_broker(acl=ACL, extra="message_size_limit 100000")
     assert not having(command.rows("g-1", broker, chunk_kib=96), "failed")
 
 
 @pytest.mark.slow
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize(
     ("enforced", "profile", "failed", "missing"),
     [

@@ -14,7 +14,7 @@ from fleetfed.broker.check.client import Client
 from fleetfed.sdk.local.layout import COORDINATOR
 from tests.broker.check.command import RETAINED, Command, having, retain_presences
 
-pytestmark = [pytest.mark.slow, pytest.mark.mosquitto]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mosquitto")]
 
 
 def test_nothing_is_left_behind_or_changed(command: Command, mosquitto_broker: Callable[..., Mosquitto]) -> None:

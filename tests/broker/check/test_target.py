@@ -11,7 +11,7 @@ from fleetfed.sdk.local.layout import toml
 from fleetfed.shared.system.files import lock_directory
 from tests.broker.check.command import ACL, Command, StartBroker
 
-pytestmark = [pytest.mark.slow, pytest.mark.mosquitto]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("mosquitto")]
 
 
 def test_a_member_that_may_be_running_is_not_disconnected(command: Command, mosquitto_broker: StartBroker) -> None:

@@ -19,7 +19,6 @@ from fleetfed.broker.embedded.packets import V5, Connect, PubAck, Publish, Subsc
 from fleetfed.broker.embedded.persistence import SqliteStore
 from fleetfed.broker.embedded.properties import Properties, Property
 from fleetfed.broker.embedded.server import EmbeddedBroker
-from fleetfed.broker.mosquitto import find_mosquitto
 from fleetfed.shared.errors import StorageError
 from tests.broker.certificates import Authority
 from tests.broker.embedded.process import EmbeddedProcess
@@ -140,11 +139,9 @@ def test_a_corrupt_or_newer_database_is_rejected(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.smoke
-@pytest.mark.parametrize("kind", ["embedded", pytest.param("mosquitto", marks=pytest.mark.mosquitto)])
+@pytest.mark.parametrize("kind", ["embedded", pytest.param("mosquitto", marks=pytest.mark.needs("mosquitto"))])
 async def test_kill_9_keeps_retained_and_queued(kind: str, tmp_path: Path, authority: Authority) -> None:
     if kind == "mosquitto":
-        if find_mosquitto() is None:
-            pytest.skip("mosquitto is not installed (Debian package `mosquitto`)")
         config = BrokerConfig(tls=authority.server_files(), persistence_dir=tmp_path / "state")
         broker: EmbeddedProcess | MosquittoProcess = MosquittoProcess(config, tmp_path)
     else:

@@ -81,7 +81,7 @@ def company(tmp_path: Path, fleet_pki: FleetPki) -> Iterator[Company]:
         yield running
 
 
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize("scheme", ["", "http", "socks5"])
 @pytest.mark.parametrize("front", ["", "websocket", "alpn"])
 async def test_two_processes_with_one_password_take_every_way_and_log_no_secret(
@@ -112,7 +112,7 @@ async def test_two_processes_with_one_password_take_every_way_and_log_no_secret(
     assert "secret" not in caplog.text
 
 
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 async def test_a_wrong_password_is_named_and_a_new_one_is_read(
     company: Company, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -124,7 +124,7 @@ async def test_a_wrong_password_is_named_and_a_new_one_is_read(
         await one.echo()
 
 
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 async def test_system_authorities_another_node_and_both_prefixes(
     company: Company, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -234,7 +234,7 @@ def open_sockets() -> set[str]:
     return {link for link in links if link.startswith("socket:")}
 
 
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize("failure", ["TLS", "WebSocket", "password", "no CONNACK"])
 async def test_failed_attempts_leave_no_socket_and_no_thread(
     company: Company, failure: str, tmp_path: Path, caplog: pytest.LogCaptureFixture

@@ -93,11 +93,8 @@ def test_a_small_fleet_learns_and_ends_on_one_file(tmp_path: Path, monkeypatch: 
 
 
 @pytest.mark.slow
+@pytest.mark.needs("mosquitto")
 def test_a_taller_tree_over_mosquitto(tmp_path: Path) -> None:
-    from fleetfed.broker.mosquitto import find_mosquitto
-
-    if find_mosquitto() is None:
-        pytest.skip("the mosquitto binary is not installed")
     report = run(
         tmp_path / "run",
         *("--devices", "4", "--gateways", "2", "--tiers", "2", "--rounds", "3", "--broker", "mosquitto"),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from collections.abc import Iterator
 from dataclasses import replace
@@ -20,7 +19,7 @@ from fleetfed.shared.trust.keys import SigningKey, signature_is_good
 
 pkcs11 = pytest.importorskip("pkcs11")
 MODULE = "/usr/lib/softhsm/libsofthsm2.so"
-pytestmark = pytest.mark.skipif(not shutil.which("softhsm2-util"), reason="needs Debian's softhsm2")
+pytestmark = pytest.mark.needs("softhsm2-util")
 
 
 @pytest.fixture

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 import tempfile
 from collections.abc import Callable, Iterator
@@ -11,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from fleetfed_testing.enrollment import EnrollmentHarness
+from fleetfed_testing.programs import require
 from fleetfed_testing.waiting import wait_until
 
 from fleetfed.cli.enroll.commands import run_command
@@ -19,12 +19,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import signature_is_good
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(
-        not (shutil.which("swtpm_setup") and shutil.which("tpm2_unseal")), reason="needs swtpm-tools and tpm2-tools"
-    ),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.needs("swtpm_setup", "tpm2_unseal")]
 
 
 @pytest.fixture(scope="module")
@@ -37,7 +32,7 @@ def factory() -> Iterator[Path]:
             f"certserial = {path}/serial\n"
         )
         (path / "setup.conf").write_text(
-            f"create_certs_tool = {shutil.which('swtpm_localca')}\ncreate_certs_tool_config = {path}/ca.conf\n"
+            f"create_certs_tool = {require('swtpm_localca')}\ncreate_certs_tool_config = {path}/ca.conf\n"
             "create_certs_tool_options = /dev/null\n"
         )
         for state in (path / "own", path / "other"):

@@ -1,7 +1,6 @@
 """What is rendered is what Prometheus reads."""
 
 import math
-import shutil
 import subprocess
 
 import pytest
@@ -27,7 +26,7 @@ def page(role: MetricSource) -> tuple[dict[str, float], bytes]:
     return values, generate_latest(samples)
 
 
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool (Debian package prometheus)")
+@pytest.mark.needs("promtool")
 @pytest.mark.parametrize("role", MetricSource)
 def test_prometheus_own_tool_finds_nothing_wrong(role: MetricSource) -> None:
     done = subprocess.run(["promtool", "check", "metrics"], input=page(role)[1], capture_output=True, check=False)

@@ -126,7 +126,7 @@ async def test_after_a_tls_handshake_the_broker_gets_longer_to_answer(
     assert (caught.value.timed_out, caught.value.closed) == (True, False)
 
 
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 async def test_frozen_broker_is_noticed_by_keepalive(
     mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer
 ) -> None:

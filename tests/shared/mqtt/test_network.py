@@ -21,7 +21,7 @@ from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.session import Session
 
-pytestmark = pytest.mark.mosquitto
+pytestmark = pytest.mark.needs("mosquitto")
 
 
 @contextlib.asynccontextmanager

@@ -13,7 +13,7 @@ from fleetfed.shared.mqtt.config import ConnectionConfig, Endpoint
 from fleetfed.shared.mqtt.errors import QUOTA_CODES, MessageTooLargeError, PublishRejectedError
 from fleetfed.shared.mqtt.profiles import Profile
 
-pytestmark = pytest.mark.mosquitto
+pytestmark = pytest.mark.needs("mosquitto")
 
 
 @pytest.fixture

@@ -27,7 +27,7 @@ def test_the_name_and_the_port_are_looked_at(any_broker: RunningBroker) -> None:
 # PySocks leaves its socket to the garbage collector if an HTTP proxy does not answer with text.
 @pytest.mark.filterwarnings("ignore:unclosed <socks.socksocket:ResourceWarning")
 @pytest.mark.parametrize("scheme", ["http", "socks5"])
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 async def test_the_diagnosis_takes_the_way_through_the_proxy(company: Company, scheme: str, tmp_path: Path) -> None:
     (tmp_path / "wrong").write_text("wrong-secret")
     async with proxy(scheme, tmp_path) as (port, _):
@@ -48,7 +48,7 @@ async def test_the_diagnosis_takes_the_way_through_the_proxy(company: Company, s
     gc.collect()
 
 
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 async def test_a_port_that_the_proxy_forbids_is_named(company: Company) -> None:
     async with proxy("http", company.directory, only_port=443) as (port, _):
         found = await asyncio.to_thread(diagnose, company.config(**company.through("http", port)))
@@ -56,7 +56,7 @@ async def test_a_port_that_the_proxy_forbids_is_named(company: Company) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 async def test_a_wrong_or_missing_websocket_path_is_named(company: Company) -> None:
     async with websocket_front(company.broker.pki.server(), company.broker.port) as port:
         assert "HTTP status 404" in await asyncio.to_thread(diagnose, company.config(port=port, websocket="/ws"))

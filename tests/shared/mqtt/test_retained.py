@@ -260,7 +260,7 @@ def test_in_the_end_the_broker_holds_what_was_put_last(steps: list[tuple[object,
     asyncio.run(run())
 
 
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 async def test_a_broker_that_was_killed_before_it_wrote_gets_its_retained_messages_again(
     mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer, tmp_path: Path
 ) -> None:

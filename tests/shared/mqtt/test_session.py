@@ -246,7 +246,7 @@ async def test_unhandled_message_comes_again_after_a_crash(any_broker: RunningBr
     assert again.connects == [True]
 
 
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 async def test_kill_of_the_broker_loses_loudly_and_sends_no_ghost(
     mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer
 ) -> None:

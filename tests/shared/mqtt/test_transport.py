@@ -86,7 +86,7 @@ async def test_nagles_algorithm_is_off(any_broker: RunningBroker, peer: MakePeer
     assert stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
 
-@pytest.mark.mosquitto
+@pytest.mark.needs("mosquitto")
 async def test_no_file_stays_open(mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer) -> None:
     broker = mosquitto_broker()
     first = await peer(broker.config("d-1"), "work")

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import os
 import secrets
-import shutil
 import signal
 import socket
 import subprocess
@@ -20,10 +18,8 @@ from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.tls import TlsFiles
+from fleetfed_testing.programs import require
 from fleetfed_testing.waiting import PATIENCE
-
-MOSQUITTO = shutil.which("mosquitto", path=os.environ.get("PATH", "") + ":/usr/sbin:/usr/local/sbin")
-
 
 _TURNS = itertools.count(secrets.randbelow(12_000))
 """Ports are given out in turn: two random ones may be equal, and neither is taken until its server starts."""
@@ -113,7 +109,6 @@ class Mosquitto:
         durable: bool = False,
         extra: str = "",
     ) -> None:
-        assert MOSQUITTO is not None
         self.directory = directory
         self.pki = pki
         self.tls = tls
@@ -155,10 +150,9 @@ class Mosquitto:
 
     def start(self) -> None:
         """Listen; returns when it does."""
-        assert MOSQUITTO is not None
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
-                [MOSQUITTO, "-c", str(self.directory / "mosquitto.conf")], stdout=log, stderr=log
+                [require("mosquitto"), "-c", str(self.directory / "mosquitto.conf")], stdout=log, stderr=log
             )
         deadline = time.monotonic() + PATIENCE
         while time.monotonic() < deadline:

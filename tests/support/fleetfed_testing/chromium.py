@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
-import shutil
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, Final
 
 import pytest
 
+from fleetfed_testing.programs import find, require
 from fleetfed_testing.waiting import PATIENCE
 
 if TYPE_CHECKING:
@@ -21,9 +21,7 @@ DESKTOP: Final[ViewportSize] = {"width": 1240, "height": 980}
 @contextlib.asynccontextmanager
 async def chromium() -> AsyncIterator[Browser]:
     """A browser; the test is skipped where there is none."""
-    program = shutil.which("chromium") or shutil.which("google-chrome")
-    if program is None:
-        pytest.skip("chromium is not installed")
+    program = find("google-chrome") or require("chromium")
     api = pytest.importorskip("playwright.async_api")
     async with api.async_playwright() as playwright:
         api.expect.set_options(timeout=1000 * PATIENCE)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import functools
 import json
 import os
-import shutil
 import subprocess
 import time
 from collections.abc import Callable, Iterable
@@ -15,6 +14,7 @@ from typing import Any
 import msgpack
 import pytest
 
+from fleetfed_testing.programs import require
 from fleetfed_testing.waiting import PATIENCE
 
 ROOT = Path(__file__).parents[3]
@@ -51,25 +51,15 @@ def run(*command: str, check: bool = True, timeout: float = 120, environment: di
 
 @functools.cache
 def compose_command() -> tuple[str, ...]:
-    """Return the command of Compose v2 or else of v1; empty if neither is installed."""
-    if shutil.which("docker"):
-        plugin = subprocess.run(["docker", "compose", "version"], capture_output=True, check=False)
-        if plugin.returncode == 0:
-            return ("docker", "compose")
-    return ("docker-compose",) if shutil.which("docker-compose") else ()
+    """Return the command of Compose v2 or else of v1; skip the test if neither is installed."""
+    plugin = subprocess.run([require("docker"), "compose", "version"], capture_output=True, check=False)
+    return (require("docker-compose"),) if plugin.returncode else ("docker", "compose")
 
 
-def no_engine() -> str:
-    """Return why containers cannot run here; empty if they can."""
-    if shutil.which("docker") is None:
-        return "docker is not installed"
-    if not compose_command():
-        return "neither Compose v2 nor docker-compose is installed"
-    try:
-        done = subprocess.run(["docker", "info"], capture_output=True, timeout=20, check=False)
-    except subprocess.TimeoutExpired:
-        return "the container engine does not answer"
-    return "" if done.returncode == 0 else "no container engine is running"
+def require_engine() -> None:
+    """Skip the test unless a container engine is running."""
+    if subprocess.run([require("docker"), "info"], capture_output=True, check=False).returncode:
+        pytest.skip("no container engine is running")
 
 
 class ComposeFleet:

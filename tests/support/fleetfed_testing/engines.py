@@ -15,8 +15,6 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
-import pytest
-
 from fleetfed.broker.engines import Engine, render_permissions
 from fleetfed.broker.mosquitto import probe, render_config
 from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
@@ -24,23 +22,11 @@ from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.sdk.local.layout import BROKER, FleetDirectory, user_if_root, write_broker
 from fleetfed_testing.brokers import free_port
 from fleetfed_testing.local_fleet import LocalFleet
+from fleetfed_testing.programs import require
 from fleetfed_testing.waiting import PATIENCE
 
 REPOSITORY: Final = Path(__file__).parents[3]
 SHIPPED: Final = REPOSITORY / "deploy" / "brokers"
-UNPACKED: Final = Path(os.environ.get("FLEETFED_BROKERS", REPOSITORY / ".brokers"))
-_HOW: Final = "run tests/brokers/install.sh, or install the Debian package"
-
-
-def find(*names: str) -> str:
-    """A program's path; skips the test where there is none."""
-    places = [str(UNPACKED / each) for each in ("usr/sbin", "usr/lib/erlang/bin", "usr/bin")]
-    for name in names:
-        inside = UNPACKED / name
-        found = str(inside) if inside.exists() else shutil.which(Path(name).name, path=os.pathsep.join(places))
-        if found := found or shutil.which(Path(name).name, path=os.environ.get("PATH", "") + ":/usr/sbin"):
-            return found
-    pytest.skip(f"{names[-1]} is not here: {_HOW}")
 
 
 def tls_into(directory: Path, keyring: Keyring) -> None:
@@ -70,7 +56,7 @@ class MosquittoBroker:
 
     def __init__(self) -> None:
         self.ports = [free_port()]
-        self._program = find("usr/sbin/mosquitto")
+        self._program = require("mosquitto")
 
     def lay_out(self, directory: Path, keyring: Keyring) -> None:
         """Write its files."""
@@ -97,16 +83,10 @@ class RabbitMq:
     """One node of RabbitMQ with its MQTT plugin."""
 
     def __init__(self) -> None:
-        home = UNPACKED / "usr/lib/rabbitmq/lib"
-        found = sorted(home.glob("rabbitmq_server-*/sbin/rabbitmq-server")) or sorted(
-            Path("/usr/lib/rabbitmq/lib").glob("rabbitmq_server-*/sbin/rabbitmq-server")
-        )
-        if not found:
-            pytest.skip(f"rabbitmq-server is not here: {_HOW}")
-        self._server = str(found[-1])
-        self.version = tuple(int(part) for part in found[-1].parents[1].name.split("-")[1].split("."))
-        self._erl = find("usr/lib/erlang/bin/erl", "erl")
-        self._epmd = find("usr/lib/erlang/bin/epmd", "epmd")
+        self._server = require("rabbitmq-server")
+        self.version = tuple(int(part) for part in Path(self._server).parents[1].name.split("-")[1].split("."))
+        self._erl = require("erl")
+        self._epmd = require("epmd")
         self.ports = [free_port()]
         self._epmd_port, self._dist_port = free_port(), free_port()
 
@@ -169,7 +149,7 @@ class Nats:
     """A cluster of NATS servers with JetStream."""
 
     def __init__(self, nodes: int = 3) -> None:
-        self._server = find("usr/sbin/nats-server", "nats-server")
+        self._server = require("nats-server")
         self.names = [f"n{number + 1}" for number in range(nodes)]
         self.ports = [free_port() for _ in self.names]
         self.plain_nats = [free_port() for _ in self.names]

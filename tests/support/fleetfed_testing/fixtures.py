@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
@@ -12,12 +11,13 @@ from typing import Any
 import pytest
 
 from fleetfed.shared.mqtt import reconnect
-from fleetfed_testing.brokers import MOSQUITTO, Embedded, FleetPki, Mosquitto, RunningBroker
+from fleetfed_testing.brokers import Embedded, FleetPki, Mosquitto, RunningBroker
 from fleetfed_testing.managed_broker import Enforced, ManagedBroker
+from fleetfed_testing.programs import require
 
 StartBroker = Callable[..., Any]
 
-_KINDS = [pytest.param("mosquitto", marks=pytest.mark.mosquitto), "embedded"]
+_KINDS = [pytest.param("mosquitto", marks=pytest.mark.needs("mosquitto")), "embedded"]
 
 
 @pytest.fixture(scope="session")
@@ -29,8 +29,7 @@ def fleet_pki(tmp_path_factory: pytest.TempPathFactory) -> FleetPki:
 @pytest.fixture
 def mosquitto_broker(tmp_path: Path, fleet_pki: FleetPki) -> Iterator[Callable[..., Mosquitto]]:
     """Starts Mosquitto: ``mosquitto_broker(tls=True, acl=None, extra="")``; as often as called."""
-    if MOSQUITTO is None:
-        pytest.skip("the mosquitto binary is not installed")
+    require("mosquitto")
     with ExitStack() as stack:
 
         def start(**settings: Any) -> Mosquitto:
@@ -52,8 +51,6 @@ def managed_broker(mosquitto_broker: Callable[..., Mosquitto]) -> Iterator[Manag
 @pytest.fixture
 def embedded_broker(tmp_path: Path, fleet_pki: FleetPki) -> Iterator[Callable[..., Embedded]]:
     """Starts the embedded broker: ``embedded_broker(tls=True, acl=None, limits=...)``; as often as called."""
-    if importlib.util.find_spec("fleetfed.broker.embedded.server") is None:
-        pytest.skip("there is no embedded broker")
     with ExitStack() as stack:
 
         def start(**settings: Any) -> Embedded:

@@ -15,8 +15,9 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.broker.config import BrokerConfig
-from fleetfed.broker.mosquitto import find_mosquitto, probe, render_config
+from fleetfed.broker.mosquitto import probe, render_config
 from fleetfed.shared.errors import ConfigError
+from fleetfed_testing.programs import require
 
 _START_SECONDS: Final = 15.0
 _STOP_SECONDS: Final = 10.0
@@ -39,6 +40,7 @@ class MosquittoProcess:
             directory: where the configuration and the log go; a temporary one by default.
             nodelay: as for `render_config`.
         """
+        self._program = require("mosquitto")
         self._config = config
         self._nodelay = nodelay
         self._owned: tempfile.TemporaryDirectory[str] | None = None
@@ -59,11 +61,9 @@ class MosquittoProcess:
         """Start Mosquitto and wait until it listens.
 
         Raises:
-            ConfigError: it is not installed, or it ends at once; the message has the end of its log.
+            ConfigError: it ends at once; the message has the end of its log.
         """
-        program = find_mosquitto()
-        version = await asyncio.to_thread(probe, program)
-        assert program is not None
+        version = await asyncio.to_thread(probe, self._program)
         self.port = self.port or _free_port(self._config.host)
         if self.plain_port is not None:
             self.plain_port = self.plain_port or _free_port("127.0.0.1")
@@ -84,7 +84,7 @@ class MosquittoProcess:
         )
         with (self._directory / "mosquitto.log").open("ab") as log:
             self._process = await asyncio.create_subprocess_exec(
-                program, "-c", str(conf), stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=_environment()
+                self._program, "-c", str(conf), stdin=subprocess.DEVNULL, stdout=log, stderr=log, env=_environment()
             )
         await self._wait_until_listening()
 

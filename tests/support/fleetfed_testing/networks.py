@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import shutil
 import socket
 import ssl
 import subprocess
@@ -13,7 +12,6 @@ from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
 
-import pytest
 from websockets.asyncio.server import ServerConnection, serve
 from websockets.exceptions import ConnectionClosed
 from websockets.typing import Subprotocol
@@ -21,6 +19,7 @@ from websockets.typing import Subprotocol
 from fleetfed.shared.mqtt.config import ConnectionConfig, Endpoint
 from fleetfed.shared.mqtt.tls import TlsFiles
 from fleetfed_testing.brokers import FleetPki, Mosquitto, free_port
+from fleetfed_testing.programs import require
 from fleetfed_testing.waiting import eventually
 
 PROXY_USER, PROXY_PASSWORD = "site", "proxy-secret"
@@ -66,9 +65,7 @@ def company_broker(tmp_path: Path, fleet_pki: FleetPki) -> Iterator[Company]:
 @contextlib.asynccontextmanager
 async def proxy(scheme: str, directory: Path, *, only_port: int = 0) -> AsyncIterator[tuple[int, subprocess.Popen]]:
     """Run tinyproxy (``http``) or microsocks (``socks5``) with a password; yield its port and process."""
-    port, program = free_port(), "tinyproxy" if scheme == "http" else "microsocks"
-    if shutil.which(program) is None:
-        pytest.skip(f"needs {program}")
+    port, program = free_port(), require("tinyproxy" if scheme == "http" else "microsocks")
     arguments = ["-i", "127.0.0.1", "-p", str(port), "-u", PROXY_USER, "-P", PROXY_PASSWORD]
     if scheme == "http":
         lines = [f"Port {port}", "Listen 127.0.0.1", "Timeout 600", f"BasicAuth {PROXY_USER} {PROXY_PASSWORD}"]

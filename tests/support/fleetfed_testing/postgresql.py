@@ -11,28 +11,18 @@ from pathlib import Path
 
 import pytest
 
+from fleetfed_testing.programs import require
 from fleetfed_testing.waiting import PATIENCE
 
 USER = "postgres"
 """Whom the server runs as where the tests run as root, which it refuses to."""
 
 
-def programs() -> Path | None:
-    """The directory of PostgreSQL's programs; Debian has them off the path."""
-    found = shutil.which("initdb")
-    if found:
-        return Path(found).resolve().parent
-    return max((each.parent for each in Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None)
-
-
 class PostgreSQL:
     """A PostgreSQL server for tests. Skips the test where PostgreSQL is not installed."""
 
     def __init__(self) -> None:
-        directory = programs()
-        if directory is None:
-            pytest.skip("PostgreSQL is not installed (Debian package `postgresql`)")
-        self._programs = directory
+        self._programs = Path(require("initdb")).resolve().parent
         self._user = USER if os.geteuid() == 0 else None
         self._directory = Path(tempfile.mkdtemp(prefix="fleetfed-pg-"))
         self._numbers = itertools.count(1)

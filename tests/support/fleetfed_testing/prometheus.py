@@ -7,7 +7,6 @@ import contextlib
 import json
 import math
 import re
-import shutil
 import signal
 import subprocess
 import time
@@ -18,7 +17,6 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any, Final
 
-import pytest
 import yaml
 
 from fleetfed_testing.brokers import free_port
@@ -29,10 +27,6 @@ _UNITS: Final = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0, "
 _DURATION: Final = re.compile(r"(?:\d+(?:ms|[smhdwy]))+")
 _RANGE: Final = re.compile(r'"(?:[^"\\]|\\.)*"|\[([^\]]*)\]')
 """A range, or a string, in which brackets mean something else."""
-
-needs_prometheus = pytest.mark.skipif(
-    shutil.which("prometheus") is None, reason="prometheus is not installed (Debian package `prometheus`)"
-)
 
 
 def seconds(duration: str) -> float:

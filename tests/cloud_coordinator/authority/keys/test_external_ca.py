@@ -32,7 +32,9 @@ def add_ca(path: Path, crl: bytes) -> int:
     return run(f"keys add-ca acme --chain {path}/acme.pem --crl {path}/acme.crl --dir {path}/keys".split())
 
 
-@pytest.mark.parametrize("engine", [EmbeddedBroker, pytest.param(MosquittoProcess, marks=pytest.mark.mosquitto)])
+@pytest.mark.parametrize(
+    "engine", [EmbeddedBroker, pytest.param(MosquittoProcess, marks=pytest.mark.needs("mosquitto"))]
+)
 async def test_a_broker_accepts_the_companys_certificate_until_it_is_revoked(tmp_path: Path, engine: type) -> None:
     now, acme, key = unix_ms(), company(tmp_path, "acme"), new_key()
     keyring = Keyring.create(tmp_path / "keys", "demo", now=now)
