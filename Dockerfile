@@ -2,6 +2,7 @@
 #
 #   docker build --target gateway -t fleetfed/gateway .
 #
+# To add Python packages to the device's or the coordinator's image: --build-arg PACKAGES="torch safetensors"
 # Nothing here needs BuildKit. For releases, pin the base image by digest:
 #   --build-arg BASE_IMAGE=debian:bookworm-slim@sha256:…
 ARG BASE_IMAGE=debian:bookworm-slim
@@ -28,7 +29,7 @@ CMD ["-c", "/etc/fleetfed/mosquitto.conf"]
 # --- Python runtime ------------------------------------------------------------------------------------------------------
 FROM ${BASE_IMAGE} AS runtime
 RUN apt-get update \
- && apt-get install --yes --no-install-recommends python3 \
+ && apt-get install --yes --no-install-recommends ca-certificates python3 \
  && rm -rf /var/lib/apt/lists/* /var/cache/* /var/log/* \
  && groupadd --system --gid 10001 fleetfed \
  && useradd --system --uid 10001 --gid 10001 --home-dir /var/lib/fleetfed --no-create-home --shell /usr/sbin/nologin fleetfed \
@@ -40,7 +41,7 @@ ENV PATH=/opt/fleetfed/bin:$PATH PYTHONDONTWRITEBYTECODE=1 PYTHONUNBUFFERED=1
 # --- build stage ---------------------------------------------------------------------------------------------------------
 FROM runtime AS builder
 RUN apt-get update \
- && apt-get install --yes --no-install-recommends ca-certificates python3-venv \
+ && apt-get install --yes --no-install-recommends python3-venv \
  && rm -rf /var/lib/apt/lists/* /var/cache/*
 ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1 PIP_ROOT_USER_ACTION=ignore
 WORKDIR /src
@@ -74,12 +75,14 @@ RUN sh /requirements/assemble fleetfed fleetfed-helper cloud_coordinator/__init_
 
 FROM builder AS device-environment
 COPY deploy/requirements/device.txt deploy/requirements/assemble /requirements/
+ARG PACKAGES
 RUN sh /requirements/assemble packages device
 COPY --from=wheel /wheels /wheels
 RUN sh /requirements/assemble fleetfed fleetfed-device device shared
 
 FROM builder AS coordinator-environment
 COPY deploy/requirements/coordinator.txt deploy/requirements/assemble /requirements/
+ARG PACKAGES
 RUN sh /requirements/assemble packages coordinator
 COPY --from=wheel /wheels /wheels
 RUN sh /requirements/assemble fleetfed fleetfed broker cli cloud_coordinator models sdk shared
@@ -98,6 +101,9 @@ CMD ["run", "--config", "/etc/fleetfed/gateway.toml"]
 
 # --- device --------------------------------------------------------------------------------------------------------------
 FROM runtime AS device
+RUN apt-get update \
+ && apt-get install --yes --no-install-recommends tpm2-tools \
+ && rm -rf /var/lib/apt/lists/* /var/cache/* /var/log/*
 COPY --from=device-environment /opt/fleetfed /opt/fleetfed
 # Mount a volume here to share the model with an application's container. The device's account will own it.
 RUN install -d -o fleetfed -g fleetfed -m 0750 /var/lib/fleetfed/release

@@ -137,7 +137,7 @@ smoke-platforms: .venv-tf/.ready .arm/arm64/usr/bin/emulated-python
 # Skip precompiling, because the tests import only a small part of TensorFlow.
 .venv-tf/.ready: uv.lock pyproject.toml hatch_build.py
 	$(PYTHON) -m venv .venv-tf
-	.venv-tf/bin/python -m pip install --quiet --no-compile $(LOCKED) --editable '.[dev,model]'
+	.venv-tf/bin/python -m pip install --quiet --no-compile $(LOCKED) --editable '.[dev,micro,model]'
 	@touch $@
 
 # tflite-runtime has no wheel for Python versions after 3.11 and needs NumPy 1.

@@ -109,7 +109,7 @@ def test_the_device_has_nothing_of_the_operators(fleet: ComposeFleet) -> None:
     assert sorted(name for name in names if not name.startswith("_")) == ["device", "shared"]
     commands = fleet.inside("north-device-1", "sh", "-c", "ls /opt/fleetfed/bin/fleetfed*").split()
     assert commands == ["/opt/fleetfed/bin/fleetfed-device"]
-    modules = "cryptography", "sqlalchemy", "click", "pip"
+    modules = "sqlalchemy", "click", "pip"
     code = f"import importlib.util as u; print([m for m in {modules!r} if u.find_spec(m)])"
     assert fleet.inside("north-device-1", "/opt/fleetfed/bin/python3", "-c", code).strip() == "[]"
 

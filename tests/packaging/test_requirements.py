@@ -11,6 +11,12 @@ from packaging.requirements import Requirement
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+NETWORK, DATA = ("hybrid", "proxy"), ("audio", "images", "parquet")
+IMAGES = {
+    "gateway": NETWORK,
+    "device": (*NETWORK, *DATA),
+    "coordinator": (*NETWORK, *DATA, "dask", "mlflow", "pkcs11", "postgres", "privacy", "s3"),
+}
 
 
 def requirements(machine: str, *extras: str) -> list[Requirement]:
@@ -19,13 +25,18 @@ def requirements(machine: str, *extras: str) -> list[Requirement]:
     return [each for each in found if each.marker is None or each.marker.evaluate({"platform_machine": machine})]
 
 
-@pytest.mark.parametrize("role", ["device", "gateway", "coordinator"])
-def test_an_image_pins_what_its_role_needs_and_can_use_a_proxy(role: str) -> None:
+@pytest.mark.parametrize("role", IMAGES)
+def test_an_image_pins_every_extra_of_its_role(role: str) -> None:
     text = (ROOT / "deploy" / "requirements" / f"{role}.txt").read_text()
     pins = dict(re.findall(r"^([\w-]+)==(\S+)", text, re.MULTILINE))
-    # Only the enrollment service needs aiohttp, and no image runs it.
-    for each in (*requirements("x86_64", role), Requirement("pysocks")):
-        assert each.name == "aiohttp" or pins[each.name] in each.specifier, each
+    for each in (*requirements("x86_64", role, *IMAGES[role]), Requirement("pysocks")):
+        assert each.name == "fleetfed" or pins[each.name] in each.specifier, each
+
+
+def test_every_extra_is_in_an_image_or_left_out_on_purpose() -> None:
+    too_large = {"model", "torch"}
+    for_workstations = {"demo", "dev", "executors", "micro", "mutants", "notebook", "tensorboard"}
+    assert set(PROJECT["optional-dependencies"]) == too_large.union(for_workstations, IMAGES, *IMAGES.values())
 
 
 def test_32_bit_arm_gets_every_package_from_debian_or_by_name() -> None:

@@ -5,7 +5,6 @@ coordinator_settings:
     deadline: 600.0
     expires: 900.0
 # With PostgreSQL:
-# common_extras: [coordinator, postgres]
 # coordinator_database_password: "{{ vault_coordinator_database_password }}"
 # coordinator_settings:
 #   storage:

@@ -6,7 +6,10 @@ common_prefix: /opt/fleetfed
 common_owner: root
 common_extras: >-
   {{ (['coordinator'] if group_names | intersect(['coordinators', 'enrollers']) else [])
-  + (['gateway'] if 'gateways' in group_names else []) + (['device'] if 'devices' in group_names else []) }}
+  + (['gateway'] if 'gateways' in group_names else []) + (['device'] if 'devices' in group_names else [])
+  + (['postgres', 'privacy', 's3'] if 'coordinators' in group_names else [])
+  + (['audio', 'images', 'parquet'] if group_names | intersect(['coordinators', 'devices'])
+  and ansible_facts.architecture | default('') != 'armv7l' else []) }}
 common_python: python3
 common_constraints: constraints.txt
 common_pip_arguments: []

@@ -30,7 +30,10 @@ argument_specs:
         elements: str
         default: >-
           {{ (['coordinator'] if group_names | intersect(['coordinators', 'enrollers']) else [])
-          + (['gateway'] if 'gateways' in group_names else []) + (['device'] if 'devices' in group_names else []) }}
+          + (['gateway'] if 'gateways' in group_names else []) + (['device'] if 'devices' in group_names else [])
+          + (['postgres', 'privacy', 's3'] if 'coordinators' in group_names else [])
+          + (['audio', 'images', 'parquet'] if group_names | intersect(['coordinators', 'devices'])
+          and ansible_facts.architecture | default('') != 'armv7l' else []) }}
         description: Package extras in addition to C(proxy). Defaults to those that the host's groups need. If empty, nothing is installed.
       common_python:
         type: str

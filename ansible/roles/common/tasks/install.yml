@@ -66,8 +66,8 @@
           {{ [common_prefix ~ '/' ~ common_release_name ~ '/bin/pip', 'install', '--quiet', '--disable-pip-version-check']
              + (['--cache-dir', common_prefix ~ '/cache'] if common_pip_cache else ['--no-cache-dir']) + common_pip_arguments +
              (['--constraint', common_prefix ~ '/wheels/constraints.txt'] if common_constraints | length > 0 else []) +
-             ['fleetfed[' ~ common_all_extras ~ '] @ file://' ~ common_prefix ~ '/wheels/' ~
-              (common_wheel_file | basename)] }}
+             ['fleetfed[' ~ common_all_extras ~ '] @ file://' ~
+              (common_prefix ~ '/wheels/' ~ (common_wheel_file | basename)) | urlencode] }}
       register: common_pip
       changed_when: true
       retries: 3

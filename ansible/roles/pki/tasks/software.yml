@@ -9,3 +9,4 @@
     common_python: "{{ pki_python }}"
     common_extras:
       - coordinator
+      - privacy
