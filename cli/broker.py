@@ -65,7 +65,9 @@ def run(config_path: Path, log_format: str) -> int:
 )
 @click.option("--keys", type=click.Path(path_type=Path, file_okay=False), help="Read the members from a key directory.")
 @click.option(
-    "--inventory", type=click.Path(path_type=Path, dir_okay=False), help="Read the members from an inventory.toml."
+    "--inventory",
+    type=click.Path(path_type=Path, dir_okay=False, exists=True),
+    help="Read the members from an inventory.toml.",
 )
 @click.option(
     "--for",
