@@ -45,6 +45,7 @@ from process_usage import cpu_seconds, peak_megabytes
 from fleetfed.broker.config import BrokerConfig, BrokerLimits, broker_tls
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.cloud_coordinator.coordinator.storage.url import sqlite_url
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit
@@ -182,7 +183,7 @@ class Bed:
             AssertionError: it is not so.
         """
         state = self.directory.role(COORDINATOR) / "state"
-        store = CoordinatorStore(f"sqlite:///{state / 'coordinator.db'}", BlobStore(state / "blobs"))
+        store = CoordinatorStore(sqlite_url(state / "coordinator.db"), BlobStore(state / "blobs"))
         try:
             record = store.round(number)
             committed = [bytes(each.message_id) for exchange in store.exchanges(number) for each in exchange.members]

@@ -25,6 +25,7 @@ from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
 from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, candidate
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
+from fleetfed.cloud_coordinator.coordinator.storage.url import sqlite_url
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.metric import Score
@@ -37,7 +38,7 @@ _WARM_UP: Final = 10
 def measure(state: Path, test: Path, directory: Path) -> tuple[list[VersionRecord], list[float]]:
     """Return all versions, the oldest first, and the accuracy of each on the test examples."""
     blobs = BlobStore(state / "blobs")
-    store = CoordinatorStore(f"sqlite:///{state / 'coordinator.db'}", blobs)
+    store = CoordinatorStore(sqlite_url(state / "coordinator.db"), blobs)
     versions, accuracies = store.versions(limit=100_000)[::-1], []
     with np.load(test) as data:
         x, y = data["x"].astype(np.float32), data["y"].astype(np.int32)

@@ -39,6 +39,7 @@ from pathlib import Path
 from typing import Annotated, Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
+from fleetfed.cloud_coordinator.coordinator.storage.url import sqlite_url
 from fleetfed.cloud_coordinator.coordinator.training.sketch import default_budget
 from fleetfed.cloud_coordinator.coordinator.workers import WorkerConfig
 from fleetfed.shared import config
@@ -646,7 +647,7 @@ class CoordinatorConfig:
     @property
     def database_url(self) -> str:
         """The SQLAlchemy URL of the database."""
-        return self.storage.database or f"sqlite:///{self.state / 'coordinator.db'}"
+        return self.storage.database or sqlite_url(self.state / "coordinator.db")
 
     def connection(self, client_id: str) -> ConnectionConfig:
         """Return the settings of a connection to the broker as ``client_id``."""

@@ -26,7 +26,8 @@ from fleetfed.cloud_coordinator.coordinator.recovery.fast_forward import PAUSED
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
 from fleetfed.cloud_coordinator.coordinator.standby import watch_lock
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import open_blobs
-from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, database_file
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.cloud_coordinator.coordinator.storage.url import database_file
 from fleetfed.shared.audit.log import watch_log
 from fleetfed.shared.clock import steady_ms, unix_ms
 from fleetfed.shared.errors import CorruptStateError, StorageError

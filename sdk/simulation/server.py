@@ -14,6 +14,7 @@ from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
 from fleetfed.cloud_coordinator.coordinator.secure.updates import secure_aggregation_of
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History
+from fleetfed.cloud_coordinator.coordinator.storage.url import sqlite_url
 from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState, first_clips
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
 from fleetfed.cloud_coordinator.coordinator.training.plan import default_training_time, make_plan
@@ -164,7 +165,7 @@ def recorded_rounds(state: Path) -> list[tuple[SignedPlan, frozenset[str]]]:
     """
     if not (state / "coordinator.db").is_file():
         raise ConfigError(f"replay: {state} has no coordinator.db. Pass a copy of the coordinator's state directory")
-    store, found = CoordinatorStore(f"sqlite:///{state / 'coordinator.db'}", BlobStore(state / "blobs")), []
+    store, found = CoordinatorStore(sqlite_url(state / "coordinator.db"), BlobStore(state / "blobs")), []
     try:
         for record in (each for each in reversed(store.rounds(limit=1_000_000)) if each.version):
             if not record.plan or record.privacy_cost:

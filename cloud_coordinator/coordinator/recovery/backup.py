@@ -33,8 +33,9 @@ from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
 from fleetfed.cloud_coordinator.coordinator.retained import PLAN
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import open_blobs
 from fleetfed.cloud_coordinator.coordinator.storage.shared_log import TRUST, fetch_files, open_audit_log
-from fleetfed.cloud_coordinator.coordinator.storage.store import NOISE, RUN, CoordinatorStore, database_file, has_tables
+from fleetfed.cloud_coordinator.coordinator.storage.store import NOISE, RUN, CoordinatorStore, has_tables
 from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST
+from fleetfed.cloud_coordinator.coordinator.storage.url import database_file, sqlite_url
 from fleetfed.shared import schema
 from fleetfed.shared.audit.log import LOG, RESTORE, AuditEntry, signed_part
 from fleetfed.shared.clock import format_time
@@ -114,7 +115,7 @@ def write_backup(config: CoordinatorConfig, file: Path, *, now: int) -> Backup:
 def _write(
     archive: tarfile.TarFile, config: CoordinatorConfig, blobs: BlobStore, identity: Identity, copy: Path, now: int
 ) -> Backup:
-    with closing(CoordinatorStore(f"sqlite:///{copy}", blobs)) as store:
+    with closing(CoordinatorStore(sqlite_url(copy), blobs)) as store:
         store.replace_content(config.database_url)
         # A standby's own files may be out of date.
         files = store.files() or _local_files(config.state)
@@ -203,9 +204,9 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[
             for name in parts:
                 task, source = config.for_task(name), unpacked / "tasks" / name
                 with closing(CoordinatorStore(task.database_url, _prepare(task, source, now)[0])) as own:
-                    own.replace_content(f"sqlite:///{source / _DATABASE}")
+                    own.replace_content(sqlite_url(source / _DATABASE))
             fetch_files(state, store)
-            store.replace_content(f"sqlite:///{unpacked / _DATABASE}")
+            store.replace_content(sqlite_url(unpacked / _DATABASE))
             for names in ((TRUST,), ("audit.head", LOG)):
                 if not (state / names[-1]).exists():
                     for name in (name for name in names if (unpacked / name).exists()):
@@ -244,7 +245,7 @@ def _unpack(file: Path, target: Path, identity: Identity) -> Backup:
         if about.database != _sha256(target / _DATABASE):
             raise ValueError("the database does not match its SHA-256 hash")
         unpacked = BlobStore(target / "blobs")
-        with closing(CoordinatorStore(f"sqlite:///{target / _DATABASE}", unpacked)) as store:
+        with closing(CoordinatorStore(sqlite_url(target / _DATABASE), unpacked)) as store:
             needed = store.references() - set(store.published())
         found = {digest(path.read_bytes()) for path in (target / "blobs").iterdir()}
         if needed - found or found != {bytes.fromhex(path.name) for path in (target / "blobs").iterdir()}:
@@ -271,7 +272,7 @@ def _set_aside(config: CoordinatorConfig, blobs: BlobStore, directory: Path) -> 
         return None
     shutil.copytree(config.state / "blobs", directory / "blobs", copy_function=_link_or_copy)
     if database is None:
-        with closing(CoordinatorStore(f"sqlite:///{directory / _DATABASE}", blobs)) as store:
+        with closing(CoordinatorStore(sqlite_url(directory / _DATABASE), blobs)) as store:
             store.replace_content(config.database_url)
     else:
         for path in database.parent.glob(f"{database.name}*"):

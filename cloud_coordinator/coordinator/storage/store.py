@@ -17,7 +17,6 @@ import zlib
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import sqlalchemy as sa
@@ -35,6 +34,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     RoundRecord,
     VersionRecord,
 )
+from fleetfed.cloud_coordinator.coordinator.storage.url import database_file
 from fleetfed.shared.errors import ConfigError, CorruptStateError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.system.fatal import database_error
@@ -107,9 +107,10 @@ def _claim_postgresql(connection: Any, _record: Any) -> None:
         )
 
 
-def database_file(url: str) -> Path | None:
-    """Return the file of an SQLite database; None for a database of another kind."""
-    return Path(url.removeprefix("sqlite:///")) if url.startswith("sqlite:///") else None
+def _parse(url: str) -> sa.URL:
+    # SQLAlchemy decodes the path only from version 2.1 on.
+    file = database_file(url)
+    return make_url(url).set(database=str(file)) if file else make_url(url)
 
 
 def has_tables(url: str) -> bool:
@@ -186,7 +187,7 @@ class CoordinatorStore:
         self._blobs = blobs
         self._file = database_file(url)
         try:
-            self._engine: Engine = sa.create_engine(make_url(url), poolclass=NullPool)
+            self._engine: Engine = sa.create_engine(_parse(url), poolclass=NullPool)
         except (ArgumentError, NoSuchModuleError, ModuleNotFoundError) as error:
             raise ConfigError(f"storage.database {url!r}: {error}") from error
         if self._engine.dialect.name == "sqlite":
@@ -315,7 +316,7 @@ class CoordinatorStore:
         """
         file = database_file(url)
         engine = sa.create_engine(
-            url, poolclass=NullPool, isolation_level="SERIALIZABLE" if file else "REPEATABLE READ"
+            _parse(url), poolclass=NullPool, isolation_level="SERIALIZABLE" if file else "REPEATABLE READ"
         )
         self._cached.clear()
         with self.transaction():

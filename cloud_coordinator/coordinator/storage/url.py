@@ -1,0 +1,22 @@
+"""Convert between the paths of SQLite files and database URLs, in which ``?`` and ``%`` have a meaning."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Final
+from urllib.parse import quote, unquote_to_bytes
+
+_SQLITE: Final = "sqlite:///"
+
+
+def sqlite_url(file: Path) -> str:
+    """Return the URL of the SQLite database in ``file``."""
+    return _SQLITE + quote(os.fsencode(file))
+
+
+def database_file(url: str) -> Path | None:
+    """Return the file of an SQLite database; None for a database of another kind."""
+    if not url.startswith(_SQLITE):
+        return None
+    return Path(os.fsdecode(unquote_to_bytes(url.removeprefix(_SQLITE).partition("?")[0])))
