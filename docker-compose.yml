@@ -161,7 +161,8 @@ services:
     healthcheck: {disable: true}
     # Writable, because the last command's sequence number is stored next to the key.
     volumes: ["operator:/etc/fleetfed", "operator-state:/var/lib/fleetfed"]
-    mem_limit: 256m
+    working_dir: /var/lib/fleetfed  # writable, for `model export`
+    mem_limit: 512m
     pids_limit: 32
     depends_on: {keys: {condition: service_completed_successfully}}
 

@@ -318,13 +318,13 @@ def import_(file: Path, out: Path, name: str, classes: int | None, class_names: 
 @control_options
 @output.json_option
 def publish(file: Path, card: Path | None, config: Path, timeout: float, as_json: bool) -> None:
-    """Publish a model file as the next version.
+    """Upload a model file, and publish it as the next version."""
+    from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
+    from fleetfed.sdk.client.models import upload_model
 
-    FILE must be a path on the coordinator's machine. To upload a file from another machine, call
-    `fleetfed.Fleet().publish(FILE)` in Python.
-    """
-    command = commands.PublishModel(file=str(file.absolute()), card=None if card is None else str(card.absolute()))
-    _show(ask(config, command, timeout=max(timeout, _PUBLISH_TIMEOUT)), as_json)
+    source, seconds = read_model(file, card or file.with_suffix(".card")), max(timeout, _PUBLISH_TIMEOUT)
+    files = source.file, source.encoded_card, source.patch
+    _show(connected(config, lambda client: upload_model(client, *files, timeout=seconds), timeout=timeout), as_json)
     with suppress(FleetFedError):  # The model is published, so the command must not fail.
         for warning in ask(config, commands.GetStatus(), timeout=timeout).warnings:
             click.secho(console.printable(f"Warning: {warning}"), fg="yellow", err=True)

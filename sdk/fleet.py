@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 from fleetfed.sdk.callbacks import CallbackList, Callbacks
 from fleetfed.sdk.client.control import DEFAULT_TIMEOUT, ControlClient, OperatorConfig
 from fleetfed.sdk.client.evaluation import run_statistics
-from fleetfed.sdk.client.models import download_version, fetch_model, upload_model
+from fleetfed.sdk.client.models import download_version, fetch_model, upload_model, uploaded
 from fleetfed.sdk.client.pages import ask_contributors, ask_metrics, ask_rounds
 from fleetfed.sdk.models import as_run
 from fleetfed.sdk.run import Run, make_row, progress_line
@@ -72,28 +72,25 @@ class Fleet:
         """Add a task, publish its first ``model`` if one is given, and return the client that controls the task.
 
         Raises:
-            RejectedError: The task already exists, or the policy does not allow the model.
-            ConfigError: The model cannot be read. Or a removed task has resumed with its own model, which is kept.
+            RejectedError: The task exists, the model cannot be published, or a removed task of this name still has a
+                model. Nothing has changed.
+            ConfigError: The name is invalid, or the model cannot be read.
         """
         first = None if model is None else as_run(model)
+        config, timeout = replace(self._config, task=name), max(self._timeout, _FOR_MODELS)
 
-        async def add(client: ControlClient) -> int:
-            await client.ask(commands.AddTask(name=name))
-            # The coordinator answers no more requests until it has restarted.
-            return max(
-                (row.version for row in (await client.ask(commands.ListTasks())).tasks if row.name == name), default=0
-            )
+        async def add(client: ControlClient) -> None:
+            files = contextlib.nullcontext() if first is None else uploaded(client, first.model, first.card.encode())
+            async with files as upload:
+                await client.ask(commands.AddTask(name=name, upload=upload), timeout=timeout if upload else None)
+                # The coordinator answers no more requests until it has restarted.
+                await client.ask(commands.ListTasks())
+                if upload:
+                    async with ControlClient(config, timeout=self._timeout) as task:
+                        await task.ask(commands.PublishModel(upload=upload), timeout=timeout)
 
-        version = self._connected(add)
-        added = Fleet(self._config, task=name, timeout=self._timeout)
-        if first is not None:
-            if version:
-                raise ConfigError(
-                    f"{model} was not published, because the task {name} has resumed with its version {version}. "
-                    f"To replace that version, run `fleetfed model publish {model} --task {name}`."
-                )
-            added.publish(first)
-        return added
+        self._connected(add)
+        return Fleet(config, timeout=self._timeout)
 
     def request(self, command: str, **arguments: Any) -> Table:
         """Send a command such as ``round.pause`` (docs/concepts/protocol.md), and return its ``--json`` output."""

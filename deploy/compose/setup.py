@@ -52,7 +52,7 @@ def main() -> None:
         change_policy("set", *settings)
     if model := os.environ["FLEETFED_MODEL"]:
         change_policy("allow-model", str(COMPOSE / model))
-        give_model(COMPOSE / model)
+        give_model(COMPOSE / model, "operator")
     tasks = dict(each.partition("=")[::2] for each in os.environ["FLEETFED_TASKS"].split())
     for model in filter(None, tasks.values()):
         change_policy("allow-model", str(COMPOSE / model))
@@ -133,10 +133,10 @@ def add_tasks(models: dict[str, str]) -> None:
             path.write_text(f"{path.read_text()}\n{toml({'tasks': {task: table}})}")
 
 
-def give_model(model: Path) -> None:
-    """Give the coordinator a model file and its card."""
+def give_model(model: Path, container: str = "coordinator") -> None:
+    """Give a container a model file and its card."""
     for path in (model, model.with_suffix(".card")):
-        shutil.copy(path, ROOT / "coordinator")
+        shutil.copy(path, ROOT / container)
 
 
 def give(keyring: Keyring, member: str, container: str, settings: str) -> None:

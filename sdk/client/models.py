@@ -7,7 +7,7 @@ import contextlib
 import hashlib
 import logging
 import tempfile
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -54,11 +54,24 @@ class FetchedModel:
     latest: int = 0
 
 
-async def upload_model(client: ControlClient, model: bytes, card: bytes, *, timeout: float) -> PublishedVersion:
-    """Send a model file and its encoded card to the coordinator, and publish them; return the version's row.
+async def upload_model(
+    client: ControlClient, model: bytes, card: bytes, patch: bytes = b"", *, timeout: float
+) -> PublishedVersion:
+    """Send a model file, its encoded card and any patch to the coordinator, and publish them; return the version's row.
 
     Raises:
         RejectedError, NoAnswerError: as `ControlClient.request`; ``timeout`` is for the publication.
+    """
+    async with uploaded(client, model, card, patch) as upload:
+        return await client.ask(PublishModel(upload=upload), timeout=timeout)
+
+
+@contextlib.asynccontextmanager
+async def uploaded(client: ControlClient, model: bytes, card: bytes, patch: bytes = b"") -> AsyncIterator[str]:
+    """Upload a model, and yield the hash that commands name it by. The operator's other uploads wait meanwhile.
+
+    Raises:
+        RejectedError, NoAnswerError: as `ControlClient.request`.
     """
 
     async def upload(name: ModelFile, data: bytes, offset: int) -> None:
@@ -67,10 +80,9 @@ async def upload_model(client: ControlClient, model: bytes, card: bytes, *, time
         )
 
     async with transfer_turn(client.config.identity):
-        for name, data in ((ModelFile.CARD, card), (ModelFile.MODEL, model)):
+        for name, data in ((ModelFile.CARD, card), (ModelFile.MODEL, model), (ModelFile.PATCH, patch)):
             await _in_parts("upload", partial(upload, name, data), len(data))
-        whole = hashlib.sha256(model + card).hexdigest()
-        return await client.ask(PublishModel(upload=whole), timeout=timeout)
+        yield hashlib.sha256(model + card + patch).hexdigest()
 
 
 async def download_version(client: ControlClient, version: int) -> FetchedModel:

@@ -204,10 +204,12 @@ class ListCosts(Query[replies.CostPage]):
 
 
 class ModelFile(StrEnum):
-    """One of the two files of a version."""
+    """One of the files of a version."""
 
     MODEL = "model"
     CARD = "card"
+    PATCH = "patch"
+    """From `fleetfed model export --after`. It can only be uploaded."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -230,24 +232,21 @@ class DownloadPart(Query[replies.FilePart]):
     name: ModelFile
     offset: Count
 
+    def __post_init__(self) -> None:
+        if self.name is ModelFile.PATCH:
+            raise ConfigError("a patch cannot be downloaded; request `model` or `card`")
+
 
 @dataclass(frozen=True, kw_only=True)
 class PublishModel(Change[replies.PublishedVersion]):
-    """Make a model the next version.
+    """Make an uploaded model the next version.
 
     Attributes:
-        file, card: Paths on the coordinator's machine. By default, the card is next to the file.
-        upload: The SHA-256 of the uploaded model followed by its card, in hexadecimal.
+        upload: The SHA-256 of the uploaded model, card and patch (if any), concatenated, in hexadecimal.
     """
 
     command = Command.MODEL_PUBLISH
-    file: Text | None = None
-    card: Text | None = None
-    upload: Text | None = None
-
-    def __post_init__(self) -> None:
-        if (self.file is None) == (self.upload is None) or (self.card and self.file is None):
-            raise ConfigError("specify either `upload` or `file`; `card` is allowed only with `file`")
+    upload: Text
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -400,10 +399,15 @@ class ListTasks(Query[replies.TaskList]):
 
 @dataclass(frozen=True, kw_only=True)
 class AddTask(Change[replies.Empty]):
-    """Add a task. The coordinator then restarts, and its presence names the task."""
+    """Add a task. The coordinator then restarts, and its presence names the task.
+
+    Attributes:
+        upload: As in `PublishModel`. The task is added only if this upload can be published as its first model.
+    """
 
     command = Command.TASK_ADD
     name: Text
+    upload: Text | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

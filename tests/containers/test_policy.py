@@ -37,7 +37,7 @@ def test_one_up_allows_plain_rounds_and_another_architecture(
         monkeypatch.setenv("FLEETFED_POLICY", "modes=plain")
         fleet.up()
     assert len(policy(fleet)["cards"]) == 2
-    fleet.inside("coordinator", "ls", "/etc/fleetfed/wrist.tflite", "/etc/fleetfed/wrist.card")
+    fleet.inside("operator", "ls", "/etc/fleetfed/wrist.tflite", "/etc/fleetfed/wrist.card")
     fleet.until("the coordinator", lambda: fleet.health("coordinator") == "healthy")
     number = fleet.operator("round", "start")["round"] + 1
     assert fleet.round()["settings"]["mode"] == "plain"

@@ -66,7 +66,7 @@ async def test_a_far_rollback_and_a_large_step_need_no_owners(fleet: LocalFleet,
         data = bytearray(fleet.model.read_bytes())
         write_weights(data, fleet.card.table, first + np.float32(0.9 * bound * (version - 1)))
         file.write_bytes(data)
-        await fleet.ask(Command.MODEL_PUBLISH, file=str(file))
+        await fleet.publish(file)
         await fleet.held_by_all(version)
     assert (await fleet.ask(Command.MODEL_ROLLBACK, version=1))["version"] == 5
     assert np.array_equal(await fleet.weights(5), first)
@@ -98,7 +98,7 @@ async def test_the_owners_allow_a_new_architecture_with_one_command(fleet: Local
     file.write_bytes(other.data)
     file.with_suffix(".card").write_bytes(other.card.encode())
     with pytest.raises(RejectedError, match="keys policy allow-model"):
-        await fleet.ask(Command.MODEL_PUBLISH, file=str(file))
+        await fleet.publish(file)
 
     away = (fleet.directory.keys / "trust" / "offline").rename(tmp_path / "away")
     assert "1 more of these keys to sign: targets-2, targets-3" in await sign(
@@ -106,7 +106,7 @@ async def test_the_owners_allow_a_new_architecture_with_one_command(fleet: Local
     )
     signed = json.loads(await sign(fleet, "allow-model", file, "--key", away / "targets-3.key", "--json"))
     assert (signed["published"], signed["policy"]) == (True, 2)
-    await fleet.ask(Command.MODEL_PUBLISH, file=str(file))
+    await fleet.publish(file)
     await fleet.held_by_all(2)
 
 

@@ -151,7 +151,7 @@ async def test_a_request_survives_a_coordinator_that_is_killed_while_it_handles_
     arguments = (dies_at, "coordinator", "run", "--config", str(fleet.directory.config(COORDINATOR)))
     dying = await asyncio.create_subprocess_exec(sys.executable, "-P", "-c", DYING, *arguments)
     await fleet.ask(Command.ROUND_STATUS)
-    asked = asyncio.create_task(fleet.ask(Command.MODEL_PUBLISH, file=str(write_model(tmp_path / "next", 2))))
+    asked = asyncio.create_task(fleet.publish(write_model(tmp_path / "next", 2)))
     assert await dying.wait() == -signal.SIGKILL
     assert not asked.done()
     await fleet.start_again(COORDINATOR)

@@ -29,7 +29,7 @@ async def test_a_file_published_again_and_a_rollback_travel_as_patches(tmp_path:
         first = await fleet.held_by_all(1)
         for version in (2, 3):
             file = improved(fleet, tmp_path / f"{version}.tflite", by=version * 1e-6)
-            row = await fleet.ask(Command.MODEL_PUBLISH, file=str(file))
+            row = await fleet.publish(file)
             assert 0 < row["patch_bytes"] < file.stat().st_size / 3
             # There is no whole file of this version: whoever has it patched it.
             assert row["full_bytes"] == 0

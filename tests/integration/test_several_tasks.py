@@ -114,7 +114,9 @@ async def test_task_add_can_be_repeated_and_never_replaces_a_model(tmp_path: Pat
         assert "already exists" in await operate(fleet, *add, "--model", fleet.model, code=5)
 
         await operate(fleet, "task", "remove", "camera")
-        assert "has resumed with its version 1" in await operate(fleet, *add, "--model", fleet.model, code=2)
+        assert "still has its version 1" in await operate(fleet, *add, "--model", fleet.model, code=5)
+        assert "camera" not in await operate(fleet, "task", "list")
+        await operate(fleet, *add)
         assert json.loads(await operate(fleet, "round", "status", "--task", "camera", "--json"))["version"] == 1
         assert "cannot be removed" in await operate(fleet, "task", "remove", "default", code=5)
 

@@ -179,7 +179,7 @@ async def test_rounds_and_models_that_go_wrong(tmp_path: Path) -> None:
             await fleet.until(lambda status: status.state == "finished")
 
             # The first model knows nothing, and the devices see that.
-            await fleet.ask(Command.MODEL_PUBLISH, file=str(fleet.model))
+            await fleet.publish(fleet.model)
             await prometheus.until(firing={"FleetfedReleaseRolledBack": [{}]})
 
 

@@ -107,7 +107,7 @@ class Dispatcher:
             case commands.WithdrawDevice():
                 return self.quarantine.withdraw(command, operator)
             case commands.AddTask():
-                return self.tasks.add(command)
+                return await self.tasks.add(command, operator)
             case commands.RemoveTask():
                 return self.tasks.remove(command)
             case commands.PublishRevocations():

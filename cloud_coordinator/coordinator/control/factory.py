@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from fleetfed.cloud_coordinator.coordinator.control.costs import CostCommands
 from fleetfed.cloud_coordinator.coordinator.control.dispatch import Dispatcher
@@ -15,6 +16,7 @@ from fleetfed.cloud_coordinator.coordinator.control.releases import ReleaseComma
 from fleetfed.cloud_coordinator.coordinator.control.rounds import RoundCommands
 from fleetfed.cloud_coordinator.coordinator.control.status import StatusReporter
 from fleetfed.cloud_coordinator.coordinator.control.tasks import TaskCommands
+from fleetfed.cloud_coordinator.coordinator.control.uploads import Uploads
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
 from fleetfed.shared.control.replies import TaskList, TaskRow
 from fleetfed.shared.wire.tasks import DEFAULT
@@ -41,6 +43,7 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
     default = coordinator.default
     config, store, clock = coordinator.config, coordinator.store, coordinator.clock
     machine, fleet, versions = coordinator.machine, coordinator.fleet, coordinator.versions
+    uploads = partial(Uploads, default.config.state)
     models = ModelCommands(
         config=config,
         machine=machine,
@@ -52,6 +55,7 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
         guard=coordinator.guard,
         executor=coordinator.executor,
         lag=coordinator.lag,
+        uploads=uploads,
     )
     releases = ReleaseCommands(
         config=config.release,
@@ -119,6 +123,8 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
             config=default.config,
             rows=lambda: TaskList(tasks=tuple(map(_task_row, coordinator.tasks))),
             restart=restart,
+            uploads=uploads,
+            policy=lambda: default.verifier.policy,
         ),
     )
 

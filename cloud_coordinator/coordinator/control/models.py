@@ -55,6 +55,7 @@ class ModelCommands:
     guard: DivergenceGuard
     executor: InstructionExecutor
     lag: Lag
+    uploads: Callable[[str], Uploads]
 
     def __post_init__(self) -> None:
         self._configured_hash = b"" if self.config.model is None else _sha256(self.config.model.file)
@@ -83,12 +84,8 @@ class ModelCommands:
         return MetricReport(class_names=found.class_names, holdout=found.sites[command.site])
 
     async def publish(self, command: commands.PublishModel, operator: str) -> Callable[[], PublishedVersion]:
-        """Make an uploaded model, or a file on this machine, the next version."""
-        if command.file is None:
-            file, card = await asyncio.to_thread(Uploads(self.config.state, operator).files, command.upload or "")
-        else:
-            file = Path(command.file)
-            card = Path(command.card) if command.card else file.with_suffix(".card")
+        """Make an uploaded model the next version."""
+        file, card = await asyncio.to_thread(self.uploads(operator).files, command.upload)
         check_no_round(self.machine, "model publish")
         now = self.clock()
         return await self._add(lambda: self.versions.of_file(read_model(file, card), now), "model publish")
@@ -126,7 +123,7 @@ class ModelCommands:
 
     def upload(self, part: commands.UploadPart, operator: str) -> Empty:
         """Store a part of an operator's next model or card."""
-        Uploads(self.config.state, operator).write(part)
+        self.uploads(operator).write(part)
         return Empty()
 
     async def download(self, command: commands.DownloadPart) -> FilePart:

@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import tempfile
 from collections.abc import Callable, Collection
-from dataclasses import dataclass
+from contextlib import closing
+from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.control.models import in_thread
+from fleetfed.cloud_coordinator.coordinator.control.uploads import Uploads
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import open_blobs
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.cloud_coordinator.coordinator.training.evaluate import make_evaluator
+from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel, Versions, read_model
 from fleetfed.shared.control.commands import AddTask, RemoveTask
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import Empty, TaskList
 from fleetfed.shared.errors import StorageError
+from fleetfed.shared.system.blobstore import BlobStore
+from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.tasks import DEFAULT, check_names
 
 _TASKS: Final = "tasks"
@@ -43,29 +52,42 @@ class TaskCommands:
         config: The default task's settings.
         rows: Returns the state of the running tasks.
         restart: Restarts the coordinator with the stored tasks, after the response is sent.
+        uploads: Returns an operator's uploads.
+        policy: Returns the active policy.
     """
 
     store: CoordinatorStore
     config: CoordinatorConfig
     rows: Callable[[], TaskList]
     restart: Callable[[], None]
+    uploads: Callable[[str], Uploads]
+    policy: Callable[[], Policy]
 
-    def add(self, command: AddTask) -> Callable[[], Empty]:
+    async def add(self, command: AddTask, operator: str) -> Callable[[], Empty]:
         """Add a task. If it existed before, it continues with its model and its rounds."""
         names = task_names(self.store, self.config.tasks)
         if command.name in names:
-            # If its first model was rejected, the operator repeats the whole command.
+            # If the command was interrupted before it published the first model, the operator repeats it.
             if any(row.name == command.name and not row.version for row in self.rows().tasks):
                 return Empty
             raise CommandError("task_exists", f"the task {command.name} already exists")
         check_names((*names, command.name))
         own = self.config.for_task(command.name)
         try:
+            if upload := command.upload:
+                await in_thread(lambda: self._check_model(own, read_model(*self.uploads(operator).files(upload))))
             # A task whose storage fails would keep the coordinator from starting again.
             blobs = open_blobs(own.state / "blobs", own.storage.blobs, own.storage.blobs_options)
-            CoordinatorStore(own.database_url, blobs).close()
+            with closing(CoordinatorStore(own.database_url, blobs)) as store:
+                kept = store.latest_version()
         except (StorageError, OSError) as error:
             raise CommandError("storage", f"the task's storage cannot be opened: {error}") from error
+        if upload and kept:
+            raise CommandError(
+                "task_has_model",
+                f"the removed task {command.name} still has its version {kept.version}. To resume it, omit the model. "
+                f"You can then replace that version with `fleetfed model publish FILE --task {command.name}`.",
+            )
         return lambda: self._store(_added(self.store) | {command.name})
 
     def remove(self, command: RemoveTask) -> Callable[[], Empty]:
@@ -78,6 +100,13 @@ class TaskCommands:
         if command.name not in _added(self.store):
             raise CommandError("no_such_task", f"no task {command.name} was added. See `fleetfed task list`.")
         return lambda: self._store(_added(self.store) - {command.name})
+
+    def _check_model(self, config: CoordinatorConfig, source: SourceModel) -> None:
+        """Make a task's first version in a temporary directory, so that a rejected model leaves nothing behind."""
+        with tempfile.TemporaryDirectory(dir=self.config.state) as scratch:
+            config = replace(config, state=Path(scratch))
+            blobs = BlobStore(config.state / "blobs")
+            Versions(config, blobs, evaluator=make_evaluator(config), policy=self.policy).of_file(source, now=0)
 
     def _store(self, added: set[str]) -> Empty:
         self.store.put_document(_TASKS, " ".join(sorted(added)).encode())

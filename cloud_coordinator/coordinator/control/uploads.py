@@ -5,19 +5,19 @@ from __future__ import annotations
 import hashlib
 from pathlib import Path
 
-from fleetfed.shared.control.commands import UploadPart
+from fleetfed.shared.control.commands import ModelFile, UploadPart
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.wire import limits
 
 
 class Uploads:
-    """The files that one operator has sent: a model and its card. Each new upload replaces the one before."""
+    """The files that one operator has sent, for any task. Each new upload replaces the one before."""
 
     def __init__(self, state: Path, operator: str) -> None:
         self._directory = state / "uploads" / operator
 
     def write(self, part: UploadPart) -> None:
-        """Write a part of the model or the card. Repeating a part does no harm.
+        """Write a part of a file. Repeating a part does no harm.
 
         Raises:
             CommandError: The part does not fit, or the disk is full.
@@ -30,7 +30,7 @@ class Uploads:
             raise CommandError(
                 "invalid", f"the part at offset {part.offset} extends past the end of the file ({part.size} bytes)"
             )
-        path = self._directory / part.name
+        path = self._path(part.name)
         try:
             self._directory.mkdir(parents=True, exist_ok=True)
             path.touch()
@@ -42,16 +42,27 @@ class Uploads:
             raise CommandError("storage", f"cannot write {path}: {error.strerror}") from error
 
     def files(self, sha256: str) -> tuple[Path, Path]:
-        """Return the model and the card, whose concatenated contents must have this hash.
+        """Return the model and the card for `read_model`. The hash covers both and, if one was sent, the patch.
 
         Raises:
             CommandError: The files have a different hash.
         """
-        files, found = (self._directory / "model", self._directory / "card"), hashlib.sha256()
-        for path in filter(Path.exists, files):
-            found.update(path.read_bytes())
-        if found.hexdigest() != sha256:
+        model, card, patch = map(self._path, (ModelFile.MODEL, ModelFile.CARD, ModelFile.PATCH))
+        if _hash(model, card) == sha256:
+            # Any patch belongs to an earlier upload.
+            patch.unlink(missing_ok=True)
+        elif _hash(model, card, patch) != sha256:
             raise CommandError(
                 "incomplete", "the upload is incomplete, or another upload replaced it. Publish the model again."
             )
-        return files
+        return model, card
+
+    def _path(self, name: ModelFile) -> Path:
+        return self._directory / f"upload.{name}"
+
+
+def _hash(*files: Path) -> str:
+    found = hashlib.sha256()
+    for path in filter(Path.exists, files):
+        found.update(path.read_bytes())
+    return found.hexdigest()

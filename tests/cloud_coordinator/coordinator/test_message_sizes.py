@@ -29,7 +29,7 @@ async def restart_with(world: World, profile: Profile) -> None:
 async def test_a_model_is_cut_again_when_the_fleet_moves_to_a_stricter_broker(world: World, tmp_path: Path) -> None:
     for seed in (2, 3):
         model = write_model(tmp_path / str(seed), seed, width=8000 + seed)
-        assert not (await world.ask(Command.MODEL_PUBLISH, file=str(model))).error
+        assert not (await world.publish(model)).error
     assert max(map(len, world.sent.retained.values())) > 64_000
     await restart_with(world, Profile.AZURE_EVENT_GRID)
     assert max(len(payload) for _, payload, _ in world.sent.packets) <= 64_000
@@ -44,7 +44,7 @@ async def test_a_model_whose_manifest_may_not_fit_is_rejected(
     await restart_with(world, Profile.AZURE_EVENT_GRID)
     # A model of 54 MB would do the same, slowly.
     monkeypatch.setattr(versions, "_MANIFEST_REST", 63_990)
-    response = await world.ask(Command.MODEL_PUBLISH, file=str(write_model(tmp_path / "next", 2)))
+    response = await world.publish(write_model(tmp_path / "next", 2))
     assert "too large for the broker" in response.detail
     assert world.manifest().version == 1
 

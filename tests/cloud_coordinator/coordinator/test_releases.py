@@ -195,7 +195,7 @@ async def test_a_new_model_is_not_measured_by_the_scores_of_the_old_one(tmp_path
     world, north = await started(tmp_path, every=1)
     judged_by(world, ScriptedEvaluator(0.95, 0.2, 0.6))
     await rounds(world, north, 1)
-    await world.ask(Command.MODEL_PUBLISH, file=str(write_model(tmp_path / "new", seed=2)))
+    await world.publish(write_model(tmp_path / "new", seed=2))
     await rounds(world, north, 1)
     assert named(world) == [4], "applications would keep the untrained version 3"
     await world.close()

@@ -50,7 +50,7 @@ async def test_obsolete_chunks_are_cleared_and_a_newcomer_always_gets_the_model(
 async def test_what_a_rollback_names_again_stays_although_its_clearing_is_confirmed_late(
     world: World, tmp_path: Path
 ) -> None:
-    await world.ask(Command.MODEL_PUBLISH, file=str(write_model(tmp_path / "other", 2, name="second")))
+    await world.publish(write_model(tmp_path / "other", 2, name="second"))
     late: list[Callable[[], None]] = []
 
     def take(packet: Outgoing) -> None:
@@ -59,7 +59,7 @@ async def test_what_a_rollback_names_again_stays_although_its_clearing_is_confir
         world.sent.take(replace(packet, done=None))
 
     world.coordinator.outbox.transport = take
-    await world.ask(Command.MODEL_PUBLISH, file=str(write_model(tmp_path / "other", 3, name="third")))
+    await world.publish(write_model(tmp_path / "other", 3, name="third"))
     await world.ask(Command.MODEL_ROLLBACK, version=1)
     assert late
     for confirmed in late:

@@ -38,8 +38,8 @@ def test_a_command_is_decoded_as_it_was_sent(operation: commands.Operation[Any])
         (Command.ROUND_EVALUATE, {"fraction": 0}, "greater than 0"),
         (Command.ROUND_ABORT, {"reason": "a\0b"}, "NUL"),
         (Command.MODEL_ROLLBACK, {}, "version"),
-        (Command.MODEL_PUBLISH, {}, "either `upload`"),
-        (Command.MODEL_PUBLISH, {"file": "a", "upload": "00"}, "either `upload`"),
+        (Command.MODEL_PUBLISH, {}, "upload: this value is missing"),
+        (Command.MODEL_PUBLISH, {"file": "a", "upload": "00"}, "file: no such argument"),
         (Command.MODEL_UPLOAD, {"name": "../x", "size": 1, "offset": 0, "data": b"x"}, "model, card"),
     ],
 )

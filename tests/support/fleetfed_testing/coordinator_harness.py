@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
@@ -11,12 +12,13 @@ from typing import Any, TypeVar
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, ModelConfig, RoundConfig
 from fleetfed.cloud_coordinator.coordinator.control.factory import command_handler
+from fleetfed.cloud_coordinator.coordinator.control.uploads import Uploads
 from fleetfed.cloud_coordinator.coordinator.outbox import Outgoing
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.shared.aggregate.accumulator import Ring
-from fleetfed.shared.control.commands import OPERATIONS
+from fleetfed.shared.control.commands import OPERATIONS, ModelFile, UploadPart
 from fleetfed.shared.control.states import State
 from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.mqtt.config import Endpoint
@@ -274,6 +276,20 @@ class World:
             decoded = OPERATIONS[command].from_arguments(arguments).reply(response.result)
             assert to_table(decoded) == response.result, "a client must be able to decode every reply without loss"
         return response
+
+    def upload(self, file: Path) -> str:
+        """Upload a model with the card and the patch in its directory, unchecked; return the upload's hash."""
+        paths = {"model": file, "card": file.with_suffix(".card"), "patch": file.with_suffix(".patch")}
+        files = {name: path.read_bytes() for name, path in paths.items() if path.exists()}
+        # As commands, the parts would exceed the operator's rate, because the clock stands still.
+        for name, data in files.items():
+            part = UploadPart(name=ModelFile(name), size=len(data), offset=0, data=data)
+            Uploads(self.config.state, "op").write(part)
+        return hashlib.sha256(b"".join(files.values())).hexdigest()
+
+    async def publish(self, file: Path) -> Response:
+        """An operator uploads and publishes a model; returns the answer."""
+        return await self.ask("model.publish", upload=self.upload(file))
 
     async def ask_again(self, message: SignedMessage, operator: str = "op") -> Response:
         """The same request once more."""

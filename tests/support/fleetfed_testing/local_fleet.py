@@ -18,13 +18,16 @@ import numpy as np
 import pytest
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
+from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 from fleetfed.models import zoo
 from fleetfed.sdk.client.control import ControlClient, OperatorConfig
+from fleetfed.sdk.client.models import upload_model
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses
 from fleetfed.sdk.local.layout import BROKER, COORDINATOR, HELPER, FleetDirectory, Settings
 from fleetfed.sdk.simulation import datasets
 from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.mqtt.profiles import Profile
@@ -264,6 +267,13 @@ class LocalFleet:
         """Ask the coordinator for something."""
         assert self._client is not None
         return await self._client.request(command, arguments)
+
+    async def publish(self, file: Path) -> dict[str, Any]:
+        """Upload and publish a model."""
+        assert self._client is not None
+        source = read_model(file, file.with_suffix(".card"))
+        files = source.file, source.encoded_card, source.patch
+        return to_table(await upload_model(self._client, *files, timeout=PATIENCE))
 
     async def until(self, condition: Any) -> Status:
         """Return the first status, from the last one on, for which ``condition(status)`` holds."""

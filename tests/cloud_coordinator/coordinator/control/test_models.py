@@ -54,20 +54,18 @@ async def test_a_rollback_is_a_new_version_with_the_old_file(world: World, north
 
 async def test_a_model_is_published_from_a_file(world: World, tmp_path: Path) -> None:
     other = write_model(tmp_path / "other", seed=2)
-    answer = await world.ask(Command.MODEL_PUBLISH, file=str(other))
+    answer = await world.publish(other)
     assert answer.error == ""
     assert answer.result["version"] == 2
     assert download(world) == other.read_bytes()
-    missing = await world.ask(Command.MODEL_PUBLISH, file=str(tmp_path / "nothing.tflite"))
-    assert "nothing.tflite" in missing.detail
     other.write_bytes(other.read_bytes()[:-1])
-    assert "its card expects" in (await world.ask(Command.MODEL_PUBLISH, file=str(other))).detail
+    assert "its card expects" in (await world.publish(other)).detail
     assert world.manifest().version == 2
 
 
 async def test_a_file_like_the_one_before_travels_as_a_patch(world: World, tmp_path: Path) -> None:
     file = write_model(tmp_path / "wide", name="wide", width=400)
-    assert (await world.ask(Command.MODEL_PUBLISH, file=str(file))).result["patch_bytes"] == 0
+    assert (await world.publish(file)).result["patch_bytes"] == 0
     table = ModelCard.decode(file.with_suffix(".card").read_bytes()).table
     whole, before = world.manifest().full.size, file.read_bytes()
     # Each costs a third of a whole file or more, so the third is more than newcomers are to fetch.
@@ -75,13 +73,13 @@ async def test_a_file_like_the_one_before_travels_as_a_patch(world: World, tmp_p
         trained = bytearray(before)
         write_weights(trained, table, read_weights(trained, table) * np.float32(1 + version * 1e-4))
         file.write_bytes(trained)
-        row = (await world.ask(Command.MODEL_PUBLISH, file=str(file))).result
+        row = (await world.publish(file)).result
         assert whole / 3 < row["patch_bytes"] < whole / 2
         assert world.manifest().full_version == full_version
         assert download(world) == trained
     # Weights without relation to those before are not worth a patch.
     other = write_model(tmp_path / "other", seed=9, name="wide", width=400)
-    assert (await world.ask(Command.MODEL_PUBLISH, file=str(other))).result["patch_bytes"] == 0
+    assert (await world.publish(other)).result["patch_bytes"] == 0
     assert download(world) == other.read_bytes()
 
 
@@ -93,7 +91,7 @@ async def test_an_export_that_only_infers_is_patched_when_it_is_published_again(
         export = make_inference_file(bytes(data))
         file.write_bytes(export)
         file.with_suffix(".card").write_bytes(inference_card(export, ready.card).encode())
-        row = (await world.ask(Command.MODEL_PUBLISH, file=str(file))).result
+        row = (await world.publish(file)).result
         patches.append(row["patch_bytes"])
         assert download(world) == export
     assert patches[0] == 0
@@ -103,19 +101,19 @@ async def test_an_export_that_only_infers_is_patched_when_it_is_published_again(
 
 async def test_the_patch_beside_a_file_is_used_where_it_makes_that_file(world: World, tmp_path: Path) -> None:
     file = write_model(tmp_path / "wide", name="wide", width=400)
-    await world.ask(Command.MODEL_PUBLISH, file=str(file))
+    await world.publish(file)
     table = ModelCard.decode(file.with_suffix(".card").read_bytes()).table
     made = make_patch(file.read_bytes(), np.random.default_rng(1).normal(size=table.parameters) / 100, table)
     file.write_bytes(made.file)
     file.with_suffix(".patch").write_bytes(made.patch)
-    row = (await world.ask(Command.MODEL_PUBLISH, file=str(file))).result
+    row = (await world.publish(file)).result
     assert row["patch_bytes"] < len(made.patch) + 50
     assert download(world) == made.file
     # It lies there still, and makes another file than the next one.
     trained = bytearray(made.file)
     write_weights(trained, table, read_weights(trained, table) * np.float32(1.0001))
     file.write_bytes(trained)
-    assert (await world.ask(Command.MODEL_PUBLISH, file=str(file))).result["patch_bytes"] > 2 * len(made.patch)
+    assert (await world.publish(file)).result["patch_bytes"] > 2 * len(made.patch)
     assert download(world) == trained
 
 
@@ -136,7 +134,7 @@ async def test_versions_are_listed_and_shown(world: World, north: ScriptedGatewa
 
 async def test_a_rollback_over_another_architecture_brings_its_card_back(world: World, tmp_path: Path) -> None:
     for seed, name in enumerate(("second", "third", "fourth")):
-        await world.ask(Command.MODEL_PUBLISH, file=str(write_model(tmp_path / "other", seed, name=name)))
+        await world.publish(write_model(tmp_path / "other", seed, name=name))
     # A start collects what nothing refers to any more.
     await world.restart()
     assert (await world.ask(Command.MODEL_ROLLBACK, version=1)).error == ""
@@ -156,10 +154,10 @@ async def test_a_full_disk_rejects_a_model_and_stops_nothing(tmp_path: Path) -> 
     world = World(tmp_path, autostart=False, blobs=Full)
     other = write_model(tmp_path / "other", seed=2)
     Full.full = True
-    answer = await world.ask(Command.MODEL_PUBLISH, file=str(other))
+    answer = await world.publish(other)
     assert (answer.error, answer.detail) == ("storage", "no space left on device")
     Full.full = False
-    assert (await world.ask(Command.MODEL_PUBLISH, file=str(other))).result["version"] == 2
+    assert (await world.publish(other)).result["version"] == 2
     await world.close()
 
 
@@ -168,11 +166,11 @@ async def test_a_model_from_elsewhere_needs_the_owners_word(world: World, tmp_pa
     named = hashlib.sha256(other.read_bytes()).digest()
     world.coordinator.verifier.policy = replace(UNRESTRICTED, version=1, largest_step=0.01)
     before = facts(world)
-    answer = await world.ask(Command.MODEL_PUBLISH, file=str(other))
+    answer = await world.publish(other)
     assert (answer.error, "keys policy allow-model" in answer.detail) == ("large_step", True)
     assert facts(world) == before
     world.coordinator.verifier.policy = replace(UNRESTRICTED, version=2, largest_step=0.01, models=(named,))
-    assert (await world.ask(Command.MODEL_PUBLISH, file=str(other))).result["version"] == 2
+    assert (await world.publish(other)).result["version"] == 2
     # Back to the first is as far, so the rollback spans as many versions as devices demand for that.
     back = (await world.ask(Command.MODEL_ROLLBACK, version=1)).result
     first, second = (world.store.version(number) for number in (1, 2))
@@ -189,8 +187,8 @@ async def test_a_model_from_elsewhere_needs_the_owners_word(world: World, tmp_pa
 async def test_a_detour_over_another_architecture_does_not_lead_to_any_weights(world: World, tmp_path: Path) -> None:
     allowed, planted = (write_model(tmp_path / str(seed), name="other", seed=seed) for seed in (2, 3))
     world.coordinator.verifier.policy = with_model(Policy(), allowed)
-    assert (await world.ask(Command.MODEL_PUBLISH, file=str(planted))).error == "large_step"
-    assert (await world.ask(Command.MODEL_PUBLISH, file=str(allowed))).result["version"] == 2
+    assert (await world.publish(planted)).error == "large_step"
+    assert (await world.publish(allowed)).result["version"] == 2
     # The policy never named the first architecture.
     for back in (await world.ask(Command.MODEL_ROLLBACK, version=1), await world.ask(Command.RELEASE_ROLLBACK)):
         assert "allow-model" in back.detail

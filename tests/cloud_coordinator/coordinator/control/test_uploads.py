@@ -49,3 +49,13 @@ def test_a_write_error_rejects_the_command(tmp_path: Path) -> None:
     (tmp_path / "uploads").touch()
     with pytest.raises(CommandError, match="cannot write"):
         upload(Uploads(tmp_path, "alice"), b"model")
+
+
+def test_an_upload_without_a_patch_drops_the_patch_of_an_earlier_one(tmp_path: Path) -> None:
+    uploads = Uploads(tmp_path, "alice")
+    upload(uploads, b"first")
+    uploads.write(UploadPart(name=ModelFile.PATCH, size=5, offset=0, data=b"patch"))
+    model, _ = uploads.files(hashlib.sha256(b"firstcardpatch").hexdigest())
+    assert model.with_suffix(".patch").read_bytes() == b"patch"
+    uploads.files(upload(uploads, b"second"))
+    assert not model.with_suffix(".patch").exists()

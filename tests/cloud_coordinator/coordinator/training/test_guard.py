@@ -180,7 +180,7 @@ async def test_training_that_diverges_on_most_devices_stops_the_rounds(world: Wo
 async def test_another_model_is_judged_by_itself(world: World, north: ScriptedGateway, tmp_path: Path) -> None:
     judged_by(world, ScriptedEvaluator(*GOOD, 0.2, 0.3))
     await rounds(world, north, 5)
-    answer = await world.ask(Command.MODEL_PUBLISH, file=str(write_model(tmp_path / "other", seed=2)))
+    answer = await world.publish(write_model(tmp_path / "other", seed=2))
     await rounds(world, north, 1)
     assert world.manifest().version == answer.result["version"] + 1
 
@@ -193,7 +193,7 @@ async def test_a_model_that_gives_numbers_is_judged_by_its_loss(
     numbers = with_output(card, task=Task.REGRESSION, classes=0, class_names=())
     path.with_suffix(".card").write_bytes(numbers.encode())
     errors = judged_by(world, ScriptedEvaluator(9.0, 1.0, 8.0, 0.5, 9.0, 9.0))
-    assert (await world.ask(Command.MODEL_PUBLISH, file=str(path))).error == ""
+    assert (await world.publish(path)).error == ""
     await rounds(world, north, 4, target=0.4)
     good = world.manifest()
     assert good.metrics["error"] == 9.0

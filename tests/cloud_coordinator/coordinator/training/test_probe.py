@@ -42,19 +42,19 @@ async def test_a_file_that_does_not_run_is_not_published(
     world, file = World(tmp_path, autostart=False), tmp_path / "new.tflite"
     file.write_bytes(model.data)
     file.with_suffix(".card").write_bytes(model.card.encode())
-    assert said in (await world.ask(Command.MODEL_PUBLISH, file=str(file))).detail
+    assert said in (await world.publish(file)).detail
     assert world.manifest().version == 1
     await world.close()
 
 
 async def test_no_manifest_names_a_card_that_the_policy_does_not_allow(tmp_path: Path) -> None:
     world = World(tmp_path, autostart=False)
-    await world.ask(Command.MODEL_PUBLISH, file=str(write_model(tmp_path, name="second")))
+    await world.publish(write_model(tmp_path, name="second"))
     world.coordinator.verifier.policy = replace(
         UNRESTRICTED, other_cards=OtherCards.NONE, cards=(world.manifest().card.digest,)
     )
     for rejected in (
-        await world.ask(Command.MODEL_PUBLISH, file=str(write_model(tmp_path, name="third"))),
+        await world.publish(write_model(tmp_path, name="third")),
         await world.ask(Command.RELEASE_PROMOTE, version=1),
     ):
         assert "keys policy allow-model" in rejected.detail

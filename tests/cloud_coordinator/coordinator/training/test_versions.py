@@ -35,5 +35,5 @@ async def test_a_model_file_that_has_changed_since_the_first_start_is_reported(w
     await world.restart()
     (warning,) = (await world.ask(Command.ROUND_STATUS)).result["warnings"]
     assert f"`fleetfed model publish {file}`" in warning
-    await world.ask(Command.MODEL_PUBLISH, file=str(file))
+    await world.publish(file)
     assert (await world.ask(Command.ROUND_STATUS)).result["warnings"] == []
