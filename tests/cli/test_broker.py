@@ -78,7 +78,7 @@ def test_a_wrong_broker_file_is_a_configuration_error(tmp_path: Path, capsys: py
     ("options", "words"),
     [
         ("", "either --keys or --inventory"),
-        ("--keys k --inventory i", "either --keys or --inventory"),
+        ("--keys k --inventory /dev/null", "either --keys or --inventory"),
         ("--keys k --config c --identity i", "either --config or --identity"),
         ("--keys k --for nats --open", "--open is not supported for nats"),
         ("--keys k --open --exact", "mutually exclusive"),
