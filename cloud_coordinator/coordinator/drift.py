@@ -14,6 +14,7 @@ A round that samples only some devices of a non-IID fleet has sampling noise. So
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, Self
@@ -123,6 +124,11 @@ def measure_drift(before: DataProfile, after: DataProfile, card: ModelCard, conf
         old, new = (f"{centers[row, at]:.6g} ± {deviations[row, at]:.3g}" for row in (0, 1))
         changes.append(f"input {_channel_names(card)[at]} went from {old} to {new}")
     return Drift(release=before.version, labels=round(labels, 4), inputs=round(inputs, 4), changes=tuple(changes))
+
+
+def without_values(text: str) -> str:
+    """Return a text in which each change that `measure_drift` described has no class shares or input statistics."""
+    return re.sub(r" went from [^;,]*", " changed", text)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

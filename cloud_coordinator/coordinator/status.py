@@ -92,7 +92,7 @@ class StatusPublisher:
             accepted=progress.accepted,
             expected=progress.expected,
             deadline=machine.round.expires if machine.round is not None else 0,
-            history=tuple(map(report.history_table, tuple(self.history)[-_WATCHED:])),
+            history=tuple(map(report.published_row, tuple(self.history)[-_WATCHED:])),
             waiting_for=(self.problem() or report.what_is_missing(machine, self.fleet))[:2000],
             # A gateway's device count may still name members that it waited for when the round closed.
             missing=self.fleet.missing(number if machine.state is State.COLLECTING else 0, machine.waits_until()),

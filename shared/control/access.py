@@ -1,7 +1,7 @@
 """Decide which commands a certificate allows. The rule follows a command's class, so a new command needs no entry.
 
 =============  ==========================  ===============================================
-viewer         `Role.VIEWER`               every `Query`
+viewer         `Role.VIEWER`               every `Query` but `GetStatistics`
 site operator  `Role.OPERATOR` of a site   also the quarantine of that site's devices
 operator       `Role.OPERATOR`             every command
 =============  ==========================  ===============================================
@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from fleetfed.shared.control.commands import Operation, QuarantineDevice, Query, UnquarantineDevice
+from fleetfed.shared.control.commands import GetStatistics, Operation, QuarantineDevice, Query, UnquarantineDevice
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.trust.certificates import Certificate, Role
 from fleetfed.shared.wire.topics import CLOUD_SITE
@@ -43,10 +43,12 @@ def check_access(
     Raises:
         CommandError: The sender's role does not allow the command.
     """
-    if isinstance(command, Query) or controls_fleet(sender):
+    if (isinstance(command, Query) and not isinstance(command, GetStatistics)) or controls_fleet(sender):
         return
     role = f"an operator of site {sender.site}"
-    if sender.role is not Role.OPERATOR:
+    if isinstance(command, GetStatistics):
+        reason = f"{sender.id} may not read statistics of the devices' data"
+    elif sender.role is not Role.OPERATOR:
         reason = f"{sender.id} is a viewer, and may only read"
     elif not isinstance(command, QuarantineDevice | UnquarantineDevice):
         reason = f"{sender.id} is {role}, and may change only the quarantine of its devices"

@@ -1,4 +1,7 @@
-"""The coordinator's replies to `commands`. Times are in unix milliseconds."""
+"""The coordinator's replies to `commands`. Times are in unix milliseconds.
+
+Numbers of examples, including weights, are None unless the reader is an operator of the whole fleet.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +60,7 @@ class ComparisonRow(Reply):
 
     versions: tuple[int, ...] = ()
     devices: int
-    examples: int
+    examples: int | None = None
     newer: float
     older: float
     better: int
@@ -95,7 +98,7 @@ class RoundRow(Reply):
     closed: int
     seconds: float
     version: int
-    weight: int
+    weight: int | None = None
     update_bytes: int
     update_bytes_total: int
     patch_bytes: int
@@ -311,7 +314,7 @@ class VersionRow(Reply):
     round: int
     plan: str
     contributors: int
-    weight: int
+    weight: int | None = None
     patch_bytes: int
     full_bytes: int
     created: int

@@ -16,12 +16,13 @@ from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.control.dispatch import Dispatcher
+from fleetfed.cloud_coordinator.coordinator.control.redaction import without_counts
 from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.outbox import Outbox
 from fleetfed.cloud_coordinator.coordinator.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.shared.audit.log import AuditEntry
-from fleetfed.shared.control.access import check_access
+from fleetfed.shared.control.access import NOT_ALLOWED, check_access, controls_fleet
 from fleetfed.shared.control.commands import OPERATIONS, Change, Operation, Query
 from fleetfed.shared.control.errors import CLOCK, UNKNOWN_COMMAND, CommandError
 from fleetfed.shared.control.tables import Reply, to_table
@@ -32,7 +33,7 @@ from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.envelope import MessageKind, SignedHeader, parse_header
-from fleetfed.shared.wire.messages import Request, Response
+from fleetfed.shared.wire.messages import Command, Request, Response
 from fleetfed.shared.wire.topics import MemberKind, Verb
 
 _log = logging.getLogger(__name__)
@@ -85,7 +86,8 @@ class CommandHandler:
             if isinstance(command, Change):
                 await self._change(operator, request, header, command)
             else:
-                self._send(operator, self._success(header, await self.dispatcher.answer(command, operator)))
+                reply = await self.dispatcher.answer(command, operator)
+                self._send(operator, self._success(header, reply if controls_fleet(sender) else without_counts(reply)))
         except (CommandError, ConfigError) as error:
             rejection = error if isinstance(error, CommandError) else CommandError("invalid", str(error))
             response = self._failure(header, rejection.label, rejection.detail)
@@ -93,7 +95,7 @@ class CommandHandler:
             if issubclass(kind, Change) and rejection.label not in ("no_expiry", "storage"):
                 with self.outbox.transaction():
                     self._store(operator, header, response)
-            if not issubclass(kind, Query):
+            if not issubclass(kind, Query) or rejection.label == NOT_ALLOWED:
                 self._log(operator, request, rejected=rejection.label)
             self._send(operator, response)
 
@@ -136,6 +138,9 @@ class CommandHandler:
 
     def _log(self, operator: str, request: Request, *, rejected: str = "") -> None:
         about = request.arguments | {"task": self.task} if self.task else request.arguments
+        if request.command == Command.DATA_QUERY and isinstance(query := about.get("query"), dict):
+            # Viewers read the log, and the range of a histogram reveals the feature's mean and variance.
+            about = about | {"query": {name: value for name, value in query.items() if name not in ("low", "high")}}
         self.status.write_audit(AuditEntry(who=operator, what=request.command, about=about, rejected=rejected))
 
     def _success(self, header: SignedHeader, reply: Reply) -> bytes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from fleetfed.cloud_coordinator.coordinator.control.redaction import without_counts
 from fleetfed.cloud_coordinator.coordinator.events import DesiredState
 from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
@@ -11,6 +12,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY, Round
 from fleetfed.shared.control import aborts
 from fleetfed.shared.control.replies import Empty, RoundRow, TrustStatus, VersionRow
 from fleetfed.shared.control.states import State
+from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.monitoring.failures import OTHER
 from fleetfed.shared.trust.store import TrustFacts
 from fleetfed.shared.wire import codec, limits
@@ -71,8 +73,13 @@ def history_row(record: RoundRecord) -> RoundRow:
     return codec.decode(RoundRow, codec.encode(history_table(record)), limit=limits.MAX_PLAN)
 
 
+def published_row(record: RoundRecord) -> Table:
+    """Return one finished round for the published status, which viewers and gateways can read."""
+    return to_table(without_counts(history_row(record)))
+
+
 def history_table(record: RoundRecord) -> dict[str, object]:
-    """Return one finished round as the published status contains it.
+    """Return one finished round as a table.
 
     ``update_bytes`` is the mean size of an update as sent, ``seconds`` from the plan to the version, ``clipped`` the
     largest fraction of clipped coordinates of any tensor.

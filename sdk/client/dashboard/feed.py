@@ -85,7 +85,8 @@ class Feed:
             self.refresh()
 
     def _take(self, status: Status) -> None:
-        rounds = self._merged(history_of(status), latest=status.round)
+        # A row from a reply has more details than the published one.
+        rounds = self._merged((*history_of(status), *self.view.rounds), latest=status.round)
         self._show(replace(self.view, status=replace(status, history=()), rounds=rounds))
 
     async def _look_again_and_again(self) -> None:

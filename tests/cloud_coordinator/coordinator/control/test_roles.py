@@ -29,7 +29,7 @@ ALLOWED: dict[str, tuple[set[str], dict[str, Any]]] = {
     "round.contributors": (ALL, {"round": 1}),
     "round.costs": (ALL, {}),
     "data.query": (FLEET, {}),
-    "data.result": (ALL, {"round": 1}),
+    "data.result": (FLEET, {"round": 1}),
     "model.upload": (FLEET, {"name": "model", "size": 1, "offset": 0, "data": b"x"}),
     "model.download": (ALL, {"version": 1, "name": "card", "offset": 0}),
     "model.publish": (FLEET, {"upload": "00"}),
