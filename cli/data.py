@@ -87,7 +87,9 @@ def describe(
 def _show(found: Statistics, class_names: tuple[str, ...]) -> None:
     print(f"{found.examples:,} examples on {found.devices:,} devices")
     if found.left_out:
-        print(f"Devices that were left out because they do not have {len(found.mean)} features: {found.left_out:,}")
+        print(
+            f"Devices that were left out, usually for not having these {len(found.mean)} features: {found.left_out:,}"
+        )
     print()
     columns = zip(found.count, found.missing, found.mean, found.std, found.edges, found.histogram, strict=True)
     output.table(

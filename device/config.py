@@ -17,7 +17,7 @@ from fleetfed.shared.mqtt.config import ConnectionConfig, Endpoint, is_loopback
 from fleetfed.shared.schema import INTERNAL, Length, Range
 from fleetfed.shared.system.logs import LogFormat, LogLevel
 from fleetfed.shared.system.state_directory import task_directory
-from fleetfed.shared.trust.policy import MINIMUM_COHORT, Policy, PrivacyFloor
+from fleetfed.shared.trust.policy import MINIMUM_COHORT, WEIGHT_CAP, Policy, PrivacyFloor
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.masking import HYBRID, SEALED_BOX
 from fleetfed.shared.wire.messages import Mode
@@ -161,6 +161,11 @@ class ReadyConfig:
     def __post_init__(self) -> None:
         _ = self.words, self.times
 
+    def overridden_by(self, other: ReadyConfig) -> ReadyConfig:
+        """Return these conditions with those that ``other`` sets. A condition that it omits still applies."""
+        stated = (each.name for each in fields(other) if getattr(other, each.name) != each.default)
+        return replace(self, **{name: getattr(other, name) for name in stated})
+
     @property
     def words(self) -> tuple[str, ...]:
         """The words of ``command``.
@@ -203,8 +208,10 @@ class PolicyConfig:
         seed_holders: The minimum number of parties that share the mask seeds. 2 requires a helper.
         minimum_cohort: The minimum number of devices in a masked sum.
         minimum_owners: The minimum number of distinct owners among them.
+        weight_cap: The largest weight that a plan may give one device.
         same_work: Whether a plan must ask the same of every device, so that none stands out of a masked sum.
-        minimum_examples: With ``same_work`` or ``privacy``, the most examples that a plan may require of a device.
+        exact_statistics: Whether a plan may ask for statistics, data profiles or per-class counts without noise.
+        minimum_examples: The most examples that a plan may require of a device.
         privacy: The minimum differential privacy of a plan, and the budget for all rounds together.
     """
 
@@ -213,13 +220,11 @@ class PolicyConfig:
     seed_holders: Annotated[int, Range(1, 2)] = 1
     minimum_cohort: Annotated[int, Range(1, limits.MAX_COHORT)] = MINIMUM_COHORT
     minimum_owners: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
+    weight_cap: Annotated[int, Range(1, 2**31 - 1)] = WEIGHT_CAP
     same_work: bool = True
+    exact_statistics: bool = False
     minimum_examples: Annotated[int, Range(1, 1e12)] = 1
     privacy: PrivacyFloor | None = None
-
-    def __post_init__(self) -> None:
-        if self.privacy and self.privacy.max_delta == 1 and self.privacy.max_epsilon < PrivacyFloor().max_epsilon:
-            raise ConfigError("privacy.max_epsilon limits nothing without privacy.max_delta. Set it, such as to 1e-5")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -268,7 +273,8 @@ class TaskConfig:
 
     Attributes:
         data, personal, trainer, torch_module, faas: As at the top level. They are not inherited.
-        release, ready: Tables that replace those of the top level, which apply otherwise.
+        release: A table that replaces that of the top level, which applies otherwise.
+        ready: Conditions that override those of the top level. One that is omitted, 0 or empty here still applies.
     """
 
     data: DataConfig = field(default_factory=DataConfig)
@@ -344,7 +350,10 @@ class DeviceConfig:
         found = {} if self.tasks and self.reads_data and self.data == DataConfig() else {"": self}
         for name, task in self.tasks.items():
             own = {each.name: getattr(task, each.name) for each in fields(task)}
-            own |= {"release": task.release or self.release, "ready": task.ready or self.ready}
+            own |= {
+                "release": task.release or self.release,
+                "ready": self.ready.overridden_by(task.ready or ReadyConfig()),
+            }
             found[name] = replace(self, **own, state=task_directory(self.state, name), tasks={})
         return found
 

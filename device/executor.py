@@ -215,7 +215,7 @@ class InstructionExecutor:
             order, self._store, device=self._id, labels=self._config.labels, seed=self._config.run.seed
         )
         slack = (plan.deadline - self._trust.clock()) / 1000 - plan.training.seconds
-        job = dataclasses.replace(job, slack=max(slack, 0.0))
+        job = dataclasses.replace(job, slack=max(slack, 0.0), has_floor=self._trust.receiver.floor is not None)
         if plan.analytics is not None:
             job = dataclasses.replace(job, compared=files_to_compare(plan.analytics, self._store, self._released))
         self._worker.start(job)

@@ -25,6 +25,7 @@ from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.device.store import DeviceStore
 from fleetfed.device.stored_records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.device.training import work
+from fleetfed.device.training.contribution import check_contribution
 from fleetfed.device.training.supervisor import AnyTrainer, run_on
 from fleetfed.device.training.trainer import Signals, Trained, TrainingDeclinedError
 from fleetfed.device.training.weighting import weigh
@@ -61,6 +62,7 @@ class TrainingJob:
         finish: set to do that at once.
         compared: files of the two versions that the plan's analytics query compares; empty unless the device has both.
         counted: as in `TrainingTask`.
+        has_floor: whether a privacy floor guarantees the plan's noise.
     """
 
     plan: SignedPlan
@@ -74,6 +76,7 @@ class TrainingJob:
     finish: threading.Event = field(default_factory=threading.Event)
     compared: tuple[Path, ...] = ()
     counted: tuple[int, ...] = ()
+    has_floor: bool = False
 
     @classmethod
     def of(cls, order: Train, store: DeviceStore, *, device: str, labels: Mapping[str, str], seed: int) -> Self:
@@ -136,10 +139,11 @@ def seed_of(seed: int, round_: int, device: str) -> list[int]:
 def make_update(trainer: AnyTrainer, job: TrainingJob, cancelled: Callable[[], bool]) -> PreparedUpdate:
     """Train for a plan, or evaluate its model; answer its analytics query; and quantize the result.
 
-    In a DP round, a training that diverges makes an update of zeros.
+    In a secure round without a privacy floor, only the cohort is sure to hide an update, so the device never sends
+    zeros. In any other DP round, a training that diverges makes an update of zeros.
 
     Raises:
-        TrainingCancelledError, TrainingDeclinedError: as `Trainer.train`.
+        TrainingCancelledError, TrainingDeclinedError: as `Trainer.train` and `check_contribution`.
         NonFiniteDeltaError: the trainer's delta is not finite.
         DataError: there is no data that can be trained on.
         LocalProtocolError: the plan does not fit the model.
@@ -148,12 +152,16 @@ def make_update(trainer: AnyTrainer, job: TrainingJob, cancelled: Callable[[], b
     plan = job.plan.plan
     check_plan(plan, job.card)
     training = job.work()
+    needs_cohort = plan.fewest_per_site > 1 and not job.has_floor
     try:
         trained = run_on(trainer, training, Signals(cancelled, job.finish.is_set))
+        if needs_cohort:
+            check_contribution(trained, plan)
         trained = weigh(trained, plan, training.training, job.card)
         update = prepare(trained, job.plan, job.card, rng=job.rng(_ROUNDING), residual=job.residual())
     except (TrainingDeclinedError, NonFiniteDeltaError) as error:
-        if plan.privacy is None or getattr(error, "reason", DeclineReason.DIVERGED) is not DeclineReason.DIVERGED:
+        diverged = getattr(error, "reason", DeclineReason.DIVERGED) is DeclineReason.DIVERGED
+        if needs_cohort or plan.privacy is None or not diverged:
             raise
         # A coordinator can choose a model that diverges on certain examples only. A decline would reveal them without
         # spending privacy budget.

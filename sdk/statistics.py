@@ -4,14 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from functools import reduce
 from typing import Final
 
 import numpy as np
 
 from fleetfed.sdk.settings import as_toml
 from fleetfed.sdk.simulation.data import DataSource, FleetData, by_device
-from fleetfed.shared.aggregate.statistics import Statistics, decode_statistics, encode_statistics, majority_width
+from fleetfed.shared.aggregate.statistics import (
+    Statistics,
+    decode_statistics,
+    encode_statistics,
+    majority_width,
+    statistics_words,
+)
 from fleetfed.shared.config import build
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
@@ -47,7 +52,12 @@ def of_sources(sources: Sequence[DataSource], *, bins: int = 0, class_names: Seq
 
     def ask(query: StatisticsQuery) -> tuple[int, Sequence[int]]:
         loaded = (dataset.load(replace(each.config, allow_missing=True), arrays=each.arrays) for each in sources)
-        return len(sources), reduce(np.add, (np.array(encode_statistics(query, each)) for each in loaded)).tolist()
+        count, total = 0, np.zeros(statistics_words(query), dtype=np.int64)
+        for each in loaded:
+            if words := encode_statistics(query, each):
+                count += 1
+                total += words
+        return count, total.tolist()
 
     return collect(ask, bins=bins, class_names=class_names)
 
@@ -69,18 +79,19 @@ def collect(ask: Ask, *, bins: int, class_names: Sequence[str]) -> Statistics:
             "counted along the last axis, so store signals and images with their channels last"
         )
     query = replace(query, features=max(features, 1))
-    found = _answer(ask, query)
+    found = _answer(ask, query, count)
     if not bins:
         return found
     # The bins of a constant feature need a width too.
     reach = _SPAN * np.where(found.variance > 0, found.std, np.maximum(np.abs(found.mean), 1.0))
     low, high = (tuple(each.tolist()) for each in (found.mean - reach, found.mean + reach))
-    return _answer(ask, replace(query, bins=bins, low=low, high=high))
+    return _answer(ask, replace(query, bins=bins, low=low, high=high), count)
 
 
-def _answer(ask: Ask, query: StatisticsQuery) -> Statistics:
-    count, words = ask(query)
-    found = decode_statistics(query, words, count=count)
+def _answer(ask: Ask, query: StatisticsQuery, count: int) -> Statistics:
+    """Return the answer to a query with features, which some of the ``count`` devices may decline."""
+    answered, words = ask(query)
+    found = decode_statistics(query, words, count=max(count, answered))
     if found.devices <= found.left_out:
         raise ConfigError(
             f"no majority of the {count} devices has the same number of features. Give all devices the same columns, "

@@ -54,7 +54,7 @@ from fleetfed.shared.mqtt.config import ConnectionConfig, Endpoint
 from fleetfed.shared.schema import INTERNAL, Length, Range
 from fleetfed.shared.system.logs import LogFormat, LogLevel
 from fleetfed.shared.system.state_directory import task_directory
-from fleetfed.shared.trust.policy import MINIMUM_COHORT
+from fleetfed.shared.trust.policy import MINIMUM_COHORT, WEIGHT_CAP
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.defense import Defense
 from fleetfed.shared.wire.fields import Fraction, Id
@@ -142,7 +142,7 @@ class RoundConfig:
         deadline: The time in seconds from when a round opens until leaf gateways close it.
         expires: The time in seconds from when a round opens until the coordinator closes it.
         weighting: How updates are weighted: by their number of examples (``examples``) or equally (``uniform``).
-        weight_cap: The maximum number of examples that count toward a device's weight.
+        weight_cap: The maximum number of examples that count toward a device's weight. The policy limits it.
         error_feedback: Whether devices add the quantization error of one update to the next.
         training: The training settings for the devices.
         training_for: Training settings for devices with specific labels (``[[rounds.training_for]]``). Each device uses
@@ -150,8 +150,8 @@ class RoundConfig:
         statistics_rounds: The number of initial rounds in which a new model's batch normalization statistics are
             updated. They are frozen afterwards. Higher values reduce accuracy if sensors differ. 0 keeps the model's
             original statistics, which is always the case with differential privacy.
-        mode: The aggregation mode. ``secure`` uses secure aggregation, so that neither a gateway nor the coordinator
-            can read an update (docs/concepts/privacy.md). ``plain`` requires a policy that allows it.
+        mode: The aggregation mode. ``secure`` uses secure aggregation, so that each round reveals only sums
+            (docs/concepts/privacy.md). ``plain`` requires a policy that allows it.
         minimum_cohort: In secure mode, the minimum number of contributors to any sum that is revealed.
         minimum_owners: In secure mode, the minimum number of distinct owners among a site's contributors.
         bucket: In secure mode, the number of contributors per bucket. Each bucket is summed separately, so a bad update
@@ -200,7 +200,7 @@ class RoundConfig:
     deadline: Annotated[float, Range(0.05, 30 * 86400.0)] = 600.0
     expires: Annotated[float, Range(0.1, 30 * 86400.0)] = 900.0
     weighting: Weighting = Weighting.EXAMPLES
-    weight_cap: Annotated[int, Range(1, 2**31 - 1)] = 1000
+    weight_cap: Annotated[int, Range(1, 2**31 - 1)] = WEIGHT_CAP
     error_feedback: bool = False
     training: TrainingConfig = field(default_factory=TrainingConfig)
     training_for: Annotated[tuple[TrainingFor, ...], Length(0, 32)] = ()

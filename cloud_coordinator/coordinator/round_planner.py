@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.active_round import ActiveRound
@@ -28,6 +28,7 @@ from fleetfed.cloud_coordinator.coordinator.training.plan import (
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.secure.kdf import KEY_SIZE
 from fleetfed.shared.trust.policy import policy_gaps
@@ -85,7 +86,7 @@ class RoundPlanner:
         secure = secure_aggregation_of(config, seal_key=b"", helper=_ANY_HELPER) if config.mode is Mode.SECURE else None
         # The epsilon that plans state is known only once there is a plan.
         privacy = self.active.updates.plan.privacy if self.active.updates and config.privacy else None
-        return policy_gaps(self.verifier.policy, secure, privacy.epsilon if privacy else None)
+        return policy_gaps(self.verifier.policy, secure, privacy)
 
     def new_secret(self, config: RoundConfig) -> SealSecret:
         """Return a fresh secret for one round."""
@@ -123,6 +124,9 @@ class RoundPlanner:
                     raise RemoteProtocolError(RejectReason.BELOW_POLICY, detail)
                 if not evaluation:
                     config = for_fleet(config, devices=self.machine.fleet.devices, parameters=card.parameters)
+                # A model's compiled metrics must not stop its training. The validation set still reports them.
+                if config.metrics is None and not verifier.policy.allows_counts:
+                    config = replace(config, metrics=tuple(each for each in card.metrics if each is Metric.PERPLEXITY))
                 plan = make_plan(
                     config,
                     base=base,

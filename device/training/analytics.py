@@ -1,6 +1,6 @@
 """Make the measurements that a plan's `AnalyticsQuery` asks for: comparison, counts and data profile.
 
-A measurement that fails is left out; the update counts without it.
+A measurement that fails is left out. `contribution.check_contribution` decides whether the device then declines.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ def count_holdout(trainer: Trainer, task: TrainingTask, query: CountQuery) -> tu
         TrainingCancelledError: ``task.cancelled`` returned true.
     """
     if not isinstance(trainer, PredictingTrainer):
-        _log.warning("the update has no counts for metrics: %s has no predict_holdout()", type(trainer).__name__)
+        _log.warning("there are no counts for metrics: %s has no predict_holdout()", type(trainer).__name__)
         return ()
     total = np.zeros(query.size)
     try:
@@ -89,7 +89,7 @@ def count_holdout(trainer: Trainer, task: TrainingTask, query: CountQuery) -> tu
         raise
     # The user's own trainer may raise anything.
     except Exception:  # noqa: BLE001
-        _log.exception("counting the predictions failed. The update is sent without counts for metrics")
+        _log.exception("counting the predictions for metrics failed")
         return ()
     return tuple(total.tolist()) if total[0] else ()
 
@@ -101,7 +101,7 @@ def profile_data(trainer: Trainer, card: ModelCard, analytics: AnalyticsQuery) -
         profile = np.empty(0) if parts is None or not len(parts[0]) else _profile(parts[0], card, analytics)
     # The user's own trainer may raise anything, or return anything.
     except Exception:  # noqa: BLE001
-        _log.exception("profiling the data failed. The update is sent without a profile")
+        _log.exception("profiling the data failed")
         return ()
     return tuple(profile.tolist()) if len(profile) == analytics.features and np.isfinite(profile).all() else ()
 

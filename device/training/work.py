@@ -29,7 +29,7 @@ from fleetfed.device.training.trainer import (
     TrainingTask,
 )
 from fleetfed.shared.aggregate.scheme import NO_TENSORS
-from fleetfed.shared.aggregate.statistics import encode_statistics
+from fleetfed.shared.aggregate.statistics import decode_statistics, encode_statistics
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.probe import probe
@@ -146,6 +146,10 @@ class Describe:
             )
             raise TrainingDeclinedError(DeclineReason.TRAINING_FAILED, detail)
         words = encode_statistics(self.query, data.read(None, allow_missing=True)[0])
+        # Zeros for a feature would count toward the cohort, and expose the devices that have it.
+        if not words or (self.query.features and not decode_statistics(self.query, words, count=1).count.all()):
+            detail = f"the statistics need {self.query.features} features, each with a value that is not missing"
+            raise TrainingDeclinedError(DeclineReason.CANNOT_ANSWER, detail)
         delta = np.zeros(sum(NO_TENSORS), dtype=np.float32)
         return Trained(delta=delta, examples=0, seen=0, steps=0, training_loss=0.0, statistics=words)
 

@@ -50,7 +50,8 @@ class DemoPrivacy:
         """Return the policy that enforces the mode and pins the architecture of the .tflite ``model``."""
         cohort = self.minimum_cohort or MINIMUM_COHORT
         first = first_policy(model=model, minimum_cohort=cohort, allow_plain=self.level is Level.PLAIN)
-        return replace(first, seed_holders=2 if self.helper else 1)
+        # The user holds all the data, so statistics reveal nothing new.
+        return replace(first, seed_holders=2 if self.helper else 1, exact_statistics=True)
 
     def rounds(self, tree: Topology) -> Mapping[str, Any]:
         """Return the mode's entries for the coordinator's ``[rounds]``."""
@@ -73,10 +74,12 @@ class DemoPrivacy:
                 both = "A gateway colluding with the coordinator could have read its devices' updates"
                 other = f"{both} (--privacy helper adds a third party)."
             case Level.HELPER:
-                other = "Reading an update would have required a gateway, the coordinator and the helper to collude."
+                other = "Unmasking an update would have required a gateway, the coordinator and the helper to collude."
         return (
-            f"Privacy: secure. Gateways saw only masked updates. The coordinator saw sums of {self.minimum_cohort} "
-            f"devices or more. The broker saw who sent messages and when. {other}"
+            "Privacy: secure. Gateways saw only masked updates. Each round revealed only sums of "
+            f"{self.minimum_cohort} devices or more. Only differential privacy bounds what several rounds reveal. "
+            f"The broker saw who sent messages and when. {other} One administrator of both gateway and coordinator, "
+            "as on this machine, counts as collusion."
         )
 
 

@@ -95,8 +95,8 @@ def simulate(
         clips: The ``[clips]`` table of ``coordinator.toml``.
         patch: The ``[patch]`` table of ``coordinator.toml``.
         policy: Overrides for the default policy, such as ``{"same_work": False}``. As in a real fleet, the policy
-            rejects settings and limits the step size. By default, it allows the ``mode`` and ``minimum_cohort`` that
-            you pass.
+            rejects settings and limits the step size. By default, it allows exact statistics, and the ``mode``,
+            ``minimum_cohort`` and ``weight_cap`` that you pass.
         combine: A function that computes the mean from the individual updates, ``{id: (weight, delta)}``. This works
             only in a simulation, because a real coordinator never sees individual updates. It needs 8 bytes per weight
             and device.
@@ -158,7 +158,12 @@ def simulate(
     if "minimum_cohort" not in table:
         cohort = max(cohort_for(len(devices), configured.rounds.fraction), configured.rounds.minimum_owners)
         configured = replace(configured, rounds=replace(configured.rounds, minimum_cohort=cohort))
-    chosen = {"modes": [configured.rounds.mode.value], "minimum_cohort": configured.rounds.minimum_cohort}
+    chosen = {
+        "modes": [configured.rounds.mode.value],
+        "minimum_cohort": configured.rounds.minimum_cohort,
+        "weight_cap": configured.rounds.weight_cap,
+        "exact_statistics": True,
+    }
     limits = build_policy(chosen | as_toml(policy or {}), where="simulate: policy")
     evaluator, sources = None, [device.data for device in devices]
     start = pytorch.build(model, sources[0]) if pytorch.is_module(model) else as_run(model, seed=seed, data=sources[0])

@@ -4,7 +4,7 @@ A feature is one position along the last axis of an input, as in ``keras.layers.
 
 ==========================  ====================================================================================
 width (24 words)            the binary digits of the device's number of features; each sum is a vote on a digit
-devices                     1 if that number is the query's; else this word and all later ones are 0
+devices                     1; a query without features ends before this word
 examples                    the device's examples
 labels (257 words)          how often each class occurs, then the labels that are not one of these classes
 moments (8 per feature)     values, missing values, their sum as 2 digits and the sum of their squares as 4
@@ -53,7 +53,7 @@ class Statistics:
 
     Attributes:
         devices: The number of devices that are included.
-        left_out: The number of devices that were left out because they have a different number of features.
+        left_out: The number of devices that were left out, usually because they have different features.
         examples: The number of examples.
         class_counts: How often each class occurs, as int64 of shape (classes,).
         other_labels: The number of labels that are in no class, such as regression targets and unlisted names.
@@ -95,11 +95,14 @@ def statistics_words(query: StatisticsQuery) -> int:
 
 
 def encode_statistics(query: StatisticsQuery, data: Dataset) -> tuple[int, ...]:
-    """Return one device's words for all examples of a data set, even if ``data`` is a subset of them."""
+    """Return one device's words for all examples of a data set, even if ``data`` is a subset of them.
+
+    There are no words if the examples do not have the query's number of features.
+    """
     width = sum(part.shape[-1] for part in data.all_inputs.values())
     words = _digits(width, _WIDTH, bits=1)
     if width != query.features:
-        return (*words, *[0] * (statistics_words(query) - _WIDTH))
+        return () if query.features else tuple(words)
     words += (1, len(data.all_targets), *_count_labels(data, query.class_names).tolist())
     histograms: list[int] = []
     edges = iter(_edges(query))
@@ -171,11 +174,12 @@ def check_statistics(query: StatisticsQuery, words: Sequence[int], *, count: int
     """
     _require(max(words[: _LABELS - 1]) <= count and max(words) < count << _DIGIT, "a count is too large")
     if query.features:
+        _require(words[_WIDTH] == count, "a contributor did not answer")
         decode_statistics(query, words, count=count)
 
 
 def decode_statistics(query: StatisticsQuery, words: Sequence[int], *, count: int) -> Statistics:
-    """Decode the summed words of ``count`` devices for a query with features. Raises like `check_statistics`."""
+    """Decode the summed answers to a query with features that ``count`` devices got. Raises like `check_statistics`."""
     devices, examples = words[_WIDTH:_LABELS]
     labels = np.array(words[_LABELS:_MOMENTS], dtype=np.int64)
     end = _MOMENTS + query.features * _PER_FEATURE

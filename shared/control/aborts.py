@@ -10,13 +10,20 @@ from typing import Final
 
 from fleetfed.shared.control.replies import RoundRow
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.trust.policy import BelowPolicyError
 from fleetfed.shared.wire.messages import DeclineReason, Outcome, Plan
 
 _PAUSE_AFTER: Final = 10
 """Number of rounds in a row that are aborted for lasting reasons before rounds pause."""
 
 _LASTING: Final = frozenset(
-    {DeclineReason.LABELS, DeclineReason.POLICY, DeclineReason.SUITE, DeclineReason.PRIVACY_BUDGET}
+    {
+        DeclineReason.LABELS,
+        DeclineReason.POLICY,
+        DeclineReason.SUITE,
+        DeclineReason.PRIVACY_BUDGET,
+        DeclineReason.CANNOT_ANSWER,
+    }
 )
 """Lasting reasons, for which the same devices decline the next round as well."""
 _SHORTAGES: Final = {
@@ -83,6 +90,11 @@ def remedy(row: RoundRow, labels: Mapping[str, str]) -> str:
     if reason == DeclineReason.LABELS and labels:
         wanted = " ".join(f"--label {name}={value}" for name, value in sorted(labels.items()))
         return f"the plan selects devices by label, and `fleetfed fleet devices {wanted}` lists those that match"
+    if reason == DeclineReason.CANNOT_ANSWER:
+        return (
+            "these devices lack the features, the held-out examples, the trainer method or the time that the plan "
+            "needs; `fleetfed-device status` on a device shows which"
+        )
     if reason == DeclineReason.PRIVACY_BUDGET:
         return "these devices have spent their privacy budget (see `fleetfed privacy explain`)"
     return f"`fleetfed fleet devices --reason {reason}` lists these devices"
@@ -120,10 +132,10 @@ def why_no_plan(error: RemoteProtocolError) -> str:
     """Return why no plan can be made, and what an operator can do."""
     match error.reason:
         case RejectReason.BELOW_POLICY:
+            arguments = f" {error.setting} --config operator.toml" if isinstance(error, BelowPolicyError) else ""
             return (
                 f"the settings violate the fleet's pinned policy, so every device would decline the plan: "
-                f"{error.detail}. Change the settings with `fleetfed round start`, or the policy with "
-                "`fleetfed keys policy set`"
+                f"{error.detail}. Change the settings, or have the owners run `fleetfed keys policy set{arguments}`"
             )
         case RejectReason.STALE_TRUST:
             return f"the trust metadata has expired ({error.detail}). Sign and publish it again"

@@ -97,6 +97,7 @@ REJECTED: Final[dict[R, Failure]] = {
 DECLINED: Final[dict[D, Failure]] = {
     D.LABELS: _F.NONE,
     D.TOO_FEW_EXAMPLES: _F.NONE,
+    D.CANNOT_ANSWER: _F.NONE,
     D.NO_MODEL: _F.VERSION_SKEW,
     D.TRAINING_FAILED: _F.DROPOUT,
     D.DIVERGED: _F.DIVERGENCE,

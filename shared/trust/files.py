@@ -16,7 +16,7 @@ from fleetfed.shared import config
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Length
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.trust.policy import OtherCards, Policy
 from fleetfed.shared.trust.verifier import Authority
 
 POLICY: Final = "policy.toml"
@@ -56,6 +56,9 @@ def build_policy(table: dict[str, Any], *, where: str) -> Policy:
     table = dict(table)
     cards = _hashes(table.pop("cards", []), f"{where}: cards")
     models = _hashes(table.pop("models", []), f"{where}: models")
+    if cards:
+        # With trust on first use, the list would not bind a new device.
+        table.setdefault("other_cards", OtherCards.NONE.value)
     return dataclasses.replace(config.build(Policy, table, where=where), cards=cards, models=models)
 
 

@@ -16,11 +16,17 @@ from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.fields import Bytes32, Count
 from fleetfed.shared.wire.masking import HYBRID, SEALED_BOX, SecureAggregation
-from fleetfed.shared.wire.messages import Mode, Plan
-from fleetfed.shared.wire.privacy import Mechanism
+from fleetfed.shared.wire.messages import Mode, Optimizer, Plan, Training
+from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 MINIMUM_COHORT: Final = 5
 """Default of the fewest devices in a masked sum, for the policy and for the rounds."""
+WEIGHT_CAP: Final = 1000
+"""Default of the most examples that count toward a device's weight, for the policy and for the rounds."""
+_BINDING: Final = (Mechanism.SECURE_CENTRAL, Mechanism.SKELLAM)
+"""The mechanisms whose noise the coordinator cannot omit."""
+_CLASS_RATIO: Final = 10
+_MOST_MOMENTUM: Final = 0.99
 
 
 class OtherCards(StrEnum):
@@ -36,20 +42,22 @@ class OtherCards(StrEnum):
 class PrivacyFloor:
     """The minimum differential privacy that a plan must guarantee.
 
+    The defaults are a guarantee against the coordinator, so an omitted setting never voids a stated one.
+
     Attributes:
-        mechanisms: the allowed mechanisms.
+        mechanisms: the allowed mechanisms. Listing ``central`` or ``matrix`` trusts the coordinator to add the noise.
         noise_multiplier: the minimum noise multiplier.
         max_participations: the maximum number of rounds per device.
         min_separation: the minimum number of rounds between a device's participations.
-        max_epsilon, max_delta: the guarantee that the plan states may not be weaker.
+        max_epsilon, max_delta: the budget for each plan, and for all rounds of a device together.
     """
 
-    mechanisms: Annotated[tuple[Mechanism, ...], Length(1, 8)] = tuple(Mechanism)
+    mechanisms: Annotated[tuple[Mechanism, ...], Length(1, 8)] = _BINDING
     noise_multiplier: Annotated[float, Range(0.0, 1e6)] = 0.0
     max_participations: Annotated[int, Range(1, 1_000_000)] = 1_000_000
     min_separation: Annotated[int, Range(1, 1_000_000)] = 1
-    max_epsilon: Annotated[float, Range(0.0, 1e9)] = 1e9
-    max_delta: Annotated[float, Range(0.0, 1.0)] = 1.0
+    max_epsilon: Annotated[float, Range(0.0, 1e9)] = 8.0
+    max_delta: Annotated[float, Range(0.0, 0.01)] = 1e-6
 
 
 def stricter_floor(first: PrivacyFloor | None, second: PrivacyFloor | None) -> PrivacyFloor | None:
@@ -80,13 +88,16 @@ class Policy:
         minimum_lane_bits, maximum_bits: bounds of the ring: narrow lanes overflow, wide symbols dominate a sum.
         weight_cap: largest weight_cap; a device of weight w counts for w others.
         same_work: whether a plan must ask the same of every device, so that none stands out of a masked sum. That
-            forbids ``training_for``, ``keep_state``, ``error_feedback`` and comparisons of releases. Devices then do
-            not report whether a release is worse on their examples.
-        minimum_examples: with ``same_work`` or ``privacy``, the largest ``minimum_examples`` of a plan. Whether a
-            device takes part reveals that it has that many.
+            forbids ``training_for``, ``keep_state``, ``error_feedback`` and comparisons of releases. It bounds
+            ``class_weight``, ``momentum``, ``proximal`` and ``weight_decay``. Devices then do not report whether a
+            release is worse on their examples.
+        exact_statistics: whether a plan may ask for statistics, data profiles or per-class counts without noise. Two
+            such sums that differ by one device reveal that device's exact values.
+        minimum_examples: the largest ``minimum_examples`` of a plan. Whether a device takes part reveals that it has
+            that many.
         privacy: the minimum DP guarantee of a plan, or None.
         cards: BLAKE2b-256 of the model cards (architectures) that devices may run.
-        other_cards: which other architectures they may run.
+        other_cards: which other architectures they may run. In a file that lists ``cards``, the default is ``none``.
         largest_step: largest root mean square by which one version's weights may differ from the one before, which
             bounds what a coordinator can plant in a model to read devices ("trap weights"); 0 for no bound. The
             coordinator scales a larger step of a round down. `shared.model.step` has the details.
@@ -101,14 +112,20 @@ class Policy:
     minimum_owners: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
     minimum_lane_bits: Annotated[int, Range(4, 64)] = 4
     maximum_bits: Annotated[int, Range(2, 16)] = 16
-    weight_cap: Annotated[int, Range(1, 2**31 - 1)] = 2**31 - 1
+    weight_cap: Annotated[int, Range(1, 2**31 - 1)] = WEIGHT_CAP
     same_work: bool = True
+    exact_statistics: bool = False
     minimum_examples: Annotated[int, Range(1, 1e12)] = 1
     privacy: PrivacyFloor | None = None
     cards: Annotated[tuple[Bytes32, ...], Length(0, 1000)] = field(default_factory=tuple)
     other_cards: OtherCards = OtherCards.FIRST
     largest_step: Annotated[float, Range(0.0, 1e6)] = 0.25
     models: Annotated[tuple[Bytes32, ...], Length(0, 1000)] = field(default_factory=tuple)
+
+    @property
+    def allows_counts(self) -> bool:
+        """Whether a plan may ask for per-class counts. Without a floor, a DP plan's noise can be negligible."""
+        return self.exact_statistics or self.privacy is not None
 
     def allows_card(self, digest: bytes) -> bool:
         """Return whether the card with this digest may run as a member's first or current architecture."""
@@ -120,7 +137,14 @@ class Policy:
 
 
 UNRESTRICTED: Final = Policy(
-    modes=tuple(Mode), minimum_cohort=1, same_work=False, other_cards=OtherCards.ANY, largest_step=0.0
+    modes=tuple(Mode),
+    minimum_cohort=1,
+    weight_cap=2**31 - 1,
+    same_work=False,
+    exact_statistics=True,
+    minimum_examples=10**12,
+    other_cards=OtherCards.ANY,
+    largest_step=0.0,
 )
 """The policy that allows every plan and model. It applies to a member without trust metadata."""
 
@@ -131,6 +155,21 @@ _COLLUDES: Final = "a gateway and the coordinator together can read updates"
 _QUANTUM: Final = "a quantum computer could decrypt recorded traffic"
 _DOMINATES: Final = "one device can dominate or overflow a sum"
 _WEAKER_DP: Final = "the model can reveal more about each device"
+_NO_NOISE: Final = "the coordinator can omit the noise, which mechanism secure_central prevents"
+_SUBTRACTS: Final = "an operator can subtract two sums to get one device's exact values"
+_EXAMPLES: Final = "the coordinator can learn how many examples each device has"
+
+
+class BelowPolicyError(RemoteProtocolError):
+    """A plan breaks a rule of the fleet's policy.
+
+    Attributes:
+        setting: the argument of `fleetfed keys policy set` that would allow the plan.
+    """
+
+    def __init__(self, found: str, setting: str, cost: str) -> None:
+        super().__init__(RejectReason.BELOW_POLICY, f"{found}. The policy allows it with {setting}, but then {cost}")
+        self.setting = setting
 
 
 def check_plan(plan: Plan, policy: Policy) -> None:
@@ -145,8 +184,7 @@ def check_plan(plan: Plan, policy: Policy) -> None:
         raise RemoteProtocolError(RejectReason.BELOW_POLICY, detail)
     for holds, found, setting, cost in _rules(plan, policy):
         if not holds:
-            detail = f"{found}. The policy allows it with {setting}, but then {cost}"
-            raise RemoteProtocolError(RejectReason.BELOW_POLICY, detail)
+            raise BelowPolicyError(found, setting, cost)
 
 
 def check_own_policy(plan: Plan, policy: Policy) -> None:
@@ -192,30 +230,54 @@ def _rules(plan: Plan, policy: Policy) -> Iterator[tuple[bool, str, str, str]]:
             (plan.training.keep_state, "keep_state carries over a device's earlier gradients"),
             (quantization.error_feedback, "error_feedback carries over a device's earlier updates"),
             (plan.analytics is not None and plan.analytics.compare, "only some devices can compare releases"),
+            *_unequal_training(plan.training),
         ):
             yield not differs, found, "same_work=false", _ISOLATES
-    if policy.same_work or floor is not None:
-        counts = "the coordinator can learn how many examples each device has"
-        yield most("minimum_examples", plan.eligibility.minimum_examples, policy.minimum_examples, counts)
+    yield most("minimum_examples", plan.eligibility.minimum_examples, policy.minimum_examples, _EXAMPLES)
     if floor is not None:
         yield privacy is not None, "the plan has no differential privacy", "privacy=none", _WEAKER_DP
     if floor is not None and privacy is not None:
         listed = f"privacy.mechanisms={','.join((*floor.mechanisms, privacy.mechanism))}"
-        yield privacy.mechanism in floor.mechanisms, f"mechanism {privacy.mechanism} is not allowed", listed, _WEAKER_DP
+        cost = _WEAKER_DP if privacy.mechanism in _BINDING else _NO_NOISE
+        yield privacy.mechanism in floor.mechanisms, f"mechanism {privacy.mechanism} is not allowed", listed, cost
         yield least("privacy.noise_multiplier", privacy.noise_multiplier, floor.noise_multiplier, _WEAKER_DP)
         yield most("privacy.max_participations", privacy.max_participations, floor.max_participations, _WEAKER_DP)
         yield least("privacy.min_separation", privacy.min_separation, floor.min_separation, _WEAKER_DP)
         yield most("privacy.max_epsilon", privacy.epsilon, floor.max_epsilon, _WEAKER_DP)
         yield most("privacy.max_delta", privacy.delta, floor.max_delta, _WEAKER_DP)
+    for asks, allowed, what in (
+        (plan.statistics, policy.exact_statistics, "exact statistics"),
+        (plan.analytics and plan.analytics.features, policy.exact_statistics, "data profiles to detect drift"),
+        (plan.counts and plan.counts.classes, policy.allows_counts, "per-class counts to compute metrics"),
+    ):
+        yield allowed or not asks, f"the plan asks for {what}", "exact_statistics=true", _SUBTRACTS
 
 
-def policy_gaps(policy: Policy, secure: SecureAggregation | None, epsilon: float | None) -> list[str]:
+def _unequal_training(training: Training) -> Iterator[tuple[bool, str]]:
+    """Yield for each training setting whether it can make most updates negligible, and what the plan has."""
+    if isinstance(training.class_weight, dict):
+        weights = (1.0, *training.class_weight.values())
+        low, high = min(weights), max(weights)
+        found = f"class_weight ranges from {low:g} to {high:g}, including the default of 1"
+        yield high > _CLASS_RATIO * low, f"{found}; expected a ratio of at most {_CLASS_RATIO}, or `balanced`"
+    # Beyond these bounds, the weights oscillate or grow with each step. An update then cancels out or explodes,
+    # depending on the device's number of batches.
+    momentum = training.momentum if training.optimizer is Optimizer.SGD else 0.0
+    yield momentum > _MOST_MOMENTUM, f"momentum is {momentum:g}, expected at most {_MOST_MOMENTUM}"
+    pull = training.learning_rate * (training.proximal + training.decay)
+    yield (
+        pull + momentum > 1,
+        f"learning_rate * (proximal + weight_decay) is {pull:g}, expected at most {1 - momentum:g}",
+    )
+
+
+def policy_gaps(policy: Policy, secure: SecureAggregation | None, privacy: Privacy | None) -> list[str]:
     """Return one warning for each way in which the policy allows less privacy than the rounds use.
 
     Args:
         policy: the current policy.
         secure: the masking of the rounds; None for plain rounds.
-        epsilon: the differential privacy that they promise; None for none.
+        privacy: the differential privacy that they promise; None for none.
     """
     found: list[tuple[bool, str, str]] = []
     if secure is not None:
@@ -230,9 +292,16 @@ def policy_gaps(policy: Policy, secure: SecureAggregation | None, epsilon: float
             (policy.other_cards is OtherCards.ANY, "any architecture", "other_cards=first"),
             (not policy.largest_step, "any weights", f"largest_step={Policy().largest_step}"),
         ]
-    if epsilon is not None:
-        weaker = policy.privacy is None or policy.privacy.max_epsilon > epsilon
-        found.append((weaker, "weaker differential privacy", f"privacy.max_epsilon={epsilon}"))
+    if privacy is not None:
+        floor, what = policy.privacy or PrivacyFloor(), "weaker differential privacy"
+        weaker = policy.privacy is None or floor.max_epsilon > privacy.epsilon or floor.max_delta > privacy.delta
+        if privacy.mechanism not in floor.mechanisms:
+            what += f" (a floor requires rounds with mechanism {' or '.join(floor.mechanisms)})"
+        trusts = privacy.mechanism in _BINDING and not set(floor.mechanisms) <= set(_BINDING)
+        found += [
+            (weaker, what, f"privacy.max_epsilon={privacy.epsilon} privacy.max_delta={privacy.delta}"),
+            (trusts, "noise that the coordinator can omit", f"privacy.mechanisms={privacy.mechanism}"),
+        ]
     return [
         f"the policy allows {what}; to forbid this, run `fleetfed keys policy set {setting}`"
         for is_gap, what, setting in found

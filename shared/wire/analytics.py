@@ -100,7 +100,7 @@ class CountQuery:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AnalyticsQuery:
-    """The measurements that a plan requests. A device that cannot provide one still counts as a contributor.
+    """The measurements that a plan requests. In a secure round, a device without the counts or profile declines.
 
     Attributes:
         classes: bins of the label histogram; class ``c`` counts in bin ``c % classes``. 0 for no histogram.

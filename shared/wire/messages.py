@@ -469,11 +469,14 @@ class DeclineReason(StrEnum):
     """The device's training process crashed, for example with a segmentation fault."""
     OUT_OF_MEMORY = "out_of_memory"
     """The device's training process ran out of memory."""
+    CANNOT_ANSWER = "cannot_answer"
+    """The device would add only zeros to something that the plan sums, so it must not count toward the cohort."""
 
 
 DATA_REASONS: Final = frozenset(
     {
         DeclineReason.TOO_FEW_EXAMPLES,
+        DeclineReason.CANNOT_ANSWER,
         DeclineReason.TRAINING_FAILED,
         DeclineReason.DIVERGED,
         DeclineReason.TRAINING_HUNG,

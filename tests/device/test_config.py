@@ -58,9 +58,16 @@ def test_settings_that_mean_nothing_are_rejected(settings: dict[str, str]) -> No
 
 @pytest.mark.parametrize(
     ("table", "words"),
-    [("[policy]\nlargest_step = 0.1", "no such setting"), ("[policy.privacy]\nmax_epsilon = 4.0", "limits nothing")],
+    [("[policy]\nlargest_step = 0.1", "no such setting"), ("[policy.privacy]\nmax_delta = 1.0", "max_delta")],
 )
 def test_an_owners_limit_that_would_have_no_effect_is_rejected(tmp_path: Path, table: str, words: str) -> None:
     (tmp_path / "device.toml").write_text(table)
     with pytest.raises(ConfigError, match=words):
         config.load(tmp_path / "device.toml", for_data=True)
+
+
+def test_a_task_keeps_the_ready_conditions_that_it_omits(tmp_path: Path) -> None:
+    tables = '[ready]\nhours = "22:00-06:00"\nload = 0.5\n[tasks.camera]\ndata.path = "a.npz"\nready.load = 0.2'
+    (tmp_path / "device.toml").write_text(tables)
+    camera = config.load(tmp_path / "device.toml", for_data=True).joined()["camera"]
+    assert camera.ready == ReadyConfig(hours="22:00-06:00", load=0.2)

@@ -54,7 +54,9 @@ def test_who_declines_a_noisy_round_says_no_number_of_its_data(site: Site) -> No
 
 
 def test_the_owners_floor_applies_to_plans_statistics_and_the_ledger(site: Site) -> None:
-    floor = '[policy]\nmodes = ["plain"]\nsame_work = false\n[policy.privacy]\nmax_epsilon = 6.0\nmax_delta = 1e-6'
+    floor = (
+        '[policy]\nmodes = ["plain"]\nsame_work = false\n[policy.privacy]\nmax_epsilon = 6.0\nmechanisms = ["central"]'
+    )
     site.thread(text=f'[data]\npath = "data.npz"\n{floor}')
     site.publish_model()
     site.next_plan(evaluation=True, statistics=StatisticsQuery())

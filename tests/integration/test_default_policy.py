@@ -49,6 +49,9 @@ async def test_an_operator_cannot_read_one_device(fleet: LocalFleet) -> None:
         ({"training": {"keep_state": True}}, "same_work=false"),
         ({"training_for": [{"labels": {"a": "b"}, "learning_rate": 1e-9}]}, "same_work=false"),
         ({"minimum_examples": 50}, "minimum_examples=50"),
+        ({"training": {"class_weight": {"3": 1e6}}}, "same_work=false"),
+        ({"metrics": ["recall"]}, "exact_statistics=true"),
+        ({"drift": {}}, "exact_statistics=true"),
     ):
         with pytest.raises(RejectedError, match=f"allows it with {named}, but then"):
             await fleet.begin(**settings)

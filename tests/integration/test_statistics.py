@@ -34,11 +34,13 @@ async def all_ready(local: LocalFleet) -> None:
 @pytest.mark.smoke
 async def test_statistics_equal_those_of_the_pooled_data_before_a_model_exists(tmp_path: Path) -> None:
     rng = np.random.default_rng(1)
-    parts = [rng.normal(60 + n, 1 + n, (20 * n + 10, 700)).astype(np.float32) for n in range(4)]
+    parts = [rng.normal(60 + n, 1 + n, (20 * n + 10, 700)).astype(np.float32) for n in range(5)]
     parts[0][3, 5] = np.nan
     labels = [rng.integers(0, n + 1, len(part)) for n, part in enumerate(parts)]
     rounds = {"mode": "secure", "seed_holders": 2, "quorum_fraction": 1.0}
-    async with prepared(tmp_path, devices=5, tiers=2, helper=True, rounds=rounds, policy=Policy()) as local:
+    async with prepared(
+        tmp_path, devices=6, tiers=2, helper=True, rounds=rounds, policy=Policy(exact_statistics=True)
+    ) as local:
         for name, x, y in zip(local.devices, [*parts, np.ones((9, 3))], [*labels, np.ones(9)], strict=True):
             np.savez(tmp_path / f"{name}.npz", x=np.asarray(x), y=np.asarray(y))
         data = {name: {"path": str(tmp_path / f"{name}.npz")} for name in local.devices}
@@ -55,7 +57,7 @@ async def test_statistics_equal_those_of_the_pooled_data_before_a_model_exists(t
 
         pooled = np.concatenate(parts).astype(np.float64)
         scaler = StandardScaler().fit(pooled)
-        assert (found.devices, found.left_out, found.examples) == (4, 1, len(pooled))
+        assert (found.devices, found.left_out, found.examples) == (5, 1, len(pooled))
         np.testing.assert_allclose(found.mean, scaler.mean_, rtol=0, atol=1e-9)
         np.testing.assert_allclose(found.variance, scaler.var_, rtol=1e-9)
         assert found.missing.tolist() == np.isnan(pooled).sum(axis=0).tolist()
@@ -83,7 +85,7 @@ async def test_statistics_equal_those_of_the_pooled_data_before_a_model_exists(t
             str(local.directory.operator),
         ]
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=3 * PATIENCE)
-        assert f"{len(pooled)} examples on 4 devices" in done.stdout, done.stderr
+        assert f"{len(pooled)} examples on 5 devices" in done.stdout, done.stderr
 
 
 async def test_statistics_do_not_disturb_training(tmp_path: Path) -> None:

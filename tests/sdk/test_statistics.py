@@ -63,7 +63,7 @@ def test_unusable_widths_are_explained(widths: tuple[int, ...], problem: str) ->
         statistics([(np.ones((2, width)), np.zeros(2, int)) for width in widths])
 
 
-@pytest.mark.parametrize(("place", "word"), [(0, 2), (24, 2), (25, 1 << 46), (-1, 9), (-7, 0)])
+@pytest.mark.parametrize(("place", "word"), [(0, 2), (24, 2), (24, 0), (25, 1 << 46), (-1, 9), (-7, 0)])
 def test_impossible_sums_are_rejected(place: int, word: int) -> None:
     query = StatisticsQuery(features=1, bins=2, low=(0.0,), high=(4.0,))
     words = list(encode_statistics(query, dataset.load(DataConfig(), arrays=np.array([[1.0], [3.0]]))))

@@ -66,6 +66,9 @@ def with_settings(policy: Policy, assignments: Iterable[str]) -> Policy:
         ConfigError: a name is unknown, or a value is invalid.
     """
     table = tomllib.loads(files.render_policy(policy))
+    if policy.other_cards is OtherCards.FIRST and not policy.cards:
+        # This default depends on ``cards``, which an assignment may set.
+        del table["other_cards"]
     for assignment in assignments:
         name, is_assignment, text = (part.strip() for part in assignment.partition("="))
         if not is_assignment:

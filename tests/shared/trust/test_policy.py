@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import re
-from dataclasses import replace
+from dataclasses import fields, replace
 from typing import Any
 
 import pytest
 from fleetfed_testing import training_jobs
 
 from fleetfed.cloud_coordinator.authority.keys.policy import with_settings
-from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.device.config import PolicyConfig
+from fleetfed.shared.control.aborts import why_no_plan
+from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
+from fleetfed.shared.trust.files import parse_policy
 from fleetfed.shared.trust.policy import (
     MINIMUM_COHORT,
     UNRESTRICTED,
@@ -22,9 +25,18 @@ from fleetfed.shared.trust.policy import (
     policy_gaps,
     stricter_floor,
 )
-from fleetfed.shared.wire.analytics import AnalyticsQuery, VersionRef
+from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery, StatisticsQuery, VersionRef
 from fleetfed.shared.wire.masking import HYBRID, SecureAggregation
-from fleetfed.shared.wire.messages import Eligibility, Mode, Plan, Quantization, Training, TrainingFor
+from fleetfed.shared.wire.messages import (
+    ClassWeight,
+    Eligibility,
+    Mode,
+    Optimizer,
+    Plan,
+    Quantization,
+    Training,
+    TrainingFor,
+)
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 FLOOR = PrivacyFloor(
@@ -45,6 +57,7 @@ POLICY = replace(
     minimum_lane_bits=10,
     maximum_bits=8,
     weight_cap=100,
+    minimum_examples=1,
     privacy=FLOOR,
 )
 SECURE = SecureAggregation(seal_key=bytes(32), helper=b"signed", minimum_cohort=10, minimum_owners=3, bucket=20)
@@ -139,11 +152,11 @@ def test_the_setting_that_a_rejection_names_allows_the_plan(plan: Plan) -> None:
 
 def test_each_gap_names_the_setting_that_closes_it() -> None:
     secure = replace(SECURE, suite=HYBRID)
-    settings = re.findall(r"set (\S+)`", " ".join(policy_gaps(UNRESTRICTED, secure, 8.0)))
+    settings = re.findall(r"set ([^ `]+)", " ".join(policy_gaps(UNRESTRICTED, secure, PRIVACY)))
     assert len(settings) == 9
-    assert policy_gaps(with_settings(UNRESTRICTED, settings), secure, 8.0) == []
+    assert policy_gaps(with_settings(UNRESTRICTED, settings), secure, PRIVACY) == []
     for setting in settings:
-        (gap,) = policy_gaps(with_settings(UNRESTRICTED, set(settings) - {setting}), secure, 8.0)
+        (gap,) = policy_gaps(with_settings(UNRESTRICTED, set(settings) - {setting}), secure, PRIVACY)
         assert setting in gap
     assert policy_gaps(UNRESTRICTED, None, None) == []
     assert policy_gaps(Policy(), SecureAggregation(seal_key=bytes(32), minimum_cohort=MINIMUM_COHORT), None) == []
@@ -179,6 +192,12 @@ SAME = training_jobs.plan(quantization=replace(training_jobs.plan().quantization
         {"training_for": (TrainingFor(labels={"ward": "3"}),)},
         {"analytics": AnalyticsQuery(compare=(VersionRef(version=1, sha256=bytes(32)),) * 2)},
         {"training": Training(keep_state=True)},
+        {"training": Training(class_weight={"3": 10.1})},
+        {"training": Training(class_weight={"0": 0.0, "1": 0.0})},
+        {"training": Training(class_weight={"0": 0.2, "1": 3.0})},
+        {"training": Training(momentum=0.995)},
+        {"training": Training(learning_rate=0.5, momentum=0.0, proximal=4.0)},
+        {"training": Training(learning_rate=0.1, momentum=0.9, weight_decay=1.1)},
         {"quantization": replace(SAME.quantization, error_feedback=True)},
     ],
     ids=lambda changes: next(iter(changes)),
@@ -191,7 +210,7 @@ def test_the_same_work_for_all_forbids_plans_that_single_devices_out(changes: di
 
 
 @pytest.mark.parametrize(
-    ("plan", "policy"), [(SAME, replace(UNRESTRICTED, same_work=True)), (PLAN, POLICY)], ids=["same", "floor"]
+    ("plan", "policy"), [(SAME, Policy(modes=(Mode.PLAIN,), same_work=False)), (PLAN, POLICY)], ids=["alone", "floor"]
 )
 def test_a_plan_cannot_ask_how_many_examples_a_device_has(plan: Plan, policy: Policy) -> None:
     asking = replace(plan, eligibility=Eligibility(minimum_examples=2))
@@ -214,3 +233,95 @@ def test_an_owners_policy_has_the_same_rules_but_no_version() -> None:
     with pytest.raises(RemoteProtocolError, match=r"device\.toml, minimum_cohort is 10") as caught:
         check_own_policy(PLAN, replace(POLICY, minimum_cohort=11))
     assert caught.value.reason is RejectReason.BELOW_POLICY
+
+
+def test_an_owners_limits_have_the_defaults_of_the_fleets_policy() -> None:
+    assert Policy(**{each.name: getattr(PolicyConfig(), each.name) for each in fields(PolicyConfig)}) == Policy()
+
+
+@pytest.mark.parametrize("setting", ["max_epsilon=8", "max_delta=1e-6", "noise_multiplier=2", "max_participations=50"])
+def test_a_floor_with_one_setting_binds_the_coordinator(setting: str) -> None:
+    policy = with_settings(Policy(), [f"privacy.{setting}"])
+    check_plan(PLAN, policy)
+    for plan, said in (
+        (with_("privacy", delta=1.0), "max_delta"),
+        (with_("privacy", epsilon=5000.0), "max_epsilon"),
+        (with_("privacy", mechanism=Mechanism.CENTRAL), "can omit the noise"),
+        (with_("privacy", mechanism=Mechanism.MATRIX), "can omit the noise"),
+    ):
+        with pytest.raises(RemoteProtocolError, match=said):
+            check_plan(plan, policy)
+
+
+def test_a_delta_that_voids_the_floor_is_rejected() -> None:
+    with pytest.raises(ConfigError, match="max_delta"):
+        with_settings(Policy(), ["privacy.max_delta=1"])
+
+
+@pytest.mark.parametrize("setting", ["max_epsilon=9", "max_delta=1e-5", "mechanisms=central,secure_central"])
+def test_a_floor_that_is_weaker_than_the_rounds_is_a_gap(setting: str) -> None:
+    policy = with_settings(Policy(), [f"privacy.{setting}"])
+    (gap,) = policy_gaps(policy, None, PRIVACY)
+    closed = with_settings(policy, re.findall(r"privacy\.[^ `]+", gap))
+    check_plan(PLAN, closed)
+    assert policy_gaps(closed, None, PRIVACY) == []
+
+
+def test_the_gap_of_central_rounds_names_the_mechanisms_that_a_floor_needs() -> None:
+    (gap,) = policy_gaps(Policy(), None, replace(PRIVACY, mechanism=Mechanism.CENTRAL))
+    assert "requires rounds with mechanism secure_central or skellam" in gap
+
+
+def test_a_list_of_cards_excludes_others_unless_they_are_allowed() -> None:
+    cards, other = f'cards=["{"ab" * 32}"]', bytes(32)
+    assert not parse_policy(cards).allows_card(other)
+    assert not with_settings(Policy(), [cards]).allows_card(other)
+    assert with_settings(Policy(), ["other_cards=first", cards]).allows_card(other)
+
+
+def test_the_default_policy_bounds_the_weight_of_a_device() -> None:
+    check_plan(with_("quantization", weight_cap=1000), Policy())
+    with pytest.raises(RemoteProtocolError, match="weight_cap"):
+        check_plan(with_("quantization", weight_cap=1001), Policy())
+
+
+@pytest.mark.parametrize(
+    "training",
+    [
+        Training(class_weight={"1": 10.0}),
+        Training(class_weight=ClassWeight.BALANCED),
+        Training(momentum=0.99),
+        Training(learning_rate=0.1, momentum=0.9, proximal=1.0),
+        Training(optimizer=Optimizer.ADAM, learning_rate=0.5, weight_decay=2.0),
+    ],
+)
+def test_the_default_policy_allows_training_at_its_bounds(training: Training) -> None:
+    check_plan(replace(PLAN, training=training), Policy())
+
+
+COUNTS = AnalyticsQuery(counts=CountQuery(classes=3))
+
+
+@pytest.mark.parametrize(
+    "plan",
+    [
+        replace(PLAN, privacy=None, statistics=StatisticsQuery()),
+        replace(PLAN, privacy=None, analytics=AnalyticsQuery(classes=3)),
+        replace(PLAN, privacy=None, analytics=AnalyticsQuery(channels=1)),
+        replace(PLAN, privacy=None, analytics=COUNTS),
+        replace(PLAN, analytics=COUNTS),
+    ],
+    ids=["statistics", "class shares", "input means", "counts", "counts with noise that no floor guarantees"],
+)
+def test_exact_statistics_need_the_permission_of_fleet_and_owner(plan: Plan) -> None:
+    with pytest.raises(RemoteProtocolError, match=r"device\.toml, the plan asks for"):
+        check_own_policy(plan, Policy())
+    with pytest.raises(RemoteProtocolError) as caught:
+        check_plan(plan, Policy())
+    (setting,) = re.findall(r"`fleetfed keys policy set (\S+) --config", why_no_plan(caught.value))
+    check_plan(plan, with_settings(Policy(), [setting]))
+
+
+def test_counts_need_no_permission_under_a_floor_or_without_classes() -> None:
+    check_plan(replace(PLAN, analytics=COUNTS), Policy(privacy=PrivacyFloor()))
+    check_plan(replace(PLAN, analytics=AnalyticsQuery(counts=CountQuery(log_loss=True))), Policy())

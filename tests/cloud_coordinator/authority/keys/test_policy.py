@@ -12,7 +12,7 @@ from fleetfed_testing.small_models import write_model
 
 from fleetfed.cloud_coordinator.authority.keys.policy import first_policy, with_model, with_settings
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.trust.policy import OtherCards, Policy
 from fleetfed.shared.wire.messages import Mode
 
 
@@ -55,7 +55,7 @@ def test_a_model_needs_its_own_card(tmp_path: Path) -> None:
         ("same_work=false", {"same_work": False}),
         ("modes=plain,secure", {"modes": (Mode.PLAIN, Mode.SECURE)}),
         ('modes=["plain", "secure"]', {"modes": (Mode.PLAIN, Mode.SECURE)}),
-        (f"cards={'12' * 32}", {"cards": (b"\x12" * 32,)}),
+        (f"cards={'12' * 32}", {"other_cards": OtherCards.NONE, "cards": (b"\x12" * 32,)}),
     ],
 )
 def test_an_assignment_changes_its_setting_and_no_other(assignment: str, changes: dict[str, Any]) -> None:

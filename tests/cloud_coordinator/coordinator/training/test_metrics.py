@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,9 @@ from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.sdk.client.pages import ask_metrics
 from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.control.states import State
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.metric import Metric
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.messages import Command
 from tests.cloud_coordinator.coordinator.releasing import named, started
 from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by
@@ -144,4 +148,18 @@ async def test_an_evaluation_reports_each_site_of_at_least_a_cohort(
     assert site.matrix[0] == (270, 30, 0, 0, 0)
     with pytest.raises(RejectedError, match="at least minimum_cohort"):
         await ask_metrics(client, site="east")
+    await world.close()
+
+
+@pytest.mark.parametrize("allowed", [False, True])
+async def test_devices_count_for_compiled_metrics_only_if_the_policy_allows_it(tmp_path: Path, allowed: bool) -> None:
+    world = World(tmp_path, autostart=False, start=False)
+    (card,) = (tmp_path / "model").glob("*.card")
+    card.write_bytes(replace(ModelCard.decode(card.read_bytes()), metrics=(Metric.RECALL,)).encode())
+    world.open()
+    world.coordinator.verifier.policy = replace(UNRESTRICTED, exact_statistics=allowed)
+    await world.join(ScriptedGateway(world.fleet, "north", ["a", "b", "c"]))
+    assert ("exact_statistics=true" in (await world.ask(Command.ROUND_CHECK, metrics=["recall"])).detail) != allowed
+    await world.ask(Command.ROUND_START)
+    assert (world.plan()[0].counts is not None) == allowed
     await world.close()
