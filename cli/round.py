@@ -63,7 +63,7 @@ def round_() -> None:
 @click.option(
     "--mode",
     type=click.Choice(["plain", "secure"]),
-    help="Aggregation mode. With secure aggregation, no one can read an individual update.",
+    help="Aggregation mode. With secure aggregation, each round reveals only sums.",
 )
 @click.option(
     "--minimum-cohort", type=click.IntRange(2), help="Secure mode: minimum number of devices in a revealed sum."

@@ -1,4 +1,4 @@
-"""The rules of secure aggregation on a device: nobody can read an individual update.
+"""The rules of secure aggregation on a device: each round reveals only sums.
 
 An update is sealed only with the keys of a plan that the device's own gateway cosigned. Its masks are added in place,
 so that no unmasked values remain in memory.

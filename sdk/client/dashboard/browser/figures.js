@@ -59,8 +59,11 @@ function privacyFigure() {
     return figure("Privacy spent", `ε ${spent} of ${privacy.epsilon}`, `with δ ${delta}${others}`);
   }
   const readers = {
-    secure: ["No single party", "gateway and coordinator see sums"],
-    plain: ["Its gateway", "plain rounds, without noise"],
+    secure: [
+      "Only sums",
+      "unless gateway and coordinator collude or share an administrator; only differential privacy bounds what several rounds reveal",
+    ],
+    plain: ["Every update", "to its gateway: plain rounds, without noise"],
   };
-  return figure("Who can read an update", ...(readers[mode] ?? ["–", "known once the coordinator responds"]));
+  return figure("Each round reveals", ...(readers[mode] ?? ["–", "known once the coordinator responds"]));
 }
