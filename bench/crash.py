@@ -1,5 +1,6 @@
 """Kill processes of a whole fleet at random, and compare what each device was told with the coordinator's database.
 
+Rounds use secure aggregation under the default policy.
 Brokers, coordinator, gateways and devices are real processes with TLS; each role dies equally often, by SIGKILL, and is
 started again within four seconds. Exit status 1: a device was not told what became of its update, or wrongly.
 
@@ -26,13 +27,13 @@ def main() -> int:
     """Run, print, and say by the exit status whether all were told."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--minutes", type=float, default=1.0)
-    parser.add_argument("--devices", type=int, default=8)
+    parser.add_argument("--devices", type=int, default=12)
     parser.add_argument("--gateways", type=int, default=2)
     parser.add_argument("--tiers", type=int, default=1)
     parser.add_argument("--pause", type=float, default=5.0, help="mean seconds between two deaths")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--mosquitto", action="store_true", help="instead of the embedded broker")
-    parser.add_argument("--two-tasks", action="store_true", help="a masked and a private task, instead of a plain one")
+    parser.add_argument("--two-tasks", action="store_true", help="add a differentially private task and a helper")
     parser.add_argument("--directory", type=Path, help="empty; keep everything there")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="fleetfed-crash-") as temporary:

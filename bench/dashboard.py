@@ -45,7 +45,6 @@ from fleetfed.shared.control.replies import RoundRow
 from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.mqtt.session import Session
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.devices import DeviceList, DeviceOutcome, DeviceSummary
@@ -177,7 +176,7 @@ async def made_up_fleet(devices: int, root: Path) -> AsyncIterator[tuple[FleetPr
     directory.prepare()
     fleet = FleetProcesses(directory, tree, broker="mosquitto")
     async with stop_on_exit(fleet):
-        port = await fleet.start_broker(layout.make_keys(directory, tree, now=unix_ms(), policy=UNRESTRICTED))
+        port = await fleet.start_broker(layout.make_keys(directory, tree, now=unix_ms()))
         overhead.write_model(directory.path / "model.tflite", 100_000)
         settings = Settings(
             model=directory.path / "model.tflite", validation=None, data={}, rounds={}, tables={"autostart": False}

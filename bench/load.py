@@ -44,6 +44,7 @@ from process_usage import cpu_seconds, peak_megabytes
 
 from fleetfed.broker.config import BrokerConfig, BrokerLimits, broker_tls
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
+from fleetfed.cloud_coordinator.authority.keys.policy import first_policy
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.url import sqlite_url
 from fleetfed.sdk.client.control import ControlClient
@@ -53,7 +54,6 @@ from fleetfed.sdk.local.layout import BROKER, COORDINATOR, FLEET, FleetDirectory
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.system.blobstore import BlobStore
-from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.topics import SiteTopics
 
 GOAL_RATIO = 0.6
@@ -204,7 +204,7 @@ async def measure(options: argparse.Namespace, root: Path) -> dict[str, Any]:
     directory.prepare()
     try:
         began = time.monotonic()
-        keyring = layout.make_keys(directory, tree, now=unix_ms(), policy=UNRESTRICTED)
+        keyring = layout.make_keys(directory, tree, now=unix_ms(), policy=first_policy(allow_plain=mode == "plain"))
         issued = time.monotonic() - began
         layout.write_broker(directory, keyring)
         brokers = Brokers(

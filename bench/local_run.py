@@ -19,7 +19,7 @@ from fleetfed.sdk.local.run import write_data
 from fleetfed.sdk.simulation import datasets
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.replies import history_of
-from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.trust.policy import Policy
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,6 +29,7 @@ class LocalRun:
     Attributes:
         devices: number of devices, at one site.
         rounds: the ``[rounds]`` table.
+        policy: what the owners sign.
         partition, alpha: how the examples are partitioned; see `fleetfed demo`.
         device: further settings of each device.
         labels: labels by the device's index.
@@ -40,6 +41,7 @@ class LocalRun:
 
     devices: int
     rounds: Mapping[str, Any]
+    policy: Policy = field(default_factory=Policy)
     partition: str = "iid"
     alpha: float = 1.0
     device: Mapping[str, Any] = field(default_factory=dict)
@@ -70,7 +72,7 @@ async def lay_out(wanted: LocalRun, fleet: FleetProcesses) -> int:
     partitioning = datasets.PartitionConfig(
         devices=wanted.devices, scheme=wanted.partition, alpha=wanted.alpha, seed=wanted.seed, per_device=0
     )
-    keyring = layout.make_keys(directory, tree, now=unix_ms(), policy=UNRESTRICTED)
+    keyring = layout.make_keys(directory, tree, now=unix_ms(), policy=wanted.policy)
     port = await fleet.start_broker(keyring)
     first = directory.role(COORDINATOR) / "model.tflite"
     first.parent.mkdir()
@@ -85,7 +87,7 @@ async def lay_out(wanted: LocalRun, fleet: FleetProcesses) -> int:
         model=first,
         validation=directory.role(COORDINATOR) / "validation.npz",
         data={place.id: {"path": "data.npz", "holdout": 0.1} for place in tree.devices},
-        rounds={"mode": "plain", "start_when": wanted.devices} | dict(wanted.rounds),
+        rounds={"minimum_cohort": wanted.policy.minimum_cohort, "start_when": wanted.devices} | dict(wanted.rounds),
         tables=dict(wanted.tables),
         device=wanted.device,
     )

@@ -1,11 +1,11 @@
-"""What a round costs when nobody trains: real processes, TLS, signatures, journals and fsyncs on.
+"""What a round costs when nobody trains: real processes, secure aggregation, TLS, signatures, journals and fsyncs on.
 
 Every device answers with the model plus noise, 100,000 float32. A round's time is from the opening of one round to the
 opening of the next, so it holds everything: plan, updates, receipts, proposal, commit, sum, step, new version,
 publishing it, and every device's patching of its file for the next round. Flower runs the same rounds on its legacy
 gRPC stream (`flower_round.py`). The two take turns, so that both meet the same load on the machine.
 
-    python bench/overhead.py --devices 2 --devices 10
+    python bench/overhead.py --devices 5 --devices 10
 """
 
 from __future__ import annotations
@@ -35,7 +35,6 @@ from fleetfed.shared.control.replies import history_of
 from fleetfed.shared.model.card import Input, ModelCard, Output, file_fields
 from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.model.table import FLOAT32, TensorSlot
-from fleetfed.shared.trust.policy import UNRESTRICTED
 
 GOAL = 2.5
 """The most that a round of ten devices may take, as a multiple of Flower's."""
@@ -74,7 +73,7 @@ async def measure(
     try:
         fleet = FleetProcesses(directory, tree, broker=broker)
         async with stop_on_exit(fleet):
-            keyring = layout.make_keys(directory, tree, now=unix_ms(), policy=UNRESTRICTED)
+            keyring = layout.make_keys(directory, tree, now=unix_ms())
             port = await fleet.start_broker(keyring)
             write_model(directory.path / "model.tflite", parameters)
             settings = Settings(
@@ -82,7 +81,6 @@ async def measure(
                 validation=None,
                 data={place.id: {} for place in tree.devices},
                 rounds={
-                    "mode": "plain",
                     "rounds": rounds + WARM_UP + 1,
                     "start_when": devices,
                     "quorum_minimum": devices,
@@ -156,7 +154,7 @@ def show(turns: list[dict[str, Any]]) -> None:
     print(
         f"{devices} devices, {result['gateways']} gateways, {result['parameters']:,} float32, {result['broker']} broker"
     )
-    peer = f"Flower {result['flower']['version']}, legacy gRPC (no TLS, signatures or disk)"
+    peer = f"Flower {result['flower']['version']}, legacy gRPC (no masks, TLS or disk)"
     print(f"  {'FleetFed':<58}{period:.3f} s")
     print(f"  {peer:<58}{theirs:.3f} s")
     print(f"  {'ratio':<58}{period / theirs:.2f}{verdict}")
@@ -169,7 +167,7 @@ def show(turns: list[dict[str, Any]]) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--devices", type=int, action="append", help="may be repeated; 2 and 10 by default")
+    parser.add_argument("--devices", type=int, action="append", help="may be repeated; 5 and 10 by default")
     parser.add_argument("--gateways", type=int, default=1)
     parser.add_argument("--tiers", type=int, default=1)
     parser.add_argument("--rounds", type=int, default=30, help="measured in each turn")
@@ -180,7 +178,7 @@ def main() -> int:
     parser.add_argument("--json", type=Path, help="also write the results here")
     options = parser.parse_args()
     results = []
-    for devices, turn in itertools.product(options.devices or [2, 10], range(1, options.turns + 1)):
+    for devices, turn in itertools.product(options.devices or [5, 10], range(1, options.turns + 1)):
         with tempfile.TemporaryDirectory(prefix="fleetfed-overhead-") as temporary:
             result = asyncio.run(
                 measure(

@@ -49,7 +49,6 @@ from fleetfed.shared.mqtt.errors import SessionLostError
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.session import Session
 from fleetfed.shared.mqtt.tls import client_context
-from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.bulletin import MessageCache
 from fleetfed.shared.wire.messages import Command, MemberState, Presence
@@ -241,7 +240,7 @@ async def run(options: argparse.Namespace, root: Path) -> bool:
     directory.prepare()
     # Syncing the files of 5,000 identities would take a minute.
     with mock.patch("os.fsync"):
-        keyring = layout.make_keys(directory, tree, now=unix_ms(), policy=UNRESTRICTED)
+        keyring = layout.make_keys(directory, tree, now=unix_ms())
     members, tree = [(place.id, 100) for place in tree.devices], dataclasses.replace(tree, devices=())
     fleet, model = FleetProcesses(directory, tree, broker=options.broker), root / "model.tflite"
     write_model(model, sum(SIZES))

@@ -30,6 +30,7 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.metric import Score
 from fleetfed.shared.system.blobstore import BlobStore
+from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.messages import Release
 
 _WARM_UP: Final = 10
@@ -76,10 +77,10 @@ def main() -> int:
         training = {"epochs": 5, "optimizer": "adam", "learning_rate": 0.003}
         wanted = LocalRun(
             devices=options.devices,
+            policy=Policy(minimum_cohort=3),
             rounds={
                 "rounds": options.rounds,
                 "fraction": 0.33,
-                "quorum_minimum": 3,
                 "training": training,
                 "stop_at_divergence": False,
             },

@@ -45,6 +45,7 @@ from process_usage import children, cpu_seconds, peak_megabytes
 
 from fleetfed.broker.mosquitto import find_mosquitto
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
+from fleetfed.cloud_coordinator.authority.keys.policy import first_policy
 from fleetfed.device import update
 from fleetfed.device.events import CosignArrived, PlanArrived, PreparedUpdate, SignUpdate
 from fleetfed.device.modes.plan import SignedPlan
@@ -59,7 +60,6 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust import certificates
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
-from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.wire import codec
@@ -361,7 +361,9 @@ async def measure(options: argparse.Namespace, mode: str, devices: int, root: Pa
     tree = dataclasses.replace(tree, devices=())
     directory = layout.FleetDirectory(root)
     directory.prepare()
-    keyring = layout.make_keys(directory, tree, now=unix_ms(), policy=UNRESTRICTED, helper=helper)
+    keyring = layout.make_keys(
+        directory, tree, now=unix_ms(), policy=first_policy(allow_plain=mode == "plain"), helper=helper
+    )
     serials = itertools.count(10**6)
     leaves = {gateway.site: gateway.id for gateway in tree.gateways if gateway.level == 0}
     sites = {name: Site(name, devices // len(leaves), keyring, directory, serials) for name in leaves}

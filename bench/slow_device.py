@@ -1,7 +1,7 @@
 """Whether a slow device counts, and what it costs the others: real processes, one of them ten times slower.
 
 Eight devices train the digits model; each batch takes 40 ms, and 400 ms on the slow one, so that the whole work takes 2
-and 20 seconds. Rounds wait for all devices, or give them a training time, plain and masked with a cohort that needs
+and 20 seconds. Rounds wait for all devices, or give them a training time, also with a cohort that needs
 every device. The limit of a round is 1.2 times the training time, as the gateway keeps it, plus what a round takes
 besides training (the column "overhead").
 
@@ -47,11 +47,11 @@ class Arm:
 
 def arms(seconds: float) -> list[Arm]:
     """Return the arms to compare."""
-    masked = {"mode": "secure", "minimum_cohort": DEVICES}
+    everybody = {"minimum_cohort": DEVICES}
     return [
         Arm("wait for every device", 0, {"quorum_fraction": 1.0, "time_budget_factor": 0.0}),
         Arm(f"{seconds:g} s of training", seconds, {}),
-        Arm(f"{seconds:g} s of training, masked, cohort {DEVICES}", seconds, masked),
+        Arm(f"{seconds:g} s of training, cohort {DEVICES}", seconds, everybody),
     ]
 
 

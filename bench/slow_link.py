@@ -1,4 +1,4 @@
-"""What a model and an update cost on a slow link: real processes, default settings, TLS, a throttling relay.
+"""What a model and an update cost on a slow link: real processes, plain rounds, TLS, a throttling relay.
 
 One member is behind the link. A device or a gateway downloads a model of 2.18 MB and then uploads about 100 KB, its
 update or its site's sum. An operator exports the model and publishes it again. Bytes are all that the link carried in
@@ -27,13 +27,13 @@ sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
 from fleetfed_testing.slow_link import SlowLink
 from overhead import write_model
 
+from fleetfed.cloud_coordinator.authority.keys.policy import first_policy
 from fleetfed.sdk.client.control import DEFAULT_TIMEOUT, ControlClient
 from fleetfed.sdk.client.models import fetch_model, upload_model
 from fleetfed.sdk.client.pages import ask_rounds
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses
 from fleetfed.shared.clock import unix_ms
-from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.messages import Command
 
@@ -81,7 +81,8 @@ class Measurement:
 
     async def start(self) -> int:
         """Start the brokers, the link and the coordinator; return the port of the coordinator's broker."""
-        keyring = layout.make_keys(self.directory, self.tree, now=unix_ms(), policy=UNRESTRICTED)
+        # The site has one device, so that the link carries one update. A secure round would need a cohort.
+        keyring = layout.make_keys(self.directory, self.tree, now=unix_ms(), policy=first_policy(allow_plain=True))
         port = near = await self.cloud.start_broker(keyring)
         behind = {"host": layout.HOST, "port": await self.link.open(port)}
         gateway = {}

@@ -6,7 +6,7 @@ rounds (8,760) within 7 MB of memory and 100 MB on disk. A device gains up to 2 
 memory per round at first, probably because Python's free lists of tuples fill. It levels off after about 2,000 rounds,
 so a run of 1,000 rounds exceeds the limit. A device's child is its training process.
 
-    python bench/soak.py      # 12 minutes
+    python bench/soak.py
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from pathlib import Path
 import numpy as np
 from process_usage import children
 
+from fleetfed.cloud_coordinator.authority.keys.policy import first_policy
 from fleetfed.models import zoo
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.local import layout, topology
@@ -29,7 +30,6 @@ from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit
 from fleetfed.sdk.local.layout import FleetDirectory, Settings
 from fleetfed.sdk.simulation import datasets
 from fleetfed.shared.clock import unix_ms
-from fleetfed.shared.trust.policy import UNRESTRICTED
 
 _YEAR = 8_760
 _MEMORY = 7e6 / _YEAR
@@ -105,7 +105,7 @@ async def run(*, devices: int, rounds: int, mode: str, root: Path) -> dict[tuple
     try:
         fleet = FleetProcesses(directory, tree, broker="embedded")
         async with stop_on_exit(fleet):
-            keyring = layout.make_keys(directory, tree, now=unix_ms(), policy=UNRESTRICTED)
+            keyring = layout.make_keys(directory, tree, now=unix_ms(), policy=first_policy(allow_plain=mode == "plain"))
             port = await fleet.start_broker(keyring)
             ready = zoo.load("digits", 1)
             (directory.path / "model.tflite").write_bytes(ready.data)
@@ -119,7 +119,7 @@ async def run(*, devices: int, rounds: int, mode: str, root: Path) -> dict[tuple
                 model=directory.path / "model.tflite",
                 validation=None,
                 data={place.id: {"path": "data.npz"} for place in tree.devices},
-                rounds={"rounds": rounds, "start_when": devices, "mode": mode, "minimum_cohort": 2},
+                rounds={"rounds": rounds, "start_when": devices, "mode": mode},
             )
             layout.write_roles(directory, tree, settings, port=port)
             await fleet.start_roles()
@@ -141,8 +141,8 @@ async def run(*, devices: int, rounds: int, mode: str, root: Path) -> dict[tuple
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=3000)
-    parser.add_argument("--devices", type=int, default=2)
-    parser.add_argument("--mode", choices=("plain", "secure"), default="plain")
+    parser.add_argument("--devices", type=int, default=5)
+    parser.add_argument("--mode", choices=("plain", "secure"), default="secure")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as directory:

@@ -32,7 +32,7 @@ def connections(pid: int, port: int) -> int:
 
 async def measure(directory: Path, named: list[str]) -> tuple[float, int]:
     """Return the peak memory in MB and the connections of a device that has these tasks and the default task."""
-    async with prepared(directory, devices=2, rounds={"mode": "secure", "minimum_cohort": 2}) as fleet:
+    async with prepared(directory, devices=2, cohort=2) as fleet:
         fleet.learn_digits()
         tasks, device = [fleet, *map(fleet.add_task, named)], fleet.devices[0]
         joined = {name: {"data": fleet.settings.data[device]} for name in named}

@@ -38,6 +38,7 @@ from fleetfed.sdk.local import topology
 from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit
 from fleetfed.sdk.local.layout import COORDINATOR, FleetDirectory
 from fleetfed.shared.system.blobstore import BlobStore
+from fleetfed.shared.trust.policy import Policy
 
 HERE: Final = Path(__file__).resolve().parent
 UNITS: Final = HERE.parent / "deploy" / "systemd"
@@ -148,6 +149,7 @@ async def prepared(path: Path, *, rounds: int, interval: float) -> AsyncIterator
     training = {"epochs": 5, "optimizer": "adam", "learning_rate": 0.003, "seconds": 10.0}
     wanted = LocalRun(
         devices=len(DEVICES),
+        policy=Policy(minimum_cohort=2),
         rounds={"rounds": rounds, "interval": interval, "training": training},
         device={"trainer": "slow_trainer:factory"},
         labels={DEVICES.index(SLOW): {"class": "slow"}},

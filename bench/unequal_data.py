@@ -19,6 +19,8 @@ from typing import Any, Final
 
 from local_run import LocalRun, run
 
+from fleetfed.shared.trust.policy import Policy
+
 TRAINING: Final = {"epochs": 5, "optimizer": "adam", "learning_rate": 0.003}
 MOST_LOSS: Final = 2.0
 """Points of accuracy that partial work may cost."""
@@ -29,7 +31,9 @@ def measure(times: int, seed: int, rounds: int, seconds: float) -> tuple[float, 
     limit = (
         {"training": TRAINING | {"seconds": seconds}} if seconds else {"training": TRAINING, "time_budget_factor": 0.0}
     )
-    wanted = LocalRun(devices=4, rounds={"rounds": rounds} | limit, seed=seed, more_data={0: times})
+    wanted = LocalRun(
+        devices=4, policy=Policy(minimum_cohort=4), rounds={"rounds": rounds} | limit, seed=seed, more_data={0: times}
+    )
     with tempfile.TemporaryDirectory(prefix="fleetfed-unequal-") as temporary:
         found, devices = asyncio.run(run(wanted, Path(temporary)))
     counted = {each.round for each in found if each.participants == wanted.devices}

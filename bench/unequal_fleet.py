@@ -25,7 +25,6 @@ EXAMPLES: Final = 120
 LAST: Final = 5
 """The number of final rounds over which accuracy is averaged."""
 SETTINGS: Final[dict[str, Any]] = {
-    "mode": "plain",
     "fraction": 0.3,
     "epochs": 3,
     "max_steps": 20,

@@ -41,7 +41,7 @@ async def start(fleet: LocalFleet, foreign: EmulatedSystem | None, *names: str) 
 @pytest.mark.smoke
 async def test_a_device_there_trains_and_is_counted(tmp_path: Path, arch: str) -> None:
     foreign = EmulatedSystem(arch)
-    async with prepared(tmp_path / "fleet", devices=2, rounds=SECURE) as fleet:
+    async with prepared(tmp_path / "fleet", devices=2, cohort=2, rounds=SECURE) as fleet:
         fleet.learn_digits()
         await start(fleet, foreign, "d-02")
         await fleet.begin()
@@ -84,7 +84,7 @@ def test_a_model_trains_there_to_the_same_numbers(tmp_path: Path, arch: str, nam
 
 async def models(path: Path, foreign: EmulatedSystem | None) -> list[str]:
     """SHA-256 of the model after each of two masked rounds, with one gateway and one device in there."""
-    async with prepared(path, devices=2, trainer="repeatable", seed=7, rounds=SECURE) as fleet:
+    async with prepared(path, devices=2, cohort=2, trainer="repeatable", seed=7, rounds=SECURE) as fleet:
         await start(fleet, foreign, "g-north")
         digests = []
         for number in (1, 2):

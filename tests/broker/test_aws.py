@@ -150,7 +150,7 @@ class LoggingMosquitto(MosquittoBroker):
 @pytest.mark.needs("mosquitto")
 async def test_the_policies_allow_everything_that_a_running_fleet_does(tmp_path: Path) -> None:
     broker, rounds = LoggingMosquitto(), {"mode": "secure", "minimum_cohort": 2, "seed_holders": 2}
-    async with prepared(tmp_path, devices=2, tiers=2, helper=True, engine=broker, rounds=rounds) as running:
+    async with prepared(tmp_path, devices=2, cohort=2, tiers=2, helper=True, engine=broker, rounds=rounds) as running:
         running.settings = replace(running.settings, broker={"profile": "aws-iot", "topic_prefix": "lab"})
         await running.start()
         await running.begin(1)

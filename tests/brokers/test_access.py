@@ -34,7 +34,7 @@ NOT_AUTHORIZED = 0x87
 @pytest.fixture(params=[RabbitMq, Nats], ids=["rabbitmq", "nats"])
 async def fleet(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[LocalFleet]:
     """A broker that knows a fleet of which nobody runs."""
-    async with prepared(tmp_path, devices=2, engine=request.param()) as fleet:
+    async with prepared(tmp_path, devices=2, cohort=2, engine=request.param()) as fleet:
         fleet.lay_out()
         await fleet.start_broker()
         # A cluster that elects its leaders listens already, and rejects; so does RabbitMQ while it reads who is who.
@@ -150,7 +150,7 @@ async def test_rabbitmq_that_speaks_mqtt_5_says_what_it_rejects(tmp_path: Path) 
     engine = RabbitMq()
     if engine.version < (3, 13):
         pytest.skip("RabbitMQ speaks MQTT 5 since 3.13")
-    async with prepared(tmp_path, devices=2, engine=engine) as fleet:
+    async with prepared(tmp_path, devices=2, cohort=2, engine=engine) as fleet:
         fleet.lay_out()
         await fleet.start_broker()
         await eventually(lambda: comes_in(fleet, "d-01"))
@@ -208,7 +208,7 @@ async def test_who_is_revoked_is_thrown_out(fleet: LocalFleet) -> None:
 async def test_a_member_cannot_go_round_mqtt(tmp_path: Path) -> None:
     """NATS hands out everybody's messages under names that its own protocol could listen to."""
     engine = Nats()
-    async with prepared(tmp_path, devices=2, engine=engine) as fleet:
+    async with prepared(tmp_path, devices=2, cohort=2, engine=engine) as fleet:
         fleet.lay_out()
         await fleet.start_broker()
         await eventually(lambda: comes_in(fleet, "d-02"))

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 
 DEVICES = 4
 WIDTH = 60_000
-LEARNING: dict[str, Any] = {"weighting": "examples", "weight_cap": 500, "error_feedback": True}
+LEARNING: dict[str, Any] = {"weighting": "examples", "weight_cap": 500}
 SECURE: dict[str, Any] = {**LEARNING, "mode": "secure", "minimum_cohort": 2, "minimum_owners": 1}
 
 
@@ -34,6 +34,8 @@ async def models(path: Path, rounds: dict[str, Any], engine: Engine | None, **sh
     digests = []
     settings: dict[str, Any] = {
         "devices": DEVICES,
+        "cohort": 2,
+        "plain": rounds is LEARNING,
         "trainer": "repeatable",
         "seed": 7,
         "rounds": rounds,
@@ -79,7 +81,7 @@ async def assert_counted_once(fleet: LocalFleet, devices: int) -> None:
 @pytest.mark.parametrize("how", ["stopped", "killed", "wiped"])
 async def test_a_broker_that_ends_in_mid_round_loses_nothing_that_was_accepted(tmp_path: Path, how: str) -> None:
     """RabbitMQ, restarted in good order, cut off, and cut off with an empty disk afterward."""
-    async with running(tmp_path, devices=4, gateways=2, engine=RabbitMq()) as fleet:
+    async with running(tmp_path, devices=4, cohort=2, gateways=2, engine=RabbitMq()) as fleet:
         fleet.hold("d-03", "d-04")
         await fleet.begin()
         await fleet.answered(2)
@@ -112,7 +114,7 @@ async def all_ready(fleet: LocalFleet, *, version: int) -> None:
 async def test_a_node_of_a_cluster_killed_in_mid_round_is_not_missed(tmp_path: Path, whose: str) -> None:
     """NATS: a round goes on with two nodes of three, and so does the next; then the third comes back."""
     nats = Nats()
-    async with running(tmp_path, devices=4, gateways=2, engine=nats) as fleet:
+    async with running(tmp_path, devices=4, cohort=2, gateways=2, engine=nats) as fleet:
         fleet.hold("d-03", "d-04")
         await fleet.begin()
         await fleet.answered(2)
@@ -134,7 +136,7 @@ async def test_a_node_of_a_cluster_killed_in_mid_round_is_not_missed(tmp_path: P
 
 async def test_a_coordinator_and_gateways_that_start_anew_find_each_other(tmp_path: Path, engine: Engine) -> None:
     """RabbitMQ hands out nothing that it keeps to who listens with a wildcard: everybody says it again."""
-    async with running(tmp_path, devices=4, gateways=2, engine=engine) as fleet:
+    async with running(tmp_path, devices=4, cohort=2, gateways=2, engine=engine) as fleet:
         fleet.hold("d-04")
         await fleet.begin()
         await fleet.answered(3)

@@ -42,7 +42,7 @@ def test_a_local_file_is_exported_with_its_card_and_measured(directory, capsys):
 @pytest.mark.smoke
 async def test_the_current_release_is_exported_unless_a_version_is_named(tmp_path, capsys):
     # The file is larger than one response of the coordinator.
-    async with running(tmp_path / "fleet", devices=1, width=4000) as fleet:
+    async with running(tmp_path / "fleet", devices=2, cohort=2, width=4000) as fleet:
         await fleet.ask(Command.RELEASE_HOLD)
         await fleet.begin(2)
         await fleet.finished(2)

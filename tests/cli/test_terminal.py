@@ -108,7 +108,7 @@ def test_names_cannot_move_the_cursor() -> None:
 @pytest.mark.slow
 @pytest.mark.smoke
 async def test_the_last_picture_stays_when_watching_ends(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    async with running(tmp_path, devices=2) as fleet:
+    async with running(tmp_path, devices=2, cohort=2) as fleet:
         await fleet.begin()
         async with ControlClient(fleet.fleet.operator(layout.WATCHER, fleet.port), timeout=PATIENCE) as client:
             await show(client, until=follow_rounds(client, lambda _: None, until_idle=True))

@@ -28,12 +28,12 @@ async def test_devices_share_a_process_and_a_failing_function_and_make_the_simul
     with function_server(tmp_path / "function") as server:
         for name, (x, y) in parts.items():
             np.savez(server.data / f"{name}.npz", x=x, y=y)
-        async with prepared(tmp_path / "fleet", devices=3) as fleet:
+        async with prepared(tmp_path / "fleet", devices=3, cohort=2) as fleet:
             fleet.settings = replace(
                 fleet.settings,
                 model=model,
                 device={"faas": server.settings, "run": {"seed": 1}},
-                rounds={"mode": "plain", "start_when": 3, "quorum_fraction": 1.0, "time_budget_factor": 0},
+                rounds={"minimum_cohort": 2, "start_when": 3, "quorum_fraction": 1.0, "time_budget_factor": 0},
                 tables={"autostart": False},
             )
             await fleet.start(without=parts)

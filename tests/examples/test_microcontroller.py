@@ -20,6 +20,7 @@ from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
+from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.models.export.inference import make_inference_file
 from fleetfed.sdk.local import layout
 from fleetfed.sdk.local.layout import BROKER, COORDINATOR
@@ -237,11 +238,12 @@ async def export_of(fleet: LocalFleet, version: int) -> bytes:
 @pytest.mark.slow
 async def test_the_host_program_follows_a_release_and_a_rollback_of_a_real_fleet(tmp_path: Path) -> None:
     program = build(EXAMPLE / "host.c", tmp_path / "follow", "sodium", "mosquitto")
-    async with prepared(tmp_path / "fleet", devices=1) as fleet:
+    async with prepared(tmp_path / "fleet", devices=2, cohort=2) as fleet:
         fleet.learn_digits()
         fleet.settings.tables["release"] = {"micro": True, "every": 100}
         keyring = fleet.lay_out()
-        keyring.issue([NewMember(id="mcu-01", role=MemberRole.VIEWER)], now=unix_ms())
+        issued = keyring.issue([NewMember(id="mcu-01", role=MemberRole.VIEWER)], now=unix_ms())
+        update_trust(keyring, issued, now=unix_ms())
         layout.write_access_list(fleet.directory, keyring)
         identity = keyring.identity_directory("mcu-01")
         board, new_board = (shutil.copytree(identity / "tls", tmp_path / name) for name in ("board", "new"))

@@ -37,7 +37,7 @@ async def test_devices_evaluate_and_report_drift(tmp_path: Path, capsys: pytest.
         "quorum_fraction": 1.0,
         "drift": {"rounds": 1, "interval": 0},
     }
-    async with prepared(tmp_path, devices=2, helper=True, rounds=rounds) as fleet:
+    async with prepared(tmp_path, devices=2, cohort=2, helper=True, rounds=rounds) as fleet:
         digits(fleet)
         source = DataConfig(path=tmp_path / "data.npz")
         whole = dataset.load(DataConfig(path=fleet.settings.validation), fleet.card)
@@ -76,10 +76,12 @@ async def test_devices_evaluate_and_report_drift(tmp_path: Path, capsys: pytest.
 
 @pytest.mark.slow
 async def test_new_examples_start_one_round(tmp_path: Path) -> None:
-    async with prepared(tmp_path, devices=1) as fleet:
+    async with prepared(tmp_path, devices=2, cohort=2) as fleet:
         (tmp_path / "data.csv").write_text("a,label\n" + "1,2\n" * 60)
         device = {**fleet.settings.device, "ready": {"new_examples": 50}}
-        fleet.settings = replace(fleet.settings, device=device, data={"d-01": {"path": str(tmp_path / "data.csv")}})
+        fleet.settings = replace(
+            fleet.settings, device=device, data={name: {"path": str(tmp_path / "data.csv")} for name in fleet.devices}
+        )
         await fleet.start()
         await fleet.begin(0)
         status = await fleet.until(lambda status: "few_new_examples" in status.waiting_for)

@@ -45,8 +45,6 @@ pytestmark = pytest.mark.slow
 
 GATEWAY, DEVICE = "g-north", "d-01"
 ROUNDS = {
-    "mode": "secure",
-    "minimum_cohort": 3,
     "seed_holders": 2,
     "privacy": {
         "mechanism": "secure_central",
@@ -56,7 +54,7 @@ ROUNDS = {
         "epsilon": 8.0,
     },
 }
-FLEET: dict[str, Any] = {"devices": 3, "helper": True, "rounds": ROUNDS}
+FLEET: dict[str, Any] = {"devices": 3, "cohort": 3, "helper": True, "rounds": ROUNDS}
 KEPT_BY_OPERATORS = {"ledger": "new identity", "coordinator.db": "fleetfed coordinator restore"}
 """The only files of a running fleet whose content cannot be had again, each with its remedy."""
 

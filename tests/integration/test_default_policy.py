@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 @pytest.fixture
 async def fleet(tmp_path: Path) -> AsyncIterator[LocalFleet]:
     """Five devices that learn digits. Of the coordinator's defaults, only the time limits differ."""
-    async with prepared(tmp_path / "fleet", devices=5, policy=Policy()) as made:
+    async with prepared(tmp_path / "fleet", devices=5) as made:
         made.learn_digits()
         rounds = {"start_when": 5, "deadline": PATIENCE, "expires": 2 * PATIENCE}
         made.settings = replace(made.settings, rounds=rounds, tables={"autostart": False})

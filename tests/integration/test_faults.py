@@ -3,8 +3,7 @@
 Every device moves one coordinate of its own, further than the clip. So the sum holds the limit there for whoever was
 counted once, twice that for whoever was counted twice, and nothing for whoever was lost.
 
-The default tests kill everybody at once, one device, one gateway, and the broker. Tests marked `slow` kill a process
-that the first of these kills as well, or repeat with processes what the machines' own tests show.
+The default test kills every process at once. Those marked `slow` kill one of them, with a smaller cohort.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ async def assert_counted_once(fleet: LocalFleet, devices: int, *, version: int =
 
 @pytest.mark.slow
 async def test_a_device_killed_in_mid_training_contributes_once_after_its_restart(tmp_path: Path) -> None:
-    async with running(tmp_path, devices=3) as fleet:
+    async with running(tmp_path, devices=3, cohort=2) as fleet:
         fleet.hold("d-03")
         await fleet.begin()
         await fleet.training("d-03")
@@ -46,7 +45,7 @@ async def test_a_device_killed_in_mid_training_contributes_once_after_its_restar
 
 @pytest.mark.slow
 async def test_a_gateway_killed_after_it_gave_receipts_still_counts_what_it_accepted(tmp_path: Path) -> None:
-    async with running(tmp_path, devices=4) as fleet:
+    async with running(tmp_path, devices=4, cohort=2) as fleet:
         fleet.hold("d-03", "d-04")
         await fleet.begin()
         await fleet.answered(2)
@@ -60,7 +59,7 @@ async def test_a_gateway_killed_after_it_gave_receipts_still_counts_what_it_acce
 
 @pytest.mark.slow
 async def test_a_coordinator_killed_in_mid_round_ends_the_same_round(tmp_path: Path) -> None:
-    async with running(tmp_path, devices=4, gateways=2) as fleet:
+    async with running(tmp_path, devices=4, cohort=2, gateways=2) as fleet:
         fleet.hold("d-04")
         await fleet.begin()
         await fleet.answered(3)
@@ -74,7 +73,7 @@ async def test_a_coordinator_killed_in_mid_round_ends_the_same_round(tmp_path: P
 @pytest.mark.smoke
 @pytest.mark.parametrize("state", ["kept", "lost"])
 async def test_a_broker_killed_in_mid_round_loses_nothing_that_was_accepted(tmp_path: Path, state: str) -> None:
-    async with running(tmp_path, devices=4, gateways=2) as fleet:
+    async with running(tmp_path, devices=4, cohort=2, gateways=2) as fleet:
         fleet.hold("d-03", "d-04")
         await fleet.begin()
         await fleet.answered(2)
@@ -87,13 +86,11 @@ async def test_a_broker_killed_in_mid_round_loses_nothing_that_was_accepted(tmp_
         await assert_counted_once(fleet, 4)
 
 
-@pytest.mark.slow
-@pytest.mark.smoke
 async def test_everybody_killed_at_once_ends_the_same_round(tmp_path: Path) -> None:
-    async with running(tmp_path, devices=3) as fleet:
+    async with running(tmp_path, devices=5) as fleet:
         fleet.hold("d-03")
         await fleet.begin()
-        await fleet.answered(2)
+        await fleet.answered(4)
         everybody = [BROKER, COORDINATOR, "g-north", *fleet.devices]
         for name in everybody:
             await fleet.kill(name)
@@ -101,12 +98,12 @@ async def test_everybody_killed_at_once_ends_the_same_round(tmp_path: Path) -> N
         fleet.release("d-03")
         for name in everybody:
             await fleet.start_again(name)
-        await assert_counted_once(fleet, 3)
+        await assert_counted_once(fleet, 5)
 
 
 @pytest.mark.slow
 async def test_a_device_asleep_during_the_announcement_joins_when_it_wakes(tmp_path: Path) -> None:
-    async with running(tmp_path, devices=3) as fleet:
+    async with running(tmp_path, devices=3, cohort=2) as fleet:
         await fleet.until(lambda status: status.expected == 0 and status.state == "idle")
         # A process that is stopped before it has come up says nothing.
         await fleet.held_by_all(1)
@@ -120,7 +117,7 @@ async def test_a_device_asleep_during_the_announcement_joins_when_it_wakes(tmp_p
 
 @pytest.mark.slow
 async def test_a_round_without_a_lost_device_ends_at_the_deadline(tmp_path: Path) -> None:
-    async with running(tmp_path, devices=3, rounds={"deadline": 4.0, "expires": 8.0}) as fleet:
+    async with running(tmp_path, devices=3, cohort=2, rounds={"deadline": 4.0, "expires": 8.0}) as fleet:
         fleet.hold("d-03")
         await fleet.begin()
         await fleet.training("d-03")
@@ -136,7 +133,7 @@ async def assert_counted_once_without(fleet: LocalFleet, devices: int) -> None:
 
 @pytest.mark.slow
 async def test_an_aborted_round_changes_nothing_and_the_next_one_counts(tmp_path: Path) -> None:
-    async with running(tmp_path, devices=2) as fleet:
+    async with running(tmp_path, devices=2, cohort=2) as fleet:
         fleet.hold("d-02")
         await fleet.begin()
         await fleet.answered(1)

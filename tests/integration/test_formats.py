@@ -35,7 +35,7 @@ async def noted(fleet: LocalFleet, command: Command, rows: str) -> str:
 
 
 async def test_both_sides_name_another_format_and_rounds_do_not_wait(tmp_path: Path) -> None:
-    async with running(tmp_path, devices=2, without=["d-02"], rounds={"start_when": 1}) as fleet:
+    async with running(tmp_path, devices=3, cohort=2, without=["d-02"], rounds={"start_when": 2}) as fleet:
         await start_next_version(fleet, "device", "d-02")
         assert "other_format: runs fleetfed-device 9.0.0" in await noted(fleet, Command.FLEET_DEVICES, "devices")
         theirs = f"{VERSION}') has format {FORMAT}, but FleetFed 9.0.0 uses format {FORMAT + 1}"

@@ -11,13 +11,15 @@ from fleetfed_testing.local_fleet import running
 from fleetfed.sdk.local.layout import HELPER
 
 DEVICES = 4
-LEARNING: dict[str, Any] = {"weighting": "examples", "weight_cap": 500, "error_feedback": True}
+LEARNING: dict[str, Any] = {"weighting": "examples", "weight_cap": 500}
 SECURE: dict[str, Any] = {**LEARNING, "mode": "secure", "minimum_cohort": 2, "minimum_owners": 1, "seed_holders": 2}
 
 
 def fleet_of(path: Path, rounds: dict[str, Any] = SECURE, **shape: Any) -> Any:
     """A fleet whose every run is the same: seeds, and a trainer that follows them."""
-    return running(path, devices=DEVICES, trainer="repeatable", seed=7, rounds=rounds, **shape)
+    return running(
+        path, devices=DEVICES, cohort=2, plain=rounds is LEARNING, trainer="repeatable", seed=7, rounds=rounds, **shape
+    )
 
 
 async def plain(path: Path) -> str:

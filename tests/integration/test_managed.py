@@ -19,7 +19,7 @@ from fleetfed.shared.wire.limits import MAX_SUBSCRIPTIONS
 pytestmark = [pytest.mark.slow, pytest.mark.needs("mosquitto")]
 
 # The model, its patches, the updates and the sums each take several chunks.
-FLEET: dict[str, Any] = {"devices": 2, "width": 40_000, "trainer": "repeatable"}
+FLEET: dict[str, Any] = {"devices": 2, "cohort": 2, "width": 40_000, "trainer": "repeatable"}
 
 
 def quota_status(fleet: LocalFleet) -> list[str]:

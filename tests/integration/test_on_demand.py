@@ -38,7 +38,7 @@ async def exit_codes(started: list[Running]) -> set[int]:
 
 async def test_every_device_counts_in_whichever_order_the_roles_start(tmp_path: Path) -> None:
     masked = {"mode": "secure", "minimum_cohort": 2, "minimum_owners": 1, "seed_holders": 2, "quorum_fraction": 0.5}
-    async with prepared(tmp_path, devices=4, gateways=2, tiers=2, helper=True, rounds=masked) as fleet:
+    async with prepared(tmp_path, devices=4, cohort=2, gateways=2, tiers=2, helper=True, rounds=masked) as fleet:
         fleet.lay_out()
         await fleet.start_broker()
         await fleet.connect()
@@ -55,7 +55,7 @@ async def test_every_device_counts_in_whichever_order_the_roles_start(tmp_path: 
 
 
 async def test_sites_take_turns_below_a_coordinator_that_runs_all_the_time(tmp_path: Path) -> None:
-    async with prepared(tmp_path, devices=2, gateways=2) as fleet:
+    async with prepared(tmp_path, devices=4, cohort=2, gateways=2) as fleet:
         sites = [
             [*(device.id for device in fleet.tree.devices if device.site == gateway.site), gateway.id]
             for gateway in fleet.tree.gateways
@@ -69,7 +69,7 @@ async def test_sites_take_turns_below_a_coordinator_that_runs_all_the_time(tmp_p
         await take_turns()
         await fleet.begin()
         await take_turns()
-        assert (await fleet.finished())["contributors"] == 2
+        assert (await fleet.finished())["contributors"] == 4
 
 
 async def test_every_role_fails_without_a_broker(tmp_path: Path) -> None:

@@ -23,7 +23,9 @@ async def contributors(fleet: LocalFleet, number: int) -> list[str]:
 
 
 async def test_floor_consent_pause_and_withdrawal(tmp_path: Path) -> None:
-    async with running(tmp_path / "fleet", devices=3, without=["d-03"], rounds={"start_when": 2}) as fleet:
+    async with running(
+        tmp_path / "fleet", devices=3, cohort=2, plain=True, without=["d-03"], rounds={"start_when": 2}
+    ) as fleet:
         others, config, operator = fleet.devices[:2], fleet.directory.config("d-03"), fleet.directory.operator
         secure: dict[str, Any] = {"mode": "secure", "minimum_cohort": 2}
         tables = "[policy]\nminimum_cohort = 2\nsame_work = false\n[consent]\nrequired = true"

@@ -25,7 +25,7 @@ def improved(fleet: LocalFleet, path: Path, by: float) -> Path:
 @pytest.mark.slow
 @pytest.mark.smoke
 async def test_a_file_published_again_and_a_rollback_travel_as_patches(tmp_path: Path) -> None:
-    async with running(tmp_path / "fleet", devices=2, width=400) as fleet:
+    async with running(tmp_path / "fleet", devices=2, cohort=2, width=400) as fleet:
         first = await fleet.held_by_all(1)
         for version in (2, 3):
             file = improved(fleet, tmp_path / f"{version}.tflite", by=version * 1e-6)

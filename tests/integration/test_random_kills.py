@@ -14,6 +14,6 @@ from fleetfed_testing.engines import MosquittoBroker
 @pytest.mark.parametrize("broker", ["embedded", "mosquitto"])
 async def test_every_device_is_told_what_became_of_its_update(tmp_path: Path, broker: str) -> None:
     engine = MosquittoBroker() if broker == "mosquitto" else None
-    report = await random_kills.run(tmp_path / "fleet", seconds=45, devices=4, engine=engine)
+    report = await random_kills.run(tmp_path / "fleet", seconds=45, devices=4, cohort=2, engine=engine)
     assert report.wrong == []
     assert report.told == report.accepted >= report.counted > 0

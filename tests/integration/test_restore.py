@@ -6,7 +6,6 @@ import asyncio
 import json
 import shutil
 import sys
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -14,12 +13,10 @@ import pytest
 from fleetfed_testing.local_fleet import LocalFleet, running
 
 from fleetfed.sdk.local.layout import BROKER, COORDINATOR
-from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.messages import Command
 
 pytestmark = pytest.mark.slow
 
-MASKED = {"mode": "secure", "minimum_cohort": 3}
 PRIVATE = {"privacy": {"mechanism": "central", "noise_multiplier": 9.0, "participations": 9, "epsilon": 8.0}}
 
 
@@ -74,12 +71,15 @@ async def continues(fleet: LocalFleet, latest: str) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("rounds", "broker"), [({}, True), (MASKED, False), (PRIVATE, True)], ids=["plain", "masked", "private"]
+    ("rounds", "broker"), [({"mode": "plain"}, True), ({}, False), (PRIVATE, True)], ids=["plain", "masked", "private"]
 )
 async def test_the_next_round_starts_from_the_fleets_latest_model(
     tmp_path: Path, rounds: dict[str, Any], broker: bool
 ) -> None:
-    async with running(tmp_path / "fleet", devices=3, rounds=rounds, width=20_000 if not rounds else 12) as fleet:
+    plain = "mode" in rounds
+    async with running(
+        tmp_path / "fleet", devices=3, cohort=2, plain=plain, rounds=rounds, width=20_000 if plain else 12
+    ) as fleet:
         latest = await lose_three_rounds(fleet, tmp_path / "fleet.tar", broker=broker)
         before = fleet.statuses[-1].history[-1]
         await fleet.start_again(COORDINATOR)
@@ -91,15 +91,15 @@ async def test_the_next_round_starts_from_the_fleets_latest_model(
 
 
 async def test_the_command_takes_trust_metadata_and_revocations_too(tmp_path: Path) -> None:
-    async with running(tmp_path / "fleet", devices=2, rounds={"start_when": 1}, without=["d-02"]) as fleet:
-        fleet.tree = type(fleet.tree)(gateways=fleet.tree.gateways, devices=fleet.tree.devices[:1])
+    async with running(tmp_path / "fleet", devices=3, cohort=2, rounds={"start_when": 2}, without=["d-03"]) as fleet:
+        fleet.tree = type(fleet.tree)(gateways=fleet.tree.gateways, devices=fleet.tree.devices[:2])
         state, keys = fleet.directory.role(COORDINATOR) / "state", ("--dir", fleet.directory.keys)
         await fleet.ask(Command.ROUND_STATUS)
         await coordinator(fleet, "backup", tmp_path / "fleet.tar")
         operator = ("--config", fleet.directory.path / "operator.toml")
         await fleetfed("keys", "renew", "targets", *keys)
         await fleetfed("keys", "publish", *keys, *operator)
-        await fleetfed("keys", "revoke", "d-02", *keys, *operator)
+        await fleetfed("keys", "revoke", "d-03", *keys, *operator)
         versions = (await fleet.ask(Command.ROUND_STATUS))["trust"]["versions"]
         await fleet.begin(1)
         await fleet.finished(1)
@@ -120,7 +120,7 @@ async def test_the_command_takes_trust_metadata_and_revocations_too(tmp_path: Pa
 
 
 async def test_a_model_that_only_devices_have_is_given_by_hand(tmp_path: Path) -> None:
-    async with running(tmp_path / "fleet", devices=1) as fleet:
+    async with running(tmp_path / "fleet", devices=2, cohort=2) as fleet:
         latest = await lose_three_rounds(fleet, tmp_path / "fleet.tar", broker=False)
         await lose_gateway_and_broker(fleet)
         file = fleet.directory.role("d-01") / "state" / "models" / f"{latest}.tflite"
@@ -131,7 +131,7 @@ async def test_a_model_that_only_devices_have_is_given_by_hand(tmp_path: Path) -
 
 async def test_devices_under_a_step_bound_go_back_to_the_model_of_the_backup(tmp_path: Path) -> None:
     # Every round takes the largest step that is allowed.
-    async with running(tmp_path / "fleet", devices=1, policy=replace(UNRESTRICTED, largest_step=1e-3)) as fleet:
+    async with running(tmp_path / "fleet", devices=2, cohort=2, policy={"largest_step": 1e-3}) as fleet:
         await lose_three_rounds(fleet, tmp_path / "fleet.tar", broker=False)
         await lose_gateway_and_broker(fleet)
         await coordinator(fleet, "catch-up", "--version", 5, "--round", 4, "--wait", 120)

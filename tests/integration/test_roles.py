@@ -14,6 +14,7 @@ from fleetfed_testing.waiting import PATIENCE
 from fleetfed.cli.app import run
 from fleetfed.cloud_coordinator.authority.keys.keyring import NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
+from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.dashboard.server import Dashboard
 from fleetfed.sdk.local import layout
@@ -31,7 +32,7 @@ async def test_limited_roles_read_everything_and_their_rejections_are_audited(
     async with prepared(tmp_path / "fleet", devices=1) as fleet:
         keyring = fleet.lay_out()
         people = NewMember(id="bob", role=MemberRole.VIEWER), NewMember(id="eve", role=MemberRole.OPERATOR, site="x")
-        keyring.issue(people, now=unix_ms())
+        update_trust(keyring, keyring.issue(people, now=unix_ms()), now=unix_ms())
         shutil.rmtree(fleet.directory.role(layout.BROKER))
         layout.write_broker(fleet.directory, keyring, port=fleet.port)
         await fleet.start_broker()

@@ -18,13 +18,15 @@ from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.masking import HYBRID
 
 DEVICES = 4
-LEARNING: dict[str, Any] = {"weighting": "examples", "weight_cap": 500, "error_feedback": True}
+LEARNING: dict[str, Any] = {"weighting": "examples", "weight_cap": 500}
 SECURE: dict[str, Any] = {**LEARNING, "mode": "secure", "minimum_cohort": 2, "minimum_owners": 1}
 
 
 def fleet_of(path: Path, rounds: dict[str, Any] = SECURE, **shape: Any) -> Any:
     """A fleet whose every run is the same: seeds, and a trainer that follows them."""
-    return running(path, devices=DEVICES, trainer="repeatable", seed=7, rounds=rounds, **shape)
+    return running(
+        path, devices=DEVICES, cohort=2, plain=rounds is LEARNING, trainer="repeatable", seed=7, rounds=rounds, **shape
+    )
 
 
 async def models(path: Path, rounds: dict[str, Any] = SECURE, **shape: Any) -> list[str]:

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from fleetfed_testing import random_kills
 from fleetfed_testing.local_fleet import LocalFleet, prepared
-from fleetfed_testing.random_kills import MASKED, PRIVATE
+from fleetfed_testing.random_kills import PRIVATE, WITH_HELPER
 from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.device.modes.ledger import Ledger
@@ -56,7 +56,9 @@ def append(fleet: LocalFleet, device: str, table: dict[str, Any]) -> None:
 
 @pytest.mark.smoke
 async def test_an_operator_adds_trains_and_removes_a_task(tmp_path: Path) -> None:
-    async with prepared(tmp_path, devices=3, tiers=2, helper=True, rounds=MASKED | {"start_when": 2}) as fleet:
+    async with prepared(
+        tmp_path, devices=3, cohort=2, tiers=2, helper=True, rounds=WITH_HELPER | {"start_when": 2}
+    ) as fleet:
         both, also, one = fleet.devices
         await fleet.start(without=fleet.devices)
         for device in (both, also):
@@ -122,7 +124,7 @@ async def test_task_add_can_be_repeated_and_never_replaces_a_model(tmp_path: Pat
 
 
 async def test_tasks_share_quarantine_revocations_and_the_audit_log(tmp_path: Path) -> None:
-    async with prepared(tmp_path, devices=4) as fleet:
+    async with prepared(tmp_path, devices=4, cohort=2) as fleet:
         camera = fleet.add_task("camera", start_when=2)
         quarantined, revoked, *others = fleet.devices
         await fleet.start()
@@ -144,7 +146,7 @@ async def test_tasks_share_quarantine_revocations_and_the_audit_log(tmp_path: Pa
 
 
 async def test_a_backup_holds_every_task(tmp_path: Path) -> None:
-    async with prepared(tmp_path, devices=1) as fleet:
+    async with prepared(tmp_path, devices=2, cohort=2) as fleet:
         camera = fleet.add_task("camera")
         config, file = ("--config", fleet.directory.config(COORDINATOR)), tmp_path / "fleet.tar"
         await fleet.start()
@@ -165,8 +167,14 @@ async def test_a_backup_holds_every_task(tmp_path: Path) -> None:
 
 async def train(path: Path, tasks: dict[str, dict[str, Any]]) -> dict[str, str]:
     """Train the digits model for three rounds in each task, all at once; return the SHA-256 of each result."""
-    everybody = {**MASKED, "seed_holders": 1, "quorum_minimum": 3, "quorum_fraction": 1.0, "training": {"seconds": 0}}
-    async with prepared(path, devices=3, rounds=everybody) as fleet:
+    everybody = {
+        **WITH_HELPER,
+        "seed_holders": 1,
+        "quorum_minimum": 3,
+        "quorum_fraction": 1.0,
+        "training": {"seconds": 0},
+    }
+    async with prepared(path, devices=3, cohort=2, rounds=everybody) as fleet:
         fleet.learn_digits()
         views, data = {name: fleet.add_task(name, **rounds) for name, rounds in tasks.items()}, fleet.settings.data
         # The devices join only the named tasks.
@@ -193,7 +201,9 @@ async def test_each_task_ends_in_the_same_file_as_alone(tmp_path: Path, monkeypa
 
 
 async def test_the_epsilon_of_a_device_is_the_composition_of_its_tasks(tmp_path: Path) -> None:
-    async with prepared(tmp_path, devices=2, rounds=MASKED | {"seed_holders": 1, "privacy": PRIVATE}) as fleet:
+    async with prepared(
+        tmp_path, devices=2, cohort=2, rounds=WITH_HELPER | {"seed_holders": 1, "privacy": PRIVATE}
+    ) as fleet:
         camera, device = fleet.add_task("camera"), fleet.devices[0]
         await fleet.start()
         for task, rounds in ((fleet, 1), (camera, 2)):
@@ -208,7 +218,7 @@ async def test_the_epsilon_of_a_device_is_the_composition_of_its_tasks(tmp_path:
 
 
 async def test_random_kills_lose_no_result_in_either_task(tmp_path: Path) -> None:
-    report = await random_kills.run(tmp_path, seconds=30, devices=4, gateways=1, pause=6.0, two_tasks=True)
+    report = await random_kills.run(tmp_path, seconds=30, devices=4, gateways=1, cohort=2, pause=6.0, two_tasks=True)
     assert not report.wrong
     assert all(report.by_task.values())
 
@@ -225,7 +235,7 @@ async def test_a_task_whose_storage_fails_is_not_added(tmp_path: Path) -> None:
 
 
 async def test_a_device_that_runs_once_answers_every_task_and_keeps_one_copy_of_the_trust(tmp_path: Path) -> None:
-    async with prepared(tmp_path, devices=1) as fleet:
+    async with prepared(tmp_path, devices=1, plain=True) as fleet:
         camera, (device,) = fleet.add_task("camera"), fleet.devices
         run_once = partial(
             command, "run", "--once", "--config", fleet.directory.config(device), module="fleetfed.device"

@@ -96,7 +96,7 @@ async def test_two_fleets_with_the_same_names_and_a_stranger_do_not_disturb_each
         stack.push_async_callback(mosquitto.stop)
         fleets = []
         for prefix in PREFIXES:
-            own = prepared(tmp_path / prefix, devices=2, engine=ExistingBroker(mosquitto.port))
+            own = prepared(tmp_path / prefix, devices=2, cohort=2, engine=ExistingBroker(mosquitto.port))
             fleets.append(fleet := await stack.enter_async_context(own))
             broker = {"tls": False, "topic_prefix": prefix, "client_id_prefix": f"{prefix[-1]}-"}
             fleet.settings = dataclasses.replace(fleet.settings, broker=broker)

@@ -19,7 +19,6 @@ from sklearn.preprocessing import StandardScaler
 from fleetfed import Fleet
 from fleetfed.sdk.local.layout import COORDINATOR
 from fleetfed.shared.control.errors import RejectedError
-from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.messages import Command
 
 pytestmark = pytest.mark.slow
@@ -39,7 +38,7 @@ async def test_statistics_equal_those_of_the_pooled_data_before_a_model_exists(t
     labels = [rng.integers(0, n + 1, len(part)) for n, part in enumerate(parts)]
     rounds = {"mode": "secure", "seed_holders": 2, "quorum_fraction": 1.0}
     async with prepared(
-        tmp_path, devices=6, tiers=2, helper=True, rounds=rounds, policy=Policy(exact_statistics=True)
+        tmp_path, devices=6, tiers=2, helper=True, rounds=rounds, policy={"exact_statistics": True}
     ) as local:
         for name, x, y in zip(local.devices, [*parts, np.ones((9, 3))], [*labels, np.ones(9)], strict=True):
             np.savez(tmp_path / f"{name}.npz", x=np.asarray(x), y=np.asarray(y))
@@ -90,7 +89,7 @@ async def test_statistics_equal_those_of_the_pooled_data_before_a_model_exists(t
 
 async def test_statistics_do_not_disturb_training(tmp_path: Path) -> None:
     pytest.importorskip("ai_edge_litert", reason="devices train in LiteRT")
-    async with prepared(tmp_path, devices=2, rounds={"quorum_fraction": 1.0}) as local:
+    async with prepared(tmp_path, devices=2, cohort=2, rounds={"quorum_fraction": 1.0}) as local:
         local.learn_digits()
         await local.start()
         await local.begin()

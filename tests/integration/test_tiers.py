@@ -15,10 +15,11 @@ from fleetfed.shared.wire.messages import Command
 
 ROUNDS = 3
 SETTINGS: dict[str, Any] = {
-    "devices": 5,
+    "devices": 8,
+    "cohort": 2,
     "trainer": "repeatable",
     "seed": 7,
-    "rounds": {"weighting": "examples", "weight_cap": 500, "error_feedback": True},
+    "rounds": {"weighting": "examples", "weight_cap": 500, "quorum_fraction": 1.0, "minimum_sums": 1},
 }
 
 
@@ -38,7 +39,6 @@ async def test_three_tiers_make_the_same_file_as_the_flat_fleet(tmp_path: Path) 
 
 @pytest.mark.slow
 async def test_any_tree_makes_the_same_file(tmp_path: Path) -> None:
-    """Two tiers are compared with a flat fleet by default too, with masks: `test_split`."""
     flat = await final_model(tmp_path / "flat", gateways=1, tiers=1)
     assert await final_model(tmp_path / "wide", gateways=3, tiers=1) == flat
     assert await final_model(tmp_path / "two", gateways=3, tiers=2) == flat
@@ -46,8 +46,9 @@ async def test_any_tree_makes_the_same_file(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 async def test_quarantine_and_revocation_reach_their_devices_through_two_tiers(tmp_path: Path) -> None:
-    async with running(tmp_path, devices=3, gateways=2, tiers=2) as fleet:
-        quarantined, revoked, _ = fleet.devices
+    async with running(tmp_path, devices=6, cohort=2, gateways=2, tiers=2) as fleet:
+        # One device of each site.
+        quarantined, revoked = {place.site: place.id for place in fleet.tree.devices}.values()
         await fleet.begin(1)
         await fleet.finished(1)
         await fleet.ask(Command.FLEET_QUARANTINE, id=quarantined)
@@ -55,6 +56,6 @@ async def test_quarantine_and_revocation_reach_their_devices_through_two_tiers(t
         keyring.revoke([revoked], now=unix_ms())
         await fleet.ask(Command.KEYS_REVOKE, revocations=keyring.revocations())
         await eventually(lambda: "was revoked" in fleet.directory.status(revoked).get("not_ready_reason", ""))
-        await fleet.begin(1, start_when=1, quorum_minimum=1)
-        assert (await fleet.finished(2))["contributors"] == 1
+        await fleet.begin(1, start_when=4)
+        assert (await fleet.finished(2))["contributors"] == 4
         assert [each["round"] for each in fleet.directory.status(quarantined)["rounds"]] == [1]

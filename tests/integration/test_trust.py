@@ -14,8 +14,8 @@ from fleetfed_testing.waiting import PATIENCE
 from fleetfed.cloud_coordinator.authority.keys.owners import Owners
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.errors import RejectedError
-from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
-from fleetfed.shared.wire.messages import Command, Mode
+from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.wire.messages import Command
 
 
 async def publish(fleet: LocalFleet, policy: Policy) -> None:
@@ -37,13 +37,13 @@ async def under(fleet: LocalFleet, version: int, names: Iterable[str]) -> None:
 @pytest.mark.slow
 @pytest.mark.smoke
 async def test_a_policy_reaches_every_tier_and_outlives_whoever_is_killed(tmp_path: Path) -> None:
-    async with running(tmp_path, devices=2, gateways=1, tiers=2) as fleet:
+    async with running(tmp_path, devices=2, cohort=2, gateways=1, tiers=2) as fleet:
         gateways = [gateway.id for gateway in fleet.tree.gateways]
         await fleet.begin()
         assert (await fleet.finished())["outcome"] == "committed"
         await under(fleet, 1, (*gateways, *fleet.devices))
 
-        await publish(fleet, replace(UNRESTRICTED, minimum_lane_bits=8))
+        await publish(fleet, replace(fleet.policy, minimum_lane_bits=8))
         await under(fleet, 2, fleet.devices)
         for name in (*gateways, fleet.devices[0], "coordinator"):
             await fleet.kill(name)
@@ -54,7 +54,7 @@ async def test_a_policy_reaches_every_tier_and_outlives_whoever_is_killed(tmp_pa
         await under(fleet, 2, (*gateways, *fleet.devices))
 
         # A policy that the coordinator's settings do not keep: it says so itself, and nobody is asked for an update.
-        await publish(fleet, replace(UNRESTRICTED, modes=(Mode.SECURE,)))
+        await publish(fleet, replace(fleet.policy, minimum_cohort=3))
         await under(fleet, 3, fleet.devices)
         with pytest.raises(RejectedError, match="policy"):
             await fleet.begin()

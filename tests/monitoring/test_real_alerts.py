@@ -39,6 +39,7 @@ from fleetfed_testing.trainers import DRIFTED
 from fleetfed.cloud_coordinator.authority.keys.keyring import DEFAULT_DAYS, Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.owners import TARGETS_DAYS
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
+from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.sdk.local.layout import BROKER, COORDINATOR, HELPER, HOST, toml
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.wire.messages import Command
@@ -60,7 +61,14 @@ _ROUNDS: Final[dict[str, Any]] = {"deadline": 5.0, "expires": 8.0, "start_when":
 
 async def test_a_healthy_fleet_is_quiet(tmp_path: Path) -> None:
     rounds = {"mode": "secure", "minimum_cohort": 2, "seed_holders": 2, "start_when": 4, "interval": 0.5}
-    shape: dict[str, Any] = {"devices": 4, "gateways": 2, "trainer": "misbehaving", "rounds": rounds, "helper": True}
+    shape: dict[str, Any] = {
+        "devices": 4,
+        "cohort": 2,
+        "gateways": 2,
+        "trainer": "misbehaving",
+        "rounds": rounds,
+        "helper": True,
+    }
     async with prepared(tmp_path / "fleet", metrics=True, **shape) as fleet:
         digits(fleet)
         await fleet.start()
@@ -85,7 +93,14 @@ async def test_a_healthy_fleet_is_quiet(tmp_path: Path) -> None:
 
 
 async def test_processes_that_are_gone(tmp_path: Path) -> None:
-    fleet_shape: dict[str, Any] = {"devices": 4, "gateways": 2, "trainer": "misbehaving", "rounds": _ROUNDS}
+    # Plain rounds, because one device remains at each site.
+    fleet_shape: dict[str, Any] = {
+        "devices": 4,
+        "plain": True,
+        "gateways": 2,
+        "trainer": "misbehaving",
+        "rounds": _ROUNDS,
+    }
     async with running(tmp_path / "fleet", metrics=True, **fleet_shape) as fleet, monitored(fleet) as prometheus:
         await fleet.kill("g-south")
         await prometheus.until(
@@ -126,7 +141,7 @@ async def test_processes_that_are_gone(tmp_path: Path) -> None:
 
 
 async def test_messages_that_do_not_belong(tmp_path: Path) -> None:
-    shape: dict[str, Any] = {"devices": 4, "gateways": 2, "trainer": "misbehaving", "rounds": _ROUNDS}
+    shape: dict[str, Any] = {"devices": 4, "cohort": 2, "gateways": 2, "trainer": "misbehaving", "rounds": _ROUNDS}
     with contextlib.ExitStack() as stack:
         async with prepared(tmp_path / "fleet", metrics=True, **shape) as fleet:
             line = stack.enter_context(Proxy(fleet.port))
@@ -148,7 +163,10 @@ async def test_messages_that_do_not_belong(tmp_path: Path) -> None:
 
 async def test_rounds_and_models_that_go_wrong(tmp_path: Path) -> None:
     rounds = {"start_when": 4, "defense": {"outlier_score": 50.0, "minimum": 3}}
-    async with prepared(tmp_path / "fleet", metrics=True, devices=4, trainer="misbehaving", rounds={**rounds}) as fleet:
+    policy = {"same_work": False, "largest_step": 0.0}
+    async with prepared(
+        tmp_path / "fleet", metrics=True, devices=4, plain=True, policy=policy, trainer="misbehaving", rounds=rounds
+    ) as fleet:
         digits(fleet)
         fleet.settings.tables["release"] = {"seconds": 5.0}
         await fleet.start()
@@ -185,7 +203,9 @@ async def test_rounds_and_models_that_go_wrong(tmp_path: Path) -> None:
 
 async def test_data_that_drift(tmp_path: Path) -> None:
     rounds = {"start_when": 2, "drift": {"rounds": 1, "interval": 0}}
-    async with prepared(tmp_path / "fleet", metrics=True, devices=2, trainer="misbehaving", rounds=rounds) as fleet:
+    async with prepared(
+        tmp_path / "fleet", metrics=True, devices=2, cohort=2, trainer="misbehaving", rounds=rounds
+    ) as fleet:
         await fleet.start()
         async with monitored(fleet) as prometheus:
             await fleet.ask(Command.RELEASE_HOLD)
@@ -198,7 +218,7 @@ async def test_data_that_drift(tmp_path: Path) -> None:
 
 async def test_papers_that_end_and_a_helper_that_is_gone(tmp_path: Path) -> None:
     rounds = {**_ROUNDS, "mode": "secure", "minimum_cohort": 2, "seed_holders": 2, "deadline": 20.0, "expires": 30.0}
-    shape: dict[str, Any] = {"devices": 2, "trainer": "repeatable", "rounds": rounds, "helper": True}
+    shape: dict[str, Any] = {"devices": 2, "cohort": 2, "trainer": "repeatable", "rounds": rounds, "helper": True}
     async with running(tmp_path / "fleet", metrics=True, **shape) as fleet, monitored(fleet) as prometheus:
         everybody = [instance(fleet, name) for name in (COORDINATOR, "g-north", HELPER)]
         keyring = Keyring.load(fleet.directory.keys)
@@ -253,7 +273,7 @@ async def test_a_disk_that_is_nearly_full(tmp_path: Path) -> None:
 async def test_privacy_that_is_spent(tmp_path: Path) -> None:
     pytest.importorskip("dp_accounting", reason="needs the extra `privacy`")
     rounds = {"start_when": 4, "privacy": {"epsilon": 8.0, "delta": 1e-5, "participations": 1}}
-    shape: dict[str, Any] = {"devices": 4, "trainer": "misbehaving", "rounds": rounds}
+    shape: dict[str, Any] = {"devices": 4, "cohort": 2, "trainer": "misbehaving", "rounds": rounds}
     async with running(tmp_path / "fleet", metrics=True, **shape) as fleet, monitored(fleet) as prometheus:
         await fleet.begin(1)
         await prometheus.until(firing={"FleetfedPrivacyBudget": [instance(fleet, COORDINATOR)]})
@@ -261,7 +281,7 @@ async def test_privacy_that_is_spent(tmp_path: Path) -> None:
 
 async def test_a_coordinator_that_asks_for_a_single_update(tmp_path: Path) -> None:
     rounds = {"mode": "secure", "minimum_cohort": 2, "deadline": 10.0, "expires": 15.0, "start_when": 2}
-    shape: dict[str, Any] = {"devices": 2, "trainer": "misbehaving", "rounds": rounds}
+    shape: dict[str, Any] = {"devices": 2, "cohort": 2, "trainer": "misbehaving", "rounds": rounds}
     async with running(tmp_path / "fleet", metrics=True, **shape) as fleet, monitored(fleet) as prometheus:
         fleet.hold()
         await fleet.begin()
@@ -278,7 +298,8 @@ async def test_a_coordinator_that_asks_for_a_single_update(tmp_path: Path) -> No
 async def test_a_revocation_list_that_ends(tmp_path: Path) -> None:
     async with prepared(tmp_path / "fleet", metrics=True, devices=1) as fleet:
         keyring = fleet.lay_out()
-        keyring.issue([NewMember(id="enroller", role=MemberRole.ENROLLER, hosts=(HOST,))], now=unix_ms())
+        issued = keyring.issue([NewMember(id="enroller", role=MemberRole.ENROLLER, hosts=(HOST,))], now=unix_ms())
+        update_trust(keyring, issued, now=unix_ms())
         directory = fleet.directory.path / "enroll"
         enroll = (sys.executable, "-P", "-m", "fleetfed.cli.enroll")
 

@@ -30,7 +30,7 @@ SERVER = "fleetfed_testing.trainers:HeavyBall"
 @pytest.mark.smoke
 async def test_a_fleet_and_a_simulation_make_the_same_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     parts = partition(X, Y, devices=3)
-    async with prepared(tmp_path, devices=3, trainer="Hurried", seed=1) as local:
+    async with prepared(tmp_path, devices=3, cohort=2, plain=True, trainer="Hurried", seed=1) as local:
         for name, (x, y) in parts.items():
             np.savez(tmp_path / f"{name}.npz", x=x, y=y)
         local.settings = replace(

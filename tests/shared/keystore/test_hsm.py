@@ -104,7 +104,7 @@ async def test_a_coordinator_runs_rounds_with_its_key_in_a_token(
 
     monkeypatch.setenv("PYTHONPATH", str(SUPPORT))
     monkeypatch.setattr(Keyring, "issue", with_token)
-    fleet = LocalFleet(tmp_path / "fleet", devices=2)
+    fleet = LocalFleet(tmp_path / "fleet", devices=2, cohort=2)
     try:
         await fleet.start()
         assert uri in (fleet.directory.keys / "identities" / "coordinator" / "signing.key").read_text()

@@ -18,6 +18,7 @@ import numpy as np
 import pytest
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
+from fleetfed.cloud_coordinator.authority.keys.policy import first_policy
 from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 from fleetfed.models import zoo
 from fleetfed.sdk.client.control import ControlClient, OperatorConfig
@@ -31,7 +32,7 @@ from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.mqtt.profiles import Profile
-from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
+from fleetfed.shared.trust.policy import MINIMUM_COHORT
 from fleetfed.shared.wire.messages import Command, Status
 from fleetfed_testing.brokers import free_port
 from fleetfed_testing.small_models import write_model
@@ -73,7 +74,9 @@ class _TaskDirectory(FleetDirectory):
 
 
 class LocalFleet:
-    """One fleet in one directory.
+    """One fleet in one directory. By default it has secure rounds, the default policy and a pinned root.
+
+    Weights are uniform and patches are fine, so that a test can read each device's contribution from the model.
 
     Args:
         path: where everything is written.
@@ -85,7 +88,9 @@ class LocalFleet:
         engine: the broker; None for the embedded one.
         width: of the model, which has five times as many weights.
         metrics: whether everybody but the devices answers Prometheus, see `targets`.
-        policy: the first one.
+        cohort: the ``minimum_cohort`` of the policy and of the rounds.
+        plain: whether rounds are plain, which the policy then allows.
+        policy: further changes to the default policy.
         profile: of every member's ``[broker]``.
     """
 
@@ -103,7 +108,9 @@ class LocalFleet:
         engine: Engine | None = None,
         width: int = 12,
         metrics: bool = False,
-        policy: Policy = UNRESTRICTED,
+        cohort: int = MINIMUM_COHORT,
+        plain: bool = False,
+        policy: dict[str, Any] | None = None,
         profile: Profile = Profile.NONE,
     ) -> None:
         self.profile = profile
@@ -113,7 +120,7 @@ class LocalFleet:
         self.directory = FleetDirectory(path)
         self.directory.prepare()
         self.helper = helper
-        self.policy = policy
+        self.policy = dataclasses.replace(first_policy(minimum_cohort=cohort, allow_plain=plain), **(policy or {}))
         self.fleet = FleetProcesses(self.directory, self.tree, broker="embedded", helper=helper, metrics=metrics)
         self.engine = engine
         self.port, *others = engine.ports if engine is not None else [free_port()]
@@ -125,9 +132,9 @@ class LocalFleet:
             validation=None,
             data={place.id: {} for place in self.tree.devices},
             rounds={
-                "mode": "plain",
+                **({"mode": "plain"} if plain else {}),
+                "minimum_cohort": cohort,
                 "weighting": "uniform",
-                "error_feedback": False,
                 "deadline": PATIENCE,
                 "expires": 2 * PATIENCE,
                 "start_when": devices,

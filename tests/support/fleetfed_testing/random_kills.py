@@ -16,6 +16,7 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.sdk.local.layout import BROKER, COORDINATOR, HELPER
 from fleetfed.shared.system.blobstore import BlobStore
+from fleetfed.shared.trust.policy import MINIMUM_COHORT
 from fleetfed.shared.wire.messages import Command
 from fleetfed_testing.local_fleet import Engine, LocalFleet, prepared
 
@@ -24,10 +25,9 @@ ROUNDS: Final = {
     "deadline": 15.0,
     "expires": 30.0,
     "start_when": 1,
-    "error_feedback": True,
     "stop_at_divergence": False,
 }
-MASKED: Final = {"mode": "secure", "minimum_cohort": 2, "cohort_cap": 20, "error_feedback": False, "seed_holders": 2}
+WITH_HELPER: Final = {"cohort_cap": 20, "seed_holders": 2}
 PRIVATE: Final = {
     "mechanism": "skellam",
     "honest": 2,
@@ -81,9 +81,10 @@ async def run(
     directory: Path,
     *,
     seconds: float,
-    devices: int = 8,
+    devices: int = 12,
     gateways: int = 2,
     tiers: int = 1,
+    cohort: int = MINIMUM_COHORT,
     pause: float = 5.0,
     seed: int = 0,
     engine: Engine | None = None,
@@ -96,14 +97,15 @@ async def run(
         directory: an empty directory for everything that the fleet writes.
         seconds: how long processes are killed; the end takes up to two minutes more.
         devices, gateways, tiers: as for ``fleetfed demo``.
+        cohort: the fewest devices in a sum.
         pause: mean seconds between two kills.
         seed: decides which process is killed, and for how long.
         engine: the broker; None for the embedded one.
-        two_tasks: whether to run a masked and a private task instead of one plain task. The report adds them up.
+        two_tasks: whether to add a differentially private task and a helper. The report adds them up.
         say: called with a line of progress every minute.
     """
-    shape = {"devices": devices, "gateways": gateways, "tiers": tiers}
-    report, rounds = CrashReport(), ROUNDS | MASKED if two_tasks else ROUNDS
+    shape = {"devices": devices, "gateways": gateways, "tiers": tiers, "cohort": cohort}
+    report, rounds = CrashReport(), ROUNDS | WITH_HELPER if two_tasks else ROUNDS
     async with prepared(directory, trainer="slow", rounds=rounds, engine=engine, helper=two_tasks, **shape) as fleet:
         fleet.settings.tables.update(autostart=True, storage={"keep_rounds": 100_000})
         if two_tasks:

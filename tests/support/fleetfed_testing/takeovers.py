@@ -52,7 +52,7 @@ class Pair:
 async def pair(directory: Path, database: str, *, members: bool = True) -> AsyncIterator[Pair]:
     """Start a fleet of two devices with secure rounds; the first of `NAMES` is active, and the second is stopped."""
     rounds = {"mode": "secure", "minimum_cohort": 2, "quorum_fraction": 1.0, "stop_at_divergence": False}
-    async with prepared(directory / "fleet", devices=2, rounds=rounds) as fleet:
+    async with prepared(directory / "fleet", devices=2, cohort=2, rounds=rounds) as fleet:
         storage = {"database": database, "blobs": f"file://{directory}/bucket", "keep_rounds": 100_000}
         fleet.settings.tables.update(storage=storage)
         fleet.lay_out()

@@ -19,7 +19,7 @@ from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.device.cli import main as device_command
 from fleetfed.sdk.local import layout
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR, OPERATOR, WATCHER, toml
+from fleetfed.sdk.local.layout import BROKER, COORDINATOR, WATCHER, toml
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.trust.identity import Identity
 
@@ -44,9 +44,6 @@ class Enrollment:
         assert update_trust(keyring, issued, now=unix_ms()) == []
         identities = self.keys / "identities"
         self.command("init", "--identity", identities / "enroller", "--keys", self.keys)
-        key = Identity.load(identities / "enroller").key.public.hex()
-        members = [COORDINATOR, OPERATOR, WATCHER, *(gateway.id for gateway in self.fleet.tree.gateways)]
-        assert run_command(["pin", "--key", key, *(str(identities / name) for name in members)]) == 0
         table = {
             "identity": "identity",
             "state": "state",
@@ -116,7 +113,7 @@ class Enrollment:
 @pytest.mark.smoke
 async def test_a_device_enrolls_takes_part_and_is_shut_out(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     rounds = {"quorum_fraction": 0.5, "quorum_minimum": 1, "start_when": 2}
-    async with prepared(tmp_path, devices=2, rounds=rounds) as fleet:
+    async with prepared(tmp_path, devices=2, cohort=2, rounds=rounds) as fleet:
         service = Enrollment(fleet)
         await asyncio.to_thread(service.set_up)
         await service.start()

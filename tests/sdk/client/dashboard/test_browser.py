@@ -47,7 +47,7 @@ class Shown:
 async def shown(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Shown]:
     async with (
         chromium() as browser,
-        running(tmp_path_factory.mktemp("shown") / "fleet", devices=3) as fleet,
+        running(tmp_path_factory.mktemp("shown") / "fleet", devices=3, cohort=2) as fleet,
         ControlClient(fleet.fleet.operator(layout.WATCHER, fleet.port)) as client,
         Dashboard(client) as dashboard,
     ):

@@ -23,7 +23,7 @@ from fleetfed.shared.wire.messages import Command
 
 @pytest.fixture
 async def fleet(tmp_path: Path) -> AsyncIterator[LocalFleet]:
-    async with running(tmp_path, devices=2) as fleet:
+    async with running(tmp_path, devices=2, cohort=2) as fleet:
         yield fleet
 
 
