@@ -47,6 +47,7 @@ from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan
 from fleetfed.models import zoo
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.messages import Mode, Optimizer, Training
 
 LIMITS = {"training_peak_mb": 115, "idle_mb": 55, "data_peak_mib": 370}
@@ -117,7 +118,7 @@ def running_device(directory: Path, data: str) -> Iterator[tuple[LoneGateway, in
     """Run a device with this ``[data]`` table; provide its gateway and its process id."""
     pki = FleetPki(directory / "pki")
     broker: Any = (Embedded if find_mosquitto() is None else Mosquitto)(directory / "broker", pki)
-    fleet = SignedFleet(live=True)
+    fleet = SignedFleet(live=True, policy=Policy(modes=tuple(Mode)))
     gateway = LoneGateway(broker.config("g-north", MemberRole.GATEWAY), fleet)
     device = fleet.identity("d-1", Role.DEVICE)
     settings = write_settings(directory, device, broker.config("d-1"), f"[data]\n{data}")
@@ -142,7 +143,9 @@ def data_peak_mib(kind: str) -> float:
         running_device(Path(name), write_large_data(Path(name), kind)) as (gateway, pid),
     ):
         gateway.publish_model(manifest, blobs)
-        gateway.publish_plan(plan_for(loaded.card, manifest, round_=1, seconds=900, training=Training(max_steps=1000)))
+        masks, encoding = gateway.fleet.secure(minimum_cohort=5), default_encoding(loaded.card, 1, secure=True)
+        plan = plan_for(loaded.card, manifest, seconds=900, training=Training(max_steps=1000), secure=masks, **encoding)
+        gateway.publish_cosign(plan, gateway.publish_plan(plan))
         gateway.wait(lambda: gateway.updates, timeout=900)
         return round(memory_mb(pid, "VmHWM", "status") * 1e6 / 2**20)
 
@@ -196,7 +199,7 @@ def measure(
         gateway.publish_model(manifest, blobs)
         for number in range(1, rounds + 1):
             training = Training(optimizer=Optimizer.ADAM if number % 2 else Optimizer.SGD, learning_rate=0.001)
-            masks: dict[str, Any] = {"secure": gateway.fleet.secure()} if secure else {}
+            masks: dict[str, Any] = {"secure": gateway.fleet.secure(minimum_cohort=5)} if secure else {}
             encoding = default_encoding(loaded.card, number, secure=secure)
             plan = plan_for(loaded.card, manifest, round_=number, seconds=300, training=training, **masks, **encoding)
             plan_hash = gateway.publish_plan(plan)
@@ -239,7 +242,7 @@ def main() -> int:
     parser.add_argument("--examples", type=int, default=600, help="images on the device (600 as in FedKeeper)")
     parser.add_argument("--rounds", type=int, default=6)
     parser.add_argument("--model", default="fedkeeper_cnn", choices=zoo.NAMES)
-    parser.add_argument("--secure", action="store_true", help="masked updates")
+    parser.add_argument("--plain", action="store_true", help="without secure aggregation")
     parser.add_argument("--formats", nargs="+", default=FORMATS, choices=FORMATS, help="of the large data")
     parser.add_argument("--json", action="store_true")
     options = parser.parse_args()
@@ -250,7 +253,7 @@ def main() -> int:
             examples=options.examples,
             rounds=options.rounds,
             model=options.model,
-            secure=options.secure,
+            secure=not options.plain,
         )
     peaks = {kind: data_peak_mib(kind) for kind in options.formats}
     result |= {"data_peaks_mib": peaks, "data_peak_mib": max(peaks.values()), "limits": LIMITS}

@@ -145,9 +145,9 @@ def _minimum_cohort(identity: Path) -> int:
     from fleetfed.shared.wire import codec
     from fleetfed.shared.wire.trust import MAX_BUNDLE, TrustBundle
 
-    if not identity.is_dir() or not (bundle := Identity.load(identity).bundle):
+    if not identity.is_dir():
         return policy.MINIMUM_COHORT
-    text = codec.decode(TrustBundle, bundle, limit=MAX_BUNDLE).files[files.POLICY].decode()
+    text = codec.decode(TrustBundle, Identity.load(identity).bundle, limit=MAX_BUNDLE).files[files.POLICY].decode()
     return max(2, files.parse_policy(text).minimum_cohort)
 
 

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import click
 
 from fleetfed.cli import keys_policy, keys_trust, output
-from fleetfed.cli.keys_trust import dir_option
+from fleetfed.cli.keys_trust import dir_option, open_owners
 from fleetfed.cli.options import operator_option
 from fleetfed.cloud_coordinator.authority.keys.keyring import DEFAULT_DAYS, IssuedIdentity, Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.memberlist import COLUMNS, read_members
@@ -218,7 +218,7 @@ def issue(
         width = len(str(count))
         names = [member] if count is None else [f"{member}-{number:0{width}d}" for number in range(1, count + 1)]
         wanted = [config.build(NewMember, {**defaults, "id": name}, where="keys issue") for name in names]
-    keyring = Keyring.load(directory)
+    keyring, _ = open_owners(directory)
     if as_json or len(wanted) < 20:
         members = keyring.issue(wanted, now=unix_ms())
     else:
@@ -254,7 +254,7 @@ def revoke(names: tuple[str, ...], operator: Path | None, directory: Path, as_js
     # Imported late, because the other commands need no MQTT client.
     from fleetfed.sdk.client.trust_exchange import deliver_list, fetch_list
 
-    keyring = Keyring.load(directory)
+    keyring, _ = open_owners(directory)
     active = None if operator is None else fetch_list(operator)
     revoked = keyring.revoke(names, now=unix_ms(), active=active) if names or active is not None else ()
     signed = keyring.revocations()

@@ -24,7 +24,7 @@ from fleetfed.cloud_coordinator.authority.keys.owners import (
 from fleetfed.cloud_coordinator.authority.keys.provision import owners_of, provision_identities
 from fleetfed.cloud_coordinator.authority.keys.trust_status import RoleStatus, list_status
 from fleetfed.shared.clock import unix_ms
-from fleetfed.shared.control.replies import Empty, TrustStatus
+from fleetfed.shared.control.replies import TrustStatus
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.keystore.passphrase import VARIABLE, choose
 from fleetfed.shared.system import console
@@ -58,15 +58,10 @@ def open_owners(directory: Path) -> tuple[Keyring, Owners]:
     """Open the key directory and the owners' part of its trust metadata.
 
     Raises:
-        ConfigError: the fleet has no trust metadata.
+        ConfigError: one of them is missing.
     """
     keyring = Keyring.load(directory)
-    owners = owners_of(keyring)
-    if owners is None:
-        raise ConfigError(
-            f"{directory} belongs to a fleet without trust metadata. Create a new fleet with `fleetfed keys init`."
-        )
-    return keyring, owners
+    return keyring, owners_of(keyring)
 
 
 def finish(keyring: Keyring, owners: Owners, missing: Sequence[MissingSignatures], as_json: bool, **more: Any) -> None:
@@ -325,9 +320,7 @@ def _show(found: Sequence[RoleStatus]) -> None:
     )
 
 
-def _plain(status: TrustStatus | Empty) -> dict[str, object]:
-    if isinstance(status, Empty):
-        return {"current_until": output.when(0), "warnings": ""}
+def _plain(status: TrustStatus) -> dict[str, object]:
     return {
         "policy": status.policy,
         "stale": status.stale,
@@ -337,14 +330,14 @@ def _plain(status: TrustStatus | Empty) -> dict[str, object]:
     }
 
 
-def _ask(operator: Path, bundle: bytes) -> TrustStatus | Empty:
+def _ask(operator: Path, bundle: bytes) -> TrustStatus:
     from fleetfed.cli.control import ask
     from fleetfed.shared.control.commands import PublishTrust
 
     return ask(operator, PublishTrust(bundle=bundle), timeout=30.0)
 
 
-def _trust_of(operator: Path) -> TrustStatus | Empty:
+def _trust_of(operator: Path) -> TrustStatus:
     from fleetfed.cli.control import ask
     from fleetfed.shared.control.commands import GetStatus
 

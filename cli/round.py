@@ -24,7 +24,7 @@ from fleetfed.shared.clock import format_countdown, unix_ms
 from fleetfed.shared.control import aborts, commands
 from fleetfed.shared.control.awaited import absent, awaited
 from fleetfed.shared.control.errors import NoAnswerError
-from fleetfed.shared.control.replies import RoundRow, RoundStatus, RunSummary, TrustStatus, history_of
+from fleetfed.shared.control.replies import RoundRow, RoundStatus, RunSummary, history_of
 from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.system import console
 from fleetfed.shared.wire.messages import Outcome, Status
@@ -390,14 +390,13 @@ def _show(reply: RunSummary, as_json: bool) -> None:
 
 
 def _show_status(status: RoundStatus, shown: dict[str, object]) -> None:
-    trust = status.trust if isinstance(status.trust, TrustStatus) else None
+    trust = status.trust
     if status.deadline:
         shown["answered"] = f"{status.accepted} of {status.expected} devices"
-    if trust:
-        shown["trust"] = f"policy {trust.policy}, valid until {output.when(trust.expires)}"
+    shown["trust"] = f"policy {trust.policy}, valid until {output.when(trust.expires)}"
     output.pairs(shown, first=_FIRST)
-    for warning in (*status.warnings, *(trust.warnings if trust else ()), *status.policy_gaps):
-        click.secho(f"  {console.printable(warning)}", fg="red" if trust and trust.stale else "yellow", err=True)
+    for warning in (*status.warnings, *trust.warnings, *status.policy_gaps):
+        click.secho(f"  {console.printable(warning)}", fg="red" if trust.stale else "yellow", err=True)
     rounds = status.history[-_HISTORY:]
     if rounds:
         print()

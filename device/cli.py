@@ -433,7 +433,7 @@ def _release(release: dict[str, Any]) -> list[str]:
 def _trust(trust: dict[str, Any], now: int) -> str:
     """Describe the state of the trust metadata."""
     if not trust:
-        return "certificates only; this fleet has no trust metadata"
+        return "not reported yet"
     hours = (trust["expires"] - now) / 3_600_000
     current = "NOT CURRENT: the device sends no updates" if trust["stale"] else f"current for {hours:.1f} hours"
     return "; ".join([f"policy {trust['policy']}, {current}", *trust["warnings"]])

@@ -92,7 +92,7 @@ class Reporter:
         node, task = self._trust.receiver.node, self._store.task
         if task and node is not None and node.state is MemberState.READY and task not in node.tasks:
             return f"the fleet has no task {task}. Add it with `fleetfed task add {task}`, or correct device.toml"
-        if (trust := self._trust.status()) and trust["stale"]:
+        if self._trust.status()["stale"]:
             return "the trust metadata has expired or has not arrived, so the device sends no updates"
         return str(self._worker.data) if self._worker.data.failing else ""
 

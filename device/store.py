@@ -55,7 +55,7 @@ from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.system.files import Disk, add_checksum, lock_directory, strip_checksum, write_atomic
 from fleetfed.shared.system.mirrored_file import MirroredFile
 from fleetfed.shared.system.state_directory import check_format, make_task_directory, member_directory
-from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
+from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.bulletin import TOPIC_OF, MessageCache
 from fleetfed.shared.wire.envelope import KeyId
@@ -214,7 +214,7 @@ class DeviceStore:
         self._outbox.discard(plans)
         return True
 
-    def install_card(self, ref: BlobRef, policy: Policy = UNRESTRICTED) -> ModelCard:
+    def install_card(self, ref: BlobRef, policy: Policy) -> ModelCard:
         """Check a downloaded model card and store it.
 
         Raises:
@@ -286,7 +286,7 @@ class DeviceStore:
         *,
         base: HeldModel | None = None,
         patches: tuple[PatchRef, ...] = (),
-        policy: Policy = UNRESTRICTED,
+        policy: Policy,
     ) -> HeldModel:
         """Apply patches, and make the result the current model.
 

@@ -545,7 +545,7 @@ class Gateway(Service):
             return f"the bridge to site {self.upstream.site} is down"
         if mismatch := format_mismatch("the upstream node", self.receiver.node):
             return mismatch
-        if (trust := self.trust.status(self.clock())) and trust["stale"]:
+        if self.trust.status(self.clock())["stale"]:
             return "the trust metadata has expired, so every plan is rejected. Ask the owners to sign it again"
         if self.certificate.serial in self._verifier.revocations.serials:
             return "this gateway's own certificate was revoked: issue a new identity"

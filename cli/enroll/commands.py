@@ -378,33 +378,6 @@ def publish(operator: Path | None, out: Path | None, days: int, directory: Path,
     print(f"Revocation list {version} {where}; valid for {days} days.")
 
 
-@cli.command(epilog=output.example("fleetfed-enroll pin --key 3b6a… keys/identities/coordinator /srv/gateway/identity"))
-@click.argument("identities", nargs=-1, required=True, type=click.Path(path_type=Path, file_okay=False, exists=True))
-@click.option("--key", required=True, help="Public key of the service in hex, as printed by `fleetfed-enroll init`.")
-@output.json_option
-def pin(identities: tuple[Path, ...], key: str, as_json: bool) -> None:
-    """Add the service's key to identities that were issued before the service existed.
-
-    This applies only to identities without trust metadata. Identities that `fleetfed keys issue` creates later already
-    include the key. Members load the key at startup.
-    """
-    try:
-        public = bytes.fromhex(key)
-    except ValueError:
-        public = b""
-    if len(public) != 32:
-        raise click.UsageError("--key must be the 64 hex digits printed by `fleetfed-enroll init`")
-    for directory in identities:
-        identity = Identity.load(directory)
-        if public not in identity.enrollers:
-            dataclasses.replace(identity, enrollers=(*identity.enrollers, public)).save(directory)
-    if as_json:
-        output.print_json({"key": public, "identities": list(identities)})
-        return
-    for directory in identities:
-        print(f"{directory} now trusts devices enrolled by {public.hex()[:16]}…")
-
-
 # --- Tokens ----------------------------------------------------------------------------------------------------------
 
 _UNITS: Final = {"h": DAY // 24, "d": DAY}

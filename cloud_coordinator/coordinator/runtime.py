@@ -316,7 +316,7 @@ class Runtime(Service):
         """Return why the coordinator cannot work now; empty if it can."""
         if not self._session.connected:
             return not_connected("the broker", self._session.trouble.cause)
-        if (trust := self.coordinator.trust.store.status(self._clock())) and trust["stale"]:
+        if self.coordinator.trust.store.status(self._clock())["stale"]:
             return "the trust metadata has expired, so all rounds are rejected"
         return ""
 

@@ -1,23 +1,17 @@
-"""Sign the fleet's current trust metadata, publish it, and warn before it expires.
-
-In a fleet without trust metadata (an identity without ``trust/root.json``) every method here does nothing.
-"""
+"""Sign the fleet's current trust metadata, publish it, and warn before it expires."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from fleetfed.cloud_coordinator.authority.keys.online import OnlineTrust
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.store import TrustFacts, TrustStore
 from fleetfed.shared.trust.verifier import Verifier
-
-if TYPE_CHECKING:
-    from fleetfed.cloud_coordinator.authority.keys.online import OnlineTrust
 
 _log = logging.getLogger(__name__)
 
@@ -55,13 +49,8 @@ class TrustPublisher:
         self.due: int | None = None
         """When to call `timer`, in unix milliseconds, or None."""
         self.store = TrustStore(state / "trust.bin", identity, verifier)
-        """The active metadata; none in a fleet without trust metadata."""
-        self._online: OnlineTrust | None = None
-        if identity.root:
-            # The import is late because fleets without trust metadata do not need TUF.
-            from fleetfed.cloud_coordinator.authority.keys.online import OnlineTrust
-
-            self._online = OnlineTrust(self.store, identity, directory)
+        """The active metadata."""
+        self._online = OnlineTrust(self.store, identity, directory)
 
     def start(self) -> None:
         """Re-sign the metadata if that is due. Call this before the first message is verified.
@@ -69,9 +58,7 @@ class TrustPublisher:
         Raises:
             ConfigError: Keys are missing.
         """
-        if self._online is None:
-            return
-        self._sign(self._online, self._online.start)
+        self._sign(self._online.start)
         if not self._verifier.is_coordinator(self._key):
             _log.error(
                 "the owners do not list this coordinator's key, so the fleet rejects its messages. Ask them to list "
@@ -81,28 +68,24 @@ class TrustPublisher:
 
     def timer(self) -> None:
         """Re-sign the metadata if that is due, and publish it."""
-        if self._online is None or not self._online.is_due(self._clock()):
+        if not self._online.is_due(self._clock()):
             return
-        if self._sign(self._online, self._online.renew):
+        if self._sign(self._online.renew):
             self.publish()
         self._log_warnings()
 
     def publish(self) -> None:
         """Publish the active metadata."""
-        if self._online is not None and self._online.bundle:
+        if self._online.bundle:
             self._publish(self._online.bundle)
 
     def offer(self, bundle: bytes) -> TrustFacts:
         """Accept metadata that the owners or the enrollment service signed, and publish it; return the new status.
 
         Raises:
-            ConfigError: This fleet has no metadata, or keys are missing.
+            ConfigError: Keys are missing.
             RemoteProtocolError: It is not valid; nothing has changed.
         """
-        if self._online is None:
-            raise ConfigError(
-                "this fleet has no trust metadata, because the coordinator's identity directory has no trust/root.json"
-            )
         self._online.offer(bundle, now=self._clock())
         self.due = self._online.due
         self.publish()
@@ -114,7 +97,7 @@ class TrustPublisher:
         Raises:
             RemoteProtocolError: It is not valid; nothing has changed.
         """
-        if self._online is None or not self._online.is_behind(bundle):
+        if not self._online.is_behind(bundle):
             return False
         try:
             self.offer(bundle)
@@ -124,19 +107,19 @@ class TrustPublisher:
             return False
         return True
 
-    def _sign(self, online: OnlineTrust, work: Callable[..., bool]) -> bool:
+    def _sign(self, work: Callable[..., bool]) -> bool:
         try:
             return work(now=self._clock())
         except RemoteProtocolError as error:
             _log.error("the trust metadata could not be renewed: %s", error)
             return False
         finally:
-            self.due = online.due
+            self.due = self._online.due
 
     def _log_warnings(self) -> None:
         """Log once a day which metadata expires soon."""
         now = self._clock()
         if now - self._warned >= DAY:
             self._warned = now
-            for warning in self.store.status(now).get("warnings", ()):
+            for warning in self.store.status(now)["warnings"]:
                 _log.warning("%s", warning)

@@ -242,7 +242,7 @@ class Helper(Service):
             return not_connected("the broker", self._session.trouble.cause)
         if mismatch := format_mismatch("the coordinator", self._coordinator):
             return mismatch
-        if (trust := self.trust.status(self.clock())) and trust["stale"]:
+        if self.trust.status(self.clock())["stale"]:
             return "the trust metadata has expired, so all rounds are rejected"
         return ""
 

@@ -40,7 +40,6 @@ def renew(root: Path, operator: Path, now: int) -> None:
     """Renew whatever expires soon, and deliver it to the brokers and the coordinator."""
     keyring, unpublished = Keyring.load(root / "keys"), root / "keys" / "unpublished"
     owners = owners_of(keyring)
-    assert owners is not None
     due = {row.role for row in list_status(owners, keyring, None, now=now) if row.warning}
     if due & {"crl-site", "crl-cloud"}:
         keyring.write_crl(now=now)

@@ -26,7 +26,7 @@ from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole
 from fleetfed.cloud_coordinator.authority.keys.policy import first_policy
-from fleetfed.cloud_coordinator.authority.keys.provision import make_trust, owners_of, update_trust
+from fleetfed.cloud_coordinator.authority.keys.provision import make_trust, owners_of, trust_directory, update_trust
 from fleetfed.models import zoo
 from fleetfed.sdk.local.layout import toml
 from fleetfed.shared.mqtt.tls import TlsFiles
@@ -95,7 +95,7 @@ def issue(now: int) -> Keyring:
             )
     known = {member.id for member in keyring.members}
     members = keyring.issue([each for each in wanted if each.id not in known], now=now)
-    if owners_of(keyring) is None:
+    if not (trust_directory(keyring) / "roots").exists():
         make_trust(keyring, now=now, policy=first_policy(model=FIRST_MODEL))
     else:
         update_trust(keyring, members, now=now)
@@ -114,7 +114,6 @@ def change_policy(*arguments: str) -> None:
 def follow_policy(keyring: Keyring) -> None:
     """Give the coordinator the signed policy, and round settings that meet it."""
     directory, owners = ROOT / "coordinator", owners_of(keyring)
-    assert owners is not None
     shutil.copytree(keyring.identity_directory("coordinator"), directory / "identity", dirs_exist_ok=True)
     mode = Mode.SECURE if Mode.SECURE in owners.policy.modes else Mode.PLAIN
     rounds = f'[rounds]\nmode = "{mode}"\nminimum_cohort = {owners.policy.minimum_cohort}\n'

@@ -430,7 +430,7 @@ class PublishRevocations(Change[replies.RevocationSummary]):
 
 
 @dataclass(frozen=True, kw_only=True)
-class PublishTrust(Change[replies.TrustStatus | replies.Empty]):
+class PublishTrust(Change[replies.TrustStatus]):
     """Verify and publish signed trust metadata."""
 
     command = Command.KEYS_PUBLISH

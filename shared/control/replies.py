@@ -213,7 +213,7 @@ class RoundStatus(RunSummary):
     rejected: dict[str, int]
     awaited: str
     absent: str
-    trust: TrustStatus | Empty
+    trust: TrustStatus
     warnings: tuple[str, ...]
     policy_gaps: tuple[str, ...]
     settings: Table

@@ -71,9 +71,7 @@ def add_failures(samples: Samples, counts: Mapping[Failure, int]) -> None:
 
 
 def add_trust(samples: Samples, status: TrustFacts) -> None:
-    """Add what `TrustStore.status` reports; nothing for a fleet without trust metadata."""
-    if not status:
-        return
+    """Add what `TrustStore.status` reports."""
     for name, at in status["expiries"].items():
         samples.set("fleetfed_trust_expiry_timestamp_seconds", at / 1000, name)
     samples.set("fleetfed_trust_stale", status["stale"])

@@ -3,19 +3,18 @@
 ::
 
     identity/
-      fleet.toml        fleet name, member id, role, site, authority public key (hex); who else may certify devices
+      fleet.toml        fleet name, member id, role, site, authority public key (hex)
       signing.key       Ed25519 key, 0600; see `fleetfed.shared.trust.keys`
       certificate.bin   the fleet certificate of that key
       tls/ca.pem  tls/cert.pem  tls/key.pem      for the broker's TLS
       tls/slots/*.pem           operators only: a certificate for each process that is connected at the same time
-      trust/root.json           the pinned root of the fleet's trust metadata; without it certificates alone decide
+      trust/root.json           the pinned root of the fleet's trust metadata
       trust/bundle.bin          what the owners had signed when the identity was issued
       trust/*.key               coordinator only: the keys of timestamp and snapshot
 """
 
 from __future__ import annotations
 
-import json
 import tomllib
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -28,7 +27,7 @@ from fleetfed.shared.trust import certificates
 from fleetfed.shared.trust.certificates import OPERATORS, Certificate, Role
 from fleetfed.shared.trust.keys import ISSUE_AGAIN, SigningKey, unreadable
 from fleetfed.shared.trust.signer import Signer
-from fleetfed.shared.trust.verifier import Authority, Verifier
+from fleetfed.shared.trust.verifier import Verifier
 
 FLEET_FILE: Final = "fleet.toml"
 KEY_FILE: Final = "signing.key"
@@ -48,9 +47,8 @@ class Identity:
         certificate, encoded_certificate: the key's certificate, parsed and encoded.
         authority_key: the offline authority's public key.
         issuer_key: who issued the certificate, where it was an enrollment service; else empty.
-        enrollers: public keys of the enrollment services whose devices count here; trust metadata replaces them.
         spent: participations with which this member's privacy ledger begins (docs/how-to/enrollment.md).
-        root: the pinned root of the fleet's trust metadata; empty where the fleet has none.
+        root: the pinned root of the fleet's trust metadata; empty only while the identity is being issued.
         bundle: what the owners had signed when the identity was issued.
         task: the task for which it signs and verifies; empty for the default task. It is not on disk.
     """
@@ -60,7 +58,6 @@ class Identity:
     encoded_certificate: bytes
     authority_key: bytes
     issuer_key: bytes = b""
-    enrollers: tuple[bytes, ...] = ()
     spent: int = 0
     root: bytes = b""
     bundle: bytes = b""
@@ -78,7 +75,6 @@ class Identity:
             encoded = (directory / CERTIFICATE_FILE).read_bytes()
             authority = bytes.fromhex(fleet["authority"])
             issuer = bytes.fromhex(fleet.get("issuer", ""))
-            enrollers = tuple(bytes.fromhex(each) for each in fleet.get("enrollers", []))
             spent = int(fleet.get("spent", 0))
         except OSError as error:
             raise unreadable(Path(error.filename), error) from error
@@ -106,10 +102,9 @@ class Identity:
             encoded_certificate=encoded,
             authority_key=authority,
             issuer_key=issuer,
-            enrollers=enrollers,
             spent=spent,
-            root=_optional(directory / TRUST_DIRECTORY / ROOT_FILE),
-            bundle=_optional(directory / TRUST_DIRECTORY / BUNDLE_FILE),
+            root=_read_trust(directory / TRUST_DIRECTORY / ROOT_FILE),
+            bundle=_read_trust(directory / TRUST_DIRECTORY / BUNDLE_FILE),
         )
 
     def save(self, directory: Path) -> None:
@@ -126,9 +121,6 @@ class Identity:
         ]
         if self.issuer_key:
             lines.append(f'issuer = "{self.issuer_key.hex()}"')
-        if self.enrollers:
-            # A list of strings is the same in TOML as in JSON.
-            lines.append(f"enrollers = {json.dumps([each.hex() for each in self.enrollers])}")
         if self.spent:
             lines.append(f"spent = {self.spent}")
         if self.root:
@@ -154,22 +146,15 @@ class Identity:
         )
 
     def verifier(self) -> Verifier:
-        """Return a verifier that trusts this identity's authority, and its enrollment services for devices."""
-        verifier = Verifier(self.certificate.fleet, self.authority_key, task=self.task)
-        if self.enrollers:
-            pinned = Authority(self.authority_key, frozenset(Role))
-            verifier.trust([pinned, *(Authority(each, frozenset({Role.DEVICE})) for each in self.enrollers)])
-        return verifier
+        """Return a verifier that trusts this identity's authority. It rejects all plans until it has metadata."""
+        return Verifier(self.certificate.fleet, self.authority_key, task=self.task)
 
 
-def _optional(path: Path) -> bytes:
+def _read_trust(path: Path) -> bytes:
     try:
         data = path.read_bytes()
-    except FileNotFoundError:
-        return b""
     except OSError as error:
         raise unreadable(path, error) from error
     if not data:
-        # Without its pinned root a device would obey any policy.
         raise ConfigError(f"{path}: the file is empty; {ISSUE_AGAIN}")
     return data

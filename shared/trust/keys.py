@@ -35,7 +35,7 @@ ISSUE_AGAIN: Final = "issue the identity again with `fleetfed keys issue`"
 
 def unreadable(path: Path, error: OSError) -> ConfigError:
     """Return the error for a file of an identity that cannot be read."""
-    remedy = "create it with `fleetfed keys issue`"
+    remedy = "copy the whole identity directory, or create one with `fleetfed keys issue`"
     if isinstance(error, PermissionError):
         remedy = "make the user that runs this process the owner of the identity directory (`chown -R`)"
     return ConfigError(f"{path}: {error.strerror}; {remedy}")

@@ -146,7 +146,7 @@ UNRESTRICTED: Final = Policy(
     other_cards=OtherCards.ANY,
     largest_step=0.0,
 )
-"""The policy that allows every plan and model. It applies to a member without trust metadata."""
+"""The policy that allows every plan and model."""
 
 _ISOLATES: Final = "the coordinator can isolate one device's update"
 _READS: Final = "gateways can read every update"

@@ -1,8 +1,4 @@
-"""Trust metadata on disk, initialized from the identity directory and updated by the coordinator.
-
-A member whose identity has no ``trust/root.json`` belongs to a fleet without trust metadata: its store keeps nothing,
-and certificates alone decide. Only the others load TUF.
-"""
+"""Trust metadata on disk, initialized from the identity directory and updated by the coordinator."""
 
 from __future__ import annotations
 
@@ -48,8 +44,8 @@ class _SavedTrust:
     bundle: Annotated[bytes, Length(0, MAX_BUNDLE)] = b""
 
 
-class TrustFacts(TypedDict, total=False):
-    """The trust metadata as status files describe it. It has either all keys or none."""
+class TrustFacts(TypedDict):
+    """The trust metadata as status files describe it."""
 
     versions: dict[str, int]
     expiries: dict[str, int]
@@ -75,27 +71,27 @@ class TrustStore:
         self._path = path
         self._pinned = digest(identity.root)
         self._verifier = verifier
-        self._set = _open(path, identity, self._pinned) if identity.root else None
+        self._set = _open(path, identity, self._pinned)
         self._install()
 
     @property
     def bundle(self) -> bytes:
         """The last good bundle that is known to be current, as it was received; empty for none."""
-        return self._set.bundle if self._set is not None and self.trust is not None and self.trust.expires else b""
+        return self._set.bundle if self.trust is not None and self.trust.expires else b""
 
     @property
     def kept(self) -> bytes:
         """The last good bundle, whether or not it is known to be current; empty for none."""
-        return self._set.bundle if self._set is not None else b""
+        return self._set.bundle
 
     @property
     def trust(self) -> Trust | None:
-        """The current trust metadata."""
-        return self._set.trust if self._set is not None else None
+        """The current trust metadata; None if the identity's bundle is corrupt and no other has arrived."""
+        return self._set.trust
 
     @property
     def coordinators(self) -> frozenset[KeyId]:
-        """The coordinators' keys; empty where certificates alone decide."""
+        """The coordinators' keys; empty until metadata has been verified."""
         return self.trust.coordinators if self.trust is not None else frozenset()
 
     def take(self, data: bytes, *, now: int) -> bool:
@@ -105,8 +101,6 @@ class TrustStore:
             RemoteProtocolError: the bundle is rejected.
         """
         trust = self._set
-        if trust is None:
-            return False
         root = trust.root
         try:
             news = trust.update(data, now=now + self._verifier.expiry_lead())
@@ -124,10 +118,8 @@ class TrustStore:
         return self.trust.issued if self.trust is not None else 0
 
     def status(self, now: int) -> TrustFacts:
-        """Return versions, expiry and warnings for status files; empty without metadata."""
-        trust = self.trust
-        if trust is None:
-            return {}
+        """Return versions, expiry and warnings for status files."""
+        trust = self.trust or Trust()
         now += self._verifier.expiry_lead()
         return {
             "versions": trust.versions,
@@ -139,15 +131,13 @@ class TrustStore:
         }
 
     def _save(self) -> None:
-        assert self._set is not None
         kept = _SavedTrust(pinned=self._pinned, root=self._set.root, bundle=self._set.bundle)
         write_atomic(self._path, codec.encode(kept))
         self._install()
 
     def _install(self) -> None:
-        if self._set is not None:
-            # Before the first metadata no key counts as a coordinator's: a pinned root is never ignored.
-            self._verifier.install(self._set.trust or Trust())
+        # Before the first metadata no key counts as a coordinator's: a pinned root is never ignored.
+        self._verifier.install(self._set.trust or Trust())
 
 
 def warnings(trust: Trust, now: int) -> list[str]:

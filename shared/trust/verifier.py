@@ -22,7 +22,7 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import certificates
 from fleetfed.shared.trust.certificates import OPERATORS, Certificate, Role
 from fleetfed.shared.trust.keys import signature_is_good
-from fleetfed.shared.trust.policy import UNRESTRICTED, Policy, check_plan
+from fleetfed.shared.trust.policy import Policy, check_plan
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import (
     MAX_EXTENSION,
@@ -94,7 +94,7 @@ class Trust:
         issued: when the timestamp was signed.
     """
 
-    policy: Policy = UNRESTRICTED
+    policy: Policy = field(default_factory=Policy)
     authorities: tuple[Authority, ...] = ()
     coordinators: frozenset[KeyId] = frozenset()
     directory: Directory | None = None
@@ -141,14 +141,9 @@ class Verifier:
         self._revocations = Revocations(version=1)
         self._revoked: frozenset[int] = frozenset()
         self._have_list = False
-        self.policy = UNRESTRICTED
+        self.policy = Policy()
         self._trust: Trust | None = None
         self.expiry_lead: Callable[[], int] = lambda: 0
-
-    @property
-    def has_metadata(self) -> bool:
-        """Return whether the fleet has trust metadata; else certificates alone decide."""
-        return self._trust is not None
 
     @property
     def has_list(self) -> bool:
@@ -302,22 +297,21 @@ class Verifier:
         Raises:
             RemoteProtocolError: `BELOW_POLICY` or `STALE_TRUST`.
         """
-        if self._trust is not None:
-            if not self._trust.expires:
-                raise RemoteProtocolError(RejectReason.STALE_TRUST, "no current trust metadata has arrived yet")
-            own = now + self.expiry_lead()
-            if own >= self._trust.expires:
-                until = format_time(self._trust.expires)
-                raise RemoteProtocolError(
-                    RejectReason.STALE_TRUST,
-                    f"the trust metadata expired on {until} (this machine's clock reads {format_time(own)})",
-                )
-            directory = self._trust.directory
-            if directory is not None and self._revocations.version < directory.revocations:
-                raise RemoteProtocolError(
-                    RejectReason.STALE_TRUST,
-                    f"the trust metadata requires revocation list v{directory.revocations}, which has not arrived",
-                )
+        if self._trust is None or not self._trust.expires:
+            raise RemoteProtocolError(RejectReason.STALE_TRUST, "no current trust metadata has arrived yet")
+        own = now + self.expiry_lead()
+        if own >= self._trust.expires:
+            until = format_time(self._trust.expires)
+            raise RemoteProtocolError(
+                RejectReason.STALE_TRUST,
+                f"the trust metadata expired on {until} (this machine's clock reads {format_time(own)})",
+            )
+        directory = self._trust.directory
+        if directory is not None and self._revocations.version < directory.revocations:
+            raise RemoteProtocolError(
+                RejectReason.STALE_TRUST,
+                f"the trust metadata requires revocation list v{directory.revocations}, which has not arrived",
+            )
         check_plan(plan, self.policy)
 
     def check_manifest(self, manifest: Manifest) -> None:
@@ -340,7 +334,10 @@ class Verifier:
             follower.install(trust)
 
     def is_coordinator(self, key: KeyId) -> bool:
-        """Return whether trust metadata lets this key act as coordinator; without any, certificates alone decide."""
+        """Return whether trust metadata lets this key act as coordinator.
+
+        An operator's client follows no metadata and obeys no plan. It relies on the certificate.
+        """
         return self._trust is None or key in self._trust.coordinators
 
     def trust(self, authorities: Iterable[Authority]) -> None:

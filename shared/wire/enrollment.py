@@ -71,7 +71,7 @@ class EnrollAnswer:
         tls_certificate: certificate (PEM) for the login at the broker; its common name is the id.
         tls_authorities: authorities (PEM) that certify the broker and this service.
         spent: participations that the device's privacy ledger begins with.
-        root, bundle: the fleet's trust metadata, for the device to pin; empty if the fleet has none.
+        root, bundle: the fleet's trust metadata, for the device to pin.
     """
 
     request: Bytes32
@@ -84,5 +84,5 @@ class EnrollAnswer:
     tls_certificate: Annotated[bytes, Length(1, 8 * KIB)]
     tls_authorities: Annotated[bytes, Length(1, 32 * KIB)]
     spent: Annotated[int, Range(0, SPENT_ALL)] = 0
-    root: Annotated[bytes, Length(0, MAX_ROOT)] = b""
-    bundle: Annotated[bytes, Length(0, MAX_BUNDLE)] = b""
+    root: Annotated[bytes, Length(1, MAX_ROOT)]
+    bundle: Annotated[bytes, Length(1, MAX_BUNDLE)]

@@ -359,7 +359,7 @@ class Plan:
         sketch: the slots of each tensor's count sketch. If present, updates also have a checksum, and lanes may be too
             narrow for ``cohort_cap`` updates. Empty sends every value.
         defense: how leaf gateways meet outliers, in plain mode; None for not at all.
-        policy: version of the pinned policy that it was made under; 0 where the fleet has none.
+        policy: version of the pinned policy that it was made under.
         analytics: what else devices measure, to be summed with their updates; None for nothing.
         evaluation: whether devices only measure the model. Their updates then have one zero for each tensor.
         statistics: what devices report about their data in a statistics round, which is an evaluation round without a

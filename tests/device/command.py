@@ -11,6 +11,7 @@ from fleetfed.device import cli
 from fleetfed.device.store import DeviceStore
 from fleetfed.models import zoo
 from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.messages import Manifest
 
 
@@ -23,8 +24,8 @@ def install_model(directory: Path) -> tuple[Manifest, ModelCard]:
     for blob in blobs:
         for index in range(len(blob.ref.parts) // 16):
             store.downloads.write_chunk(blob.ref, index * blob.ref.chunk, blob.chunk(index))
-    store.install_card(manifest.card)
-    store.install(manifest)
+    store.install_card(manifest.card, Policy())
+    store.install(manifest, policy=Policy())
     store.close()
     return manifest, model.card
 

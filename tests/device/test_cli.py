@@ -29,8 +29,6 @@ FORBIDDEN = (
 """What no device needs."""
 NOT_IN_PLAIN_ROUNDS = (
     "difflib",
-    "tuf",
-    "securesystemslib",
     "fleetfed.device.check",
     "fleetfed.device.enrollment.enroll",
     "fleetfed.device.enrollment.csr",

@@ -41,6 +41,7 @@ from fleetfed.shared.mqtt.meter import ByteMeter
 from fleetfed.shared.mqtt.quota import QuotaRejections
 from fleetfed.shared.system.files import Disk
 from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.chunks import Assembler
 from fleetfed.shared.wire.envelope import MessageKind
@@ -50,7 +51,7 @@ from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 
 MODEL = zoo.load("digits", seed=1)
 CARD = MODEL.card
-FLEET = SignedFleet(live=True)
+FLEET = SignedFleet(policy=UNRESTRICTED, live=True)
 DEVICE = FLEET.identity("d-1", Role.DEVICE)
 COORDINATOR = FLEET.signer("coordinator", Role.COORDINATOR, "_")
 GATEWAY = FLEET.signer("g-north", Role.GATEWAY)

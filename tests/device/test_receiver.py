@@ -15,6 +15,7 @@ from fleetfed.device.receiver import DeviceReceiver
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import (
@@ -31,7 +32,7 @@ from fleetfed.shared.wire.messages import (
 from fleetfed.shared.wire.revocations import extension_of, revoked_header, short_list
 
 NOW = unix_ms()
-FLEET = SignedFleet(live=True)
+FLEET = SignedFleet(policy=UNRESTRICTED, live=True)
 DEVICE = FLEET.identity("d-1", Role.DEVICE)
 COORDINATOR = FLEET.signer("coordinator", Role.COORDINATOR, "_")
 GATEWAY = FLEET.signer("g-1", Role.GATEWAY)
@@ -53,7 +54,7 @@ RECEIPT = Receipt(message_id=bytes(16), header=bytes(32))
 
 def receiver() -> Any:
     """A new receiver; `Any`, since each test knows which event it gets."""
-    return DeviceReceiver(DEVICE.verifier(), DEVICE.certificate, on_revocations=lambda _: None)
+    return DeviceReceiver(FLEET.verifier(), DEVICE.certificate, on_revocations=lambda _: None)
 
 
 def plan_message(plan: Plan = PLAN) -> bytes:
@@ -198,9 +199,9 @@ def test_a_kept_revocation_list_is_active_before_the_clock_is_right() -> None:
     authority = FLEET.signer("authority", Role.AUTHORITY, "_")
     body = Revocations(version=1, serials=(COORDINATOR.certificate.serial,))
     kept: list[bytes] = []
-    before = DeviceReceiver(DEVICE.verifier(), DEVICE.certificate, on_revocations=kept.append)
+    before = DeviceReceiver(FLEET.verifier(), DEVICE.certificate, on_revocations=kept.append)
     before.receive(f"{ROOT}/b/revoked-short", authority.sign(MessageKind.REVOCATIONS, body, now=NOW).encode(), NOW)
-    verifier = DEVICE.verifier()
+    verifier = FLEET.verifier()
     verifier.restore(kept[0], now=0)
     after = DeviceReceiver(verifier, DEVICE.certificate, on_revocations=kept.append)
     with pytest.raises(RemoteProtocolError) as caught:

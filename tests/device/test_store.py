@@ -104,9 +104,9 @@ def version_two() -> tuple[bytes, PatchRef, Publishable]:
 
 
 def with_version_one(store: DeviceStore) -> HeldModel:
-    store.install_card(fetched(store, CARD))
+    store.install_card(fetched(store, CARD), Policy())
     fetched(store, publishable(MODEL.data))
-    return store.install(manifest(1, MODEL.data))
+    return store.install(manifest(1, MODEL.data), policy=Policy())
 
 
 # --- Models -----------------------------------------------------------------------------------------------------------
@@ -117,7 +117,7 @@ def test_a_model_and_the_patch_to_the_next(tmp_path: Path) -> None:
     one = with_version_one(store)
     file, reference, blob = version_two()
     fetched(store, blob)
-    two = store.install(manifest(2, file, reference), base=one, patches=(reference,))
+    two = store.install(manifest(2, file, reference), base=one, patches=(reference,), policy=Policy())
     assert store.model_path(two).read_bytes() == file
     assert store.model_path(one).read_bytes() == MODEL.data
     store.close()
@@ -134,7 +134,7 @@ def test_only_one_version_before_is_kept(tmp_path: Path) -> None:
     for version in (2, 3):
         file = zoo.load("digits", seed=10 + version).data
         fetched(store, publishable(file))
-        store.install(manifest(version, file))
+        store.install(manifest(version, file), policy=Policy())
     assert not store.model_path(one).exists()
     assert len(list((tmp_path / "models").iterdir())) == 2
     store.close()
@@ -156,7 +156,7 @@ def test_a_file_that_is_not_the_manifests_changes_nothing(tmp_path: Path, how: s
     else:
         wanted = dataclasses.replace(wanted, full_sha256=b"x" * 32)
     with pytest.raises(RemoteProtocolError) as caught:
-        store.install(wanted)
+        store.install(wanted, policy=Policy())
     assert caught.value.reason is RejectReason.BODY_MISMATCH
     assert store.models == (one,)
     store.close()
@@ -171,7 +171,7 @@ def test_a_patch_of_another_model_changes_nothing(tmp_path: Path) -> None:
     fetched(store, blob)
     reference = dataclasses.replace(version_two()[1], blob=blob.ref, target_sha256=made.target_sha256)
     with pytest.raises(RemoteProtocolError) as caught:
-        store.install(manifest(2, made.file, reference), base=one, patches=(reference,))
+        store.install(manifest(2, made.file, reference), base=one, patches=(reference,), policy=Policy())
     assert caught.value.reason is RejectReason.WRONG_MODEL
     assert store.models == (one,)
     store.close()
@@ -179,11 +179,11 @@ def test_a_patch_of_another_model_changes_nothing(tmp_path: Path) -> None:
 
 def test_a_file_that_is_no_model_of_the_card_is_rejected(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
-    store.install_card(fetched(store, CARD))
+    store.install_card(fetched(store, CARD), Policy())
     file = b"not a model" * 100
     fetched(store, publishable(file))
     with pytest.raises(RemoteProtocolError) as caught:
-        store.install(manifest(1, file))
+        store.install(manifest(1, file), policy=Policy())
     assert caught.value.reason is RejectReason.WRONG_MODEL
     store.close()
 
@@ -195,7 +195,7 @@ def test_an_absurd_card_is_rejected(tmp_path: Path) -> None:
     for raw in (absurd.encode(), b"\xff" * 100):
         ref = fetched(store, publishable(raw))
         with pytest.raises(RemoteProtocolError):
-            store.install_card(ref)
+            store.install_card(ref, Policy())
         assert not store.has_card(ref.digest)
     store.close()
 
@@ -323,7 +323,7 @@ def test_a_rollback_to_the_file_before_is_no_step(tmp_path: Path) -> None:
     one = with_version_one(store)
     file, patch, blob = step_of(MODEL.data, 1, 0.5)
     fetched(store, blob)
-    store.install(manifest(2, file, patch), base=one, patches=(patch,))
+    store.install(manifest(2, file, patch), base=one, patches=(patch,), policy=Policy(largest_step=1.0))
     again = store.install(manifest(3, MODEL.data), base=one, patches=(), policy=Policy(largest_step=1e-6))
     assert (again.version, again.sha256) == (3, one.sha256)
     store.close()
@@ -456,7 +456,7 @@ def snapshot(directory: Path) -> dict[str, Any]:
 
 def install_second(store: DeviceStore) -> None:
     file, reference, _ = version_two()
-    store.install(manifest(2, file, reference), base=store.models[0], patches=(reference,))
+    store.install(manifest(2, file, reference), base=store.models[0], patches=(reference,), policy=Policy())
 
 
 def answer_second(store: DeviceStore) -> None:
@@ -491,7 +491,7 @@ OPERATIONS: dict[str, tuple[Callable[[Path], None], Callable[[DeviceStore], obje
     "answer": (prepare, answer_second),
     "settle": (prepare_pending, accept),
     "revocations": (prepare, lambda store: store.save_revocations(b"new list")),
-    "card": (prepare, lambda store: store.install_card(fetched(store, CARD))),
+    "card": (prepare, lambda store: store.install_card(fetched(store, CARD), Policy())),
 }
 
 

@@ -121,7 +121,7 @@ class Site:
             coordinators=[each.certificate.public_key for each in (self.honest, self.thief)],
         )
         device = self.fleet.identity("d-1", Role.DEVICE)
-        self.device = replace(device, root=self.owners.roots[0])
+        self.device = replace(device, root=self.owners.roots[0], bundle=b"corrupt")
         rng = np.random.default_rng(5)
         shape = (50, *MODEL.card.input_shape)
         np.savez(directory / "data.npz", x=rng.normal(0, 0.1, shape).astype(np.float32), y=rng.integers(0, 10, 50))

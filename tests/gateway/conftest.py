@@ -10,12 +10,13 @@ import pytest
 from fleetfed_testing.gateway_harness import GatewayHarness
 from fleetfed_testing.signed_fleet import SignedFleet
 
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from tests.gateway.scripted_site import Site, site_on
 
 
 @pytest.fixture
 def fleet() -> SignedFleet:
-    return SignedFleet()
+    return SignedFleet(policy=UNRESTRICTED)
 
 
 @pytest.fixture

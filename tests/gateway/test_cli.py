@@ -21,6 +21,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.session import Session
 from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.chunks import Assembler, split
 from fleetfed.shared.wire.envelope import open_body
@@ -92,7 +93,7 @@ async def test_killed_in_mid_round_twice_it_ends_the_round_with_everything_it_pr
     world: tuple[Everybody, Path],
 ) -> None:
     everybody, config = world
-    fleet = SignedFleet(now=unix_ms())
+    fleet = SignedFleet(policy=UNRESTRICTED, now=unix_ms())
     fleet.identity("g-north", Role.GATEWAY, "north").save(config.parent / "identity")
     manifest, objects = fleet.model(1)
     for item in objects:

@@ -18,6 +18,7 @@ from fleetfed.gateway.results import SiteResults
 from fleetfed.gateway.saved_round import RoundState
 from fleetfed.shared.aggregate.accumulator import Accumulator, decode_words, encode_words
 from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.messages import MemberState, Reveal
 from fleetfed.shared.wire.topics import MemberKind, Verb
 
@@ -249,7 +250,7 @@ async def test_a_revoked_devices_update_is_taken_out_before_the_proposal(gateway
 
 
 async def test_large_models_are_decoded_off_the_loop_with_the_same_result(tmp_path: Path) -> None:
-    fleet = SignedFleet(sizes=(300_000, 10))
+    fleet = SignedFleet(policy=UNRESTRICTED, sizes=(300_000, 10))
     gateway = GatewayHarness(fleet, tmp_path / "state")
     gateway.budget = 1 << 26
     await gateway.start()
@@ -273,7 +274,7 @@ async def test_memory_does_not_grow_with_the_number_of_devices(tmp_path: Path, d
     """Bodies and headers are on disk: what stays of an update is an entry of some hundred bytes."""
 
     async def grown(devices: int) -> int:
-        fleet = SignedFleet(sizes=(20_000,), cohort=5000)
+        fleet = SignedFleet(policy=UNRESTRICTED, sizes=(20_000,), cohort=5000)
         gateway = GatewayHarness(fleet, tmp_path / f"state-{devices}")
         await gateway.start()
         gateway.present("d-last")
@@ -310,7 +311,7 @@ async def test_memory_does_not_grow_with_the_number_of_devices(tmp_path: Path, d
 async def test_updates_that_wait_for_a_slow_disk_are_not_kept_in_memory_as_values(tmp_path: Path) -> None:
     """A body of a few bytes may have a million values, so what waits must be as small as what is written."""
     values, devices = 1_000_000, 20
-    fleet = SignedFleet(sizes=(values,))
+    fleet = SignedFleet(policy=UNRESTRICTED, sizes=(values,))
     gateway = GatewayHarness(fleet, tmp_path / "state")
     await gateway.start()
     gateway.present("d-last")

@@ -15,6 +15,7 @@ from fleetfed.gateway.events import UpdateLength
 from fleetfed.gateway.modes.plain import compare, measure
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.defense import Defense
 
 SIZES = (60, 40)
@@ -22,7 +23,7 @@ SIZES = (60, 40)
 
 @pytest.fixture
 def fleet() -> SignedFleet:
-    return SignedFleet(sizes=SIZES)
+    return SignedFleet(policy=UNRESTRICTED, sizes=SIZES)
 
 
 def site(**fills: float) -> dict[str, UpdateLength]:

@@ -13,6 +13,7 @@ from fleetfed_testing.brokers import Embedded
 from fleetfed_testing.scraping import get, scrape
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import write_model
+from fleetfed_testing.trust_repository import save_online_keys
 from fleetfed_testing.waiting import eventually
 
 from fleetfed.cli import app
@@ -31,6 +32,7 @@ async def test_over_a_broker(
 ) -> None:
     broker = embedded_broker(tls=False)
     SignedFleet(predictable=True).identity("coordinator", Role.COORDINATOR, "_").save(tmp_path / "identity")
+    save_online_keys(tmp_path / "identity")
     write_model(tmp_path / "model")
     path = tmp_path / "coordinator.toml"
     path.write_text(

@@ -27,6 +27,7 @@ from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.session import Session
 from fleetfed.shared.system.logs import JsonFormatter
 from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import MemberState, Presence
 from fleetfed.shared.wire.telemetry import Telemetry
@@ -45,7 +46,7 @@ class World:
             'identity = "identity"\nstate = "state"\n[limits]\nsettle = 0.1\n[monitoring]\nlisten = "127.0.0.1:0"\n'
             f'[broker]\nhost = "127.0.0.1"\nport = {broker.port}\ntls = false\nreconnect_cap = 0.1\n'
         )
-        self.fleet = SignedFleet(now=unix_ms())
+        self.fleet = SignedFleet(policy=UNRESTRICTED, now=unix_ms())
         identity = self.fleet.identity("g-north", Role.GATEWAY, "north")
         self.gateway = Gateway(load(self.path), identity)
         self.devices = Session(

@@ -57,6 +57,7 @@ import numpy.random  # noqa: F401 - it binds a function of `secrets` as it is im
 from fleetfed_testing.coordinator_harness import plain_rounds
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import write_model
+from fleetfed_testing.trust_repository import save_online_keys
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, ModelConfig
 from fleetfed.cloud_coordinator.helper.config import HelperConfig
@@ -67,8 +68,9 @@ from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
+from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.envelope import MessageKind
-from fleetfed.shared.wire.messages import Command, Request
+from fleetfed.shared.wire.messages import Command, Mode, Request
 from fleetfed.shared.wire.topics import BlobTopic, BroadcastTopic, MemberKind, MemberTopic, SiteTopics, Verb, parse
 from tests.simulation import checks, ops
 from tests.simulation.checks import Sum
@@ -95,16 +97,23 @@ _PATIENCE = 3_600_000
 _SIGNED = frozenset({Verb.UPDATE, Verb.DECLINE, Verb.PROPOSE, Verb.REVEAL, Verb.RECEIPT, Verb.COMMIT, Verb.MASKS})
 
 
+def _key(name: str) -> SigningKey:
+    return SigningKey.from_seed(hashlib.sha256(name.encode()).digest())
+
+
 class _Fleet(SignedFleet):
     """One for all worlds: making certificates costs more than a small round."""
 
     def __init__(self) -> None:
-        super().__init__(authority=SigningKey.from_seed(hashlib.sha256(b"authority").digest()))
+        super().__init__(
+            authority=_key("authority"),
+            policy=Policy(modes=tuple(Mode), minimum_cohort=2),
+            _coordinators={"c-main": _key("c-main")},
+        )
 
     def identity(self, name: str, role: Role = Role.DEVICE, site: str = "north") -> Identity:
         """The same in every run of the tests."""
-        key = SigningKey.from_seed(hashlib.sha256(name.encode()).digest())
-        with mock.patch.object(SigningKey, "generate", return_value=key):
+        with mock.patch.object(SigningKey, "generate", return_value=_key(name)):
             return super().identity(name, role, site)
 
     def forget_signers(self) -> None:
@@ -173,6 +182,7 @@ class World:
         fleet, root, loop = self.fleet, self.root, self.loop
         cloud, west = (Endpoint(host="localhost", port=port, tls=False) for port in (CLOUD, WEST))
         fleet.identity("c-main", Role.COORDINATOR, "_").save(root / "c-main")
+        save_online_keys(root / "c-main")
         rounds = plain_rounds(deadline=DEADLINE / 1000, expires=EXPIRES / 1000, weight_cap=50, **self.setting.rounds)
         config = CoordinatorConfig(
             identity=root / "c-main",

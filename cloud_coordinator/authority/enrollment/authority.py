@@ -44,13 +44,11 @@ def import_authority(keyring: Keyring, directory: Path) -> list[Path]:
         INVENTORY: render_inventory(inventory_of(keyring)).encode(),
         BUNDLE: (tls / f"bundle-{BrokerPort.SITE}.crt").read_bytes(),
         CRL: keyring.crl_file().read_bytes(),
+        OWNERS: owners_of(keyring).bundle(),
     }
     signed = keyring.revocations()
     if signed is not None:
         found[REVOCATIONS] = signed
-    owners = owners_of(keyring)
-    if owners is not None:
-        found[OWNERS] = owners.bundle()
     for name, data in found.items():
         write_atomic(directory / name, data)
     return [directory / name for name in found]
@@ -85,11 +83,11 @@ def sign_metadata(enroller: Enroller, *, now: int, days: int) -> bytes:
         days: validity in days.
 
     Raises:
-        ConfigError: the fleet has no metadata, or its owners do not list this service.
+        ConfigError: the owners' part was not imported, or does not list this service.
     """
     path = enroller.settings.authority / OWNERS
     if not path.exists():
-        raise ConfigError(f"{path} does not exist. If the fleet uses trust metadata, run `fleetfed-enroll import`")
+        raise ConfigError(f"{path} does not exist. Run `fleetfed-enroll import`")
     try:
         bundle = codec.decode(TrustBundle, path.read_bytes(), limit=MAX_BUNDLE)
         listed = tuf.keys_of(tuf.parse(Targets, bundle.targets).signed, tuf.DEVICES)

@@ -303,10 +303,9 @@ class Keyring:
             )
             authorities = Pki.open(self.directory / "tls")
             self._write((*members, *issued))
-            enrollers = tuple(each.public_key for each in self._online(MemberRole.ENROLLER, members))
             for member, request in zip(issued, requests, strict=True):
                 directory = self.identity_directory(member.id)
-                self._write_signing_identity(member, directory, enrollers, keys.get(member.id))
+                self._write_signing_identity(member, directory, keys.get(member.id))
                 files = authorities.issue(
                     request.id, request.role, directory / TLS_DIRECTORY, hosts=request.hosts, now=now, days=request.days
                 )
@@ -332,11 +331,8 @@ class Keyring:
         Raises:
             StorageError: the registry, or one of them, is corrupt.
         """
-        return self._online(role, self.members)
-
-    def _online(self, role: MemberRole, members: Sequence[IssuedIdentity]) -> list[Certificate]:
         found = []
-        for member in members:
+        for member in self.members:
             if member.role is role and not member.revoked:
                 path = self.directory / f"{role}s" / f"{member.serial}.bin"
                 try:
@@ -467,9 +463,7 @@ class Keyring:
             if request.role is MemberRole.BRIDGE:
                 bridged[request.site] = request.id
 
-    def _write_signing_identity(
-        self, member: IssuedIdentity, directory: Path, enrollers: tuple[bytes, ...], key: SigningKey | None
-    ) -> None:
+    def _write_signing_identity(self, member: IssuedIdentity, directory: Path, key: SigningKey | None) -> None:
         role = member.role.certified
         if role is None:
             return
@@ -490,7 +484,6 @@ class Keyring:
             certificate=certificate,
             encoded_certificate=certificates.issue(certificate, self._authority),
             authority_key=self._authority.public,
-            enrollers=enrollers,
         )
         if member.role in (MemberRole.ENROLLER, MemberRole.COORDINATOR):
             path = self.directory / f"{member.role}s" / f"{member.serial}.bin"

@@ -84,9 +84,7 @@ class Owners:
         directory = self.directory
         numbers = sorted(int(path.stem) for path in (directory / "roots").glob("*.json") if path.stem.isdigit())
         if not numbers:
-            raise ConfigError(
-                f"{directory} has no trust metadata; `fleetfed keys init` creates it when you set up a new fleet"
-            )
+            raise ConfigError(f"{directory} has no trust metadata. Restore it from a backup of the key directory")
         if numbers != list(range(1, len(numbers) + 1)):
             raise StorageError(
                 f"{directory}/roots: a version is missing (found versions {numbers}); restore the directory from a "

@@ -24,9 +24,13 @@ def trust_directory(keyring: Keyring) -> Path:
     return keyring.directory / "trust"
 
 
-def owners_of(keyring: Keyring) -> Owners | None:
-    """Return the owners' part of this fleet's trust metadata; None if the fleet was made without."""
-    return Owners(trust_directory(keyring)) if (trust_directory(keyring) / "roots").exists() else None
+def owners_of(keyring: Keyring) -> Owners:
+    """Return the owners' part of this fleet's trust metadata.
+
+    Raises:
+        ConfigError: it is missing.
+    """
+    return Owners(trust_directory(keyring))
 
 
 def online_of(keyring: Keyring) -> OnlineServices:
@@ -86,8 +90,6 @@ def update_trust(keyring: Keyring, members: Iterable[IssuedIdentity], *, now: in
         signatures that are missing until the current online services are listed.
     """
     owners = owners_of(keyring)
-    if owners is None:
-        return []
     online, missing, new = online_of(keyring), [], list(members)
     if not owners.lists(online):
         owners.stage_targets(now=now, online=online)

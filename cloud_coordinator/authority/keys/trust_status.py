@@ -9,7 +9,7 @@ from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.owners import OFFLINE, Owners
 from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole
 from fleetfed.shared.clock import DAY
-from fleetfed.shared.control.replies import Empty, TrustStatus
+from fleetfed.shared.control.replies import TrustStatus
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.trust import tuf, x509
 from fleetfed.shared.trust.store import WARN_BEFORE
@@ -42,7 +42,7 @@ class RoleStatus:
     warning: str
 
 
-def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | Empty | None, *, now: int) -> list[RoleStatus]:
+def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | None, *, now: int) -> list[RoleStatus]:
     """Return the status of all roles and lists.
 
     Args:
@@ -60,7 +60,7 @@ def list_status(owners: Owners, keyring: Keyring, live: TrustStatus | Empty | No
         warning = f"fleetfed keys renew {cls.type}" if expires - now <= WARN_BEFORE[cls.type] else ""
         found.append(_row(owners, cls.type, part.signed.version, expires, now, warning))
     if live is not None:
-        versions, expiries = (live.versions, live.expiries) if isinstance(live, TrustStatus) else ({}, {})
+        versions, expiries = live.versions, live.expiries
         for role in (tuf.Snapshot.type, tuf.Timestamp.type, tuf.DEVICES):
             if role in expiries:
                 expires = expiries[role]

@@ -11,7 +11,7 @@ from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.trust import TrustPublisher
 from fleetfed.shared.control.commands import PublishRevocations, PublishTrust
 from fleetfed.shared.control.errors import CommandError
-from fleetfed.shared.control.replies import Empty, RevocationSummary, TrustStatus
+from fleetfed.shared.control.replies import RevocationSummary, TrustStatus
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import SERIALS, Certificate, Role
 from fleetfed.shared.trust.verifier import MAX_VERSION_STEP, Verifier
@@ -46,7 +46,7 @@ class KeyCommands:
 
         return apply
 
-    def publish(self, command: PublishTrust) -> Callable[[], TrustStatus | Empty]:
+    def publish(self, command: PublishTrust) -> Callable[[], TrustStatus]:
         """Activate signed trust metadata."""
         # The coordinator adds a snapshot and a timestamp.
         self._check_retained("the trust metadata", len(command.bundle) + 2 * limits.KIB)
@@ -58,7 +58,7 @@ class KeyCommands:
                 error.reason.value, f"the bundle is invalid ({error}). Nothing has changed. See `fleetfed keys status`."
             ) from error
 
-        def apply() -> TrustStatus | Empty:
+        def apply() -> TrustStatus:
             self.registry.change_releases(self.registry.releases.keep_allowed(self.verifier.policy.allows_card))
             return report.trust_status(status)
 

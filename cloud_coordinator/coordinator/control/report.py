@@ -10,7 +10,7 @@ from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.storage.tables import PRIVACY, RoundRecord, VersionRecord
 from fleetfed.shared.control import aborts
-from fleetfed.shared.control.replies import Empty, RoundRow, TrustStatus, VersionRow
+from fleetfed.shared.control.replies import RoundRow, TrustStatus, VersionRow
 from fleetfed.shared.control.states import State
 from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.monitoring.failures import OTHER
@@ -128,10 +128,8 @@ def version_row(record: VersionRecord) -> VersionRow:
     )
 
 
-def trust_status(status: TrustFacts) -> TrustStatus | Empty:
+def trust_status(status: TrustFacts) -> TrustStatus:
     """Return the status of a trust store as a reply."""
-    if not status:
-        return Empty()
     return TrustStatus(
         versions=status["versions"],
         expiries=status["expiries"],

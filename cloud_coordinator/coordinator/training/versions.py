@@ -29,7 +29,7 @@ from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.model.step import step_bound, step_rms
 from fleetfed.shared.model.table import WeightTable, read_weights
 from fleetfed.shared.system.blobstore import BlobStore
-from fleetfed.shared.trust.policy import UNRESTRICTED, OtherCards, Policy
+from fleetfed.shared.trust.policy import OtherCards, Policy
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.blobs import make_publishable, publishable_card
 from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Plan, Release
@@ -105,7 +105,7 @@ class Versions:
         recent: Sequence[VersionRecord] = (),
         *,
         evaluator: AnyEvaluator | None = None,
-        policy: Callable[[], Policy] = lambda: UNRESTRICTED,
+        policy: Callable[[], Policy] = Policy,
     ) -> None:
         if config.optimizer.factory:
             # A wrong name is reported at the start, and not after the fleet has trained.

@@ -14,7 +14,7 @@ from fleetfed.sdk.client.dashboard.view import NO_RELEASES, Site, View
 from fleetfed.sdk.client.pages import ask_devices, ask_gateways, ask_rounds, ask_versions
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import UNKNOWN_COMMAND, NoAnswerError, RejectedError
-from fleetfed.shared.control.replies import DeviceRow, GatewayRow, RoundRow, TrustStatus, history_of
+from fleetfed.shared.control.replies import DeviceRow, GatewayRow, RoundRow, history_of
 from fleetfed.shared.wire.messages import MemberState, Status
 from fleetfed.shared.wire.tasks import DEFAULT
 
@@ -123,14 +123,13 @@ class Feed:
             self._take(await anext(client.watch()))
         has_tasks = client.coordinator is not None and client.coordinator.tasks
         tasks = (await client.ask(commands.ListTasks())).tasks if has_tasks else ()
-        trust_warnings = status.trust.warnings if isinstance(status.trust, TrustStatus) else ()
         return replace(
             self.view,
             problem="",
             tasks=tasks,
             settings=status.settings,
             privacy=status.privacy,
-            warnings=(*status.warnings, *trust_warnings, *status.policy_gaps),
+            warnings=(*status.warnings, *status.trust.warnings, *status.policy_gaps),
             sites=_sites(fleet.gateways, devices),
             devices=devices,
             devices_total=max(fleet.devices, matched),

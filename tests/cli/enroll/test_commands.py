@@ -16,7 +16,6 @@ from fleetfed.cloud_coordinator.authority.keys.keyring import NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import make_trust
 from fleetfed.device.enrollment.enroll import accept_answer
-from fleetfed.shared.trust.identity import Identity
 
 ALL = dict(commands(cli))
 LEAVES = [path for path, command in ALL.items() if not isinstance(command, click.Group)]
@@ -222,17 +221,3 @@ def test_a_revocation_says_whether_brokers_learn_of_it(
     settings = enrollment.directory / "enroll.toml"
     settings.write_text(settings.read_text() + '\n[broker]\nout = "broker"\n')
     assert "acl, ca.pem and crl.pem are up to date" in printed(enrollment, capsys, "revoke")
-
-
-def test_pin_adds_a_valid_key_once(enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]) -> None:
-    directory, key = enrollment.keyring.identity_directory("coordinator"), bytes(range(32))
-    before = Identity.load(directory).enrollers
-    for invalid in ("not hex", key.hex()[2:]):
-        assert run_command(["pin", "--key", invalid, str(directory)]) == 2
-        assert "64 hex digits" in capsys.readouterr().err
-    assert Identity.load(directory).enrollers == before
-    assert run_command(["pin", "--key", key.hex(), str(directory)]) == 0
-    assert f"{directory} now trusts" in capsys.readouterr().out
-    assert run_command(["pin", "--key", key.hex(), str(directory), "--json"]) == 0
-    assert json.loads(capsys.readouterr().out)["identities"] == [str(directory)]
-    assert Identity.load(directory).enrollers == (*before, key)

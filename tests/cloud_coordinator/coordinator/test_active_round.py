@@ -12,6 +12,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.messages import Command, Outcome
 from tests.cloud_coordinator.coordinator.secure.rounds import DEVICES, secure_settings
 
@@ -23,7 +24,7 @@ def traces(directory: Path, secret: bytes) -> list[str]:
 
 @pytest.mark.parametrize("outcome", [Outcome.COMMITTED, Outcome.ABORTED])
 async def test_when_a_round_is_over_no_byte_of_its_secret_is_on_the_disk(worlds: Any, outcome: Outcome) -> None:
-    world = worlds(fleet=SignedFleet(), rounds=secure_settings(rounds=1))
+    world = worlds(fleet=SignedFleet(policy=UNRESTRICTED), rounds=secure_settings(rounds=1))
     gateway = ScriptedGateway(world.fleet, "g", DEVICES)
     await world.join(gateway)
     assert world.coordinator.active.updates is not None
@@ -53,7 +54,7 @@ class _Interrupted(CoordinatorStore):
 async def test_a_crash_before_the_log_is_emptied_leaves_nothing_after_the_next_start(
     worlds: Any, tmp_path: Path
 ) -> None:
-    world = worlds(fleet=SignedFleet(), store=_Interrupted)
+    world = worlds(fleet=SignedFleet(policy=UNRESTRICTED), store=_Interrupted)
     await world.join(ScriptedGateway(world.fleet, "g", DEVICES))
     secret = world.coordinator.active.updates.secret.encode()
     _Interrupted.armed = True

@@ -17,6 +17,7 @@ from fleetfed_testing.scripted_helper import ScriptedHelper
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.cloud_coordinator.coordinator.config import OptimizerConfig, OptimizerName, StorageConfig
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.messages import Mode
 from fleetfed.shared.wire.topics import Verb
@@ -54,7 +55,7 @@ MASKED = {"rounds": 1, "mode": Mode.SECURE, "minimum_cohort": 2, "bucket": 2, "s
 async def drive(directory: Path, fuse: Fuse, settings: dict[str, Any]) -> tuple[list[tuple[bytes, int]], int]:
     """Run all rounds; returns each version's hash with its contributors, and how often the coordinator died."""
     store, blobs = fused(fuse)
-    fleet = SignedFleet(predictable=True)
+    fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
     rounds, masked = settings["rounds"], "mode" in settings
     helper = ScriptedHelper(fleet) if masked else None
     gateways = [

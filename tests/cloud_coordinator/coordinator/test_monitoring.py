@@ -193,6 +193,5 @@ async def test_everything_in_the_catalog_is_shown(worlds: Callable[..., World]) 
     world.coordinator.rejected.add("late")
     seen = set(parsed(generate_latest(look(world)).decode()).kinds)
     of_process = {name for name in of_role(catalog.MetricSource.COORDINATOR) if name.startswith("process_")}
-    of_trust = {name for name in of_role(catalog.MetricSource.COORDINATOR) if name.startswith("fleetfed_trust_")}
     of_numbers = {"fleetfed_model_error"}
-    assert set(of_role(catalog.MetricSource.COORDINATOR)) - seen == of_process | of_trust | of_numbers
+    assert set(of_role(catalog.MetricSource.COORDINATOR)) - seen == of_process | of_numbers

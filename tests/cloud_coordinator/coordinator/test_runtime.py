@@ -17,6 +17,7 @@ from fleetfed_testing.coordinator_harness import plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.signed_fleet import FLEET, SignedFleet
 from fleetfed_testing.small_models import small_model, write_model
+from fleetfed_testing.trust_repository import save_online_keys
 from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
@@ -29,6 +30,7 @@ from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.mqtt.session import Session
 from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.blobs import part_count, unwrap
@@ -129,6 +131,7 @@ class LiveGateway:
 
 def config_of(directory: Path, broker: Any, fleet: SignedFleet, **changes: Any) -> CoordinatorConfig:
     fleet.identity("coordinator", Role.COORDINATOR, "_").save(directory / "identity")
+    save_online_keys(directory / "identity")
     connection = broker.config("coordinator", MemberRole.COORDINATOR)
     tls: dict[str, Any] = {"tls": False}
     if connection.tls is not None:
@@ -167,7 +170,7 @@ async def connected(*gateways: LiveGateway) -> AsyncIterator[None]:
 
 
 async def test_rounds_over_a_real_broker(tmp_path: Path, any_broker: Any) -> None:
-    fleet = SignedFleet(predictable=True)
+    fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
     north = LiveGateway(any_broker, fleet, "north", ["a", "b", "c"])
     south = LiveGateway(any_broker, fleet, "south", ["d", "e"])
     config = config_of(tmp_path, any_broker, fleet)
@@ -186,7 +189,7 @@ async def test_rounds_over_a_real_broker(tmp_path: Path, any_broker: Any) -> Non
 
 
 async def test_a_restart_goes_on_and_a_newcomer_gets_everything(tmp_path: Path, any_broker: Any) -> None:
-    fleet = SignedFleet(predictable=True)
+    fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
     config = config_of(tmp_path, any_broker, fleet)
     north = LiveGateway(any_broker, fleet, "north", ["a", "b", "c", "d", "e"])
     async with connected(north):
@@ -206,7 +209,7 @@ async def test_a_restart_goes_on_and_a_newcomer_gets_everything(tmp_path: Path, 
 async def test_a_coordinator_without_its_state_continues_from_the_brokers_model(
     tmp_path: Path, any_broker: Any
 ) -> None:
-    fleet = SignedFleet(predictable=True)
+    fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
     config = config_of(tmp_path, any_broker, fleet)
     north = LiveGateway(any_broker, fleet, "north", ["a", "b", "c", "d", "e"])
     async with connected(north):
@@ -225,7 +228,7 @@ async def test_a_coordinator_without_its_state_continues_from_the_brokers_model(
 
 async def test_a_broker_that_forgets_is_told_again(tmp_path: Path, embedded_broker: Callable[..., Any]) -> None:
     broker = embedded_broker(tls=False)
-    fleet = SignedFleet(predictable=True)
+    fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
     config = config_of(tmp_path, broker, fleet, autostart=False)
     async with running(config):
         first = LiveGateway(broker, fleet, "first", [])
@@ -247,7 +250,7 @@ async def test_settings_that_cannot_work_are_rejected(tmp_path: Path) -> None:
 
             return ConnectionConfig(host="localhost", port=1, client_id=name)
 
-    fleet = SignedFleet(predictable=True)
+    fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
     missing = config_of(tmp_path, Nowhere(), fleet, model=ModelConfig(file=tmp_path / "none.tflite"))
     with pytest.raises(ConfigError, match=r"none\.tflite: No such file"):
         Runtime(missing)
@@ -257,7 +260,7 @@ async def test_settings_that_cannot_work_are_rejected(tmp_path: Path) -> None:
 
 
 async def test_a_stop_at_any_moment_of_the_start_ends_it(tmp_path: Path, embedded_broker: Callable[..., Any]) -> None:
-    config = config_of(tmp_path, embedded_broker(tls=False), SignedFleet(predictable=True))
+    config = config_of(tmp_path, embedded_broker(tls=False), SignedFleet(policy=UNRESTRICTED, predictable=True))
     for moment in range(25):
         async with asyncio.timeout(PATIENCE), running(config):
             await asyncio.sleep(0.0015 * moment)
@@ -270,7 +273,7 @@ async def test_a_clock_behind_the_own_certificate_is_told(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setattr(runtime, "unix_ms", lambda: 1_000_000_000_000)
-    config = config_of(tmp_path, embedded_broker(tls=False), SignedFleet(predictable=True))
+    config = config_of(tmp_path, embedded_broker(tls=False), SignedFleet(policy=UNRESTRICTED, predictable=True))
     async with running(config):
         status = config.state / "status.json"
         await eventually(status.exists)

@@ -29,8 +29,6 @@ class Trusting:
         identity = fleet.identity("coordinator", Role.COORDINATOR, "_")
         self.owners = Owners(now=T0, coordinators=[identity.key.public], authority=fleet.authority)
         fleet.identities["coordinator"] = replace(identity, root=self.owners.roots[0], bundle=self.offer())
-        for name in ("timestamp", "snapshot"):
-            key(name).save(directory / "identity" / "trust" / f"{name}.key")
         self.world = World(directory, fleet=fleet, autostart=False)
         self.member = TrustSet(self.owners.roots[0])
 
@@ -115,15 +113,6 @@ async def test_the_status_says_what_expires(trusting: Trusting) -> None:
     await trusting.world.pass_time(12 * DAY)
     status = (await trusting.world.ask(Command.ROUND_STATUS)).result["trust"]
     assert status["stale"]
-
-
-async def test_a_fleet_without_metadata_says_so(tmp_path: Path) -> None:
-    world = World(tmp_path, autostart=False)
-    answer = await world.ask(Command.KEYS_PUBLISH, bundle=b"x")
-    assert (answer.error, "no trust metadata" in answer.detail) == ("invalid", True)
-    assert (await world.ask(Command.ROUND_STATUS)).result["trust"] == {}
-    assert world.topics.broadcast(Broadcast.TRUST) not in world.sent.retained
-    await world.close()
 
 
 async def test_a_coordinator_with_a_new_key_says_again_what_the_old_one_said(trusting: Trusting) -> None:

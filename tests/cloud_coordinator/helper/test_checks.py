@@ -38,8 +38,8 @@ class HelperHarness:
     """The helper's checks without a network."""
 
     def __init__(self) -> None:
-        self.fleet = SignedFleet(owners={name: f"owner-{name}" for name in DEVICES})
-        self.verifier: Verifier = self.fleet.identity("h-main", Role.HELPER, "_").verifier()
+        self.fleet = SignedFleet(policy=UNRESTRICTED, owners={name: f"owner-{name}" for name in DEVICES})
+        self.verifier: Verifier = self.fleet.verifier()
         self.key_expires = self.fleet.now + 10_000_000
 
     def round(self, *devices: str, **changes: Any) -> HelperRound:

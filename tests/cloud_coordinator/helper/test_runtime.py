@@ -106,7 +106,7 @@ class Coordinator:
 @pytest.fixture
 async def world(embedded_broker: Callable[..., Any], tmp_path: Path) -> AsyncIterator[tuple[Coordinator, Path]]:
     broker = embedded_broker(tls=False)
-    fleet = SignedFleet(now=unix_ms())
+    fleet = SignedFleet(policy=UNRESTRICTED, now=unix_ms())
     fleet.identity(NAME, Role.HELPER, "_").save(tmp_path / "identity")
     (tmp_path / "helper.toml").write_text(HELPER_TOML.format(port=broker.port))
     coordinator = Coordinator(broker.port, fleet)
@@ -264,7 +264,9 @@ async def test_a_revocation_list_that_comes_before_the_trust_metadata_waits_for_
     fleet = coordinator.fleet
     owners = Owners(now=fleet.now, authority=fleet.authority)
     shutil.rmtree(config.parent / "identity")
-    replace(fleet.identity(NAME, Role.HELPER, "_"), root=owners.roots[0]).save(config.parent / "identity")
+    replace(fleet.identity(NAME, Role.HELPER, "_"), root=owners.roots[0], bundle=b"corrupt").save(
+        config.parent / "identity"
+    )
     async with inside(config) as helper:
         # The fleet has got a new authority since the helper last received trust metadata.
         helper._verifier.trust([Authority(SigningKey.generate().public, frozenset(Role))])
@@ -285,7 +287,7 @@ async def test_missed_trust_metadata_is_fetched_again(
     fleet = coordinator.fleet
     listed = [fleet.coordinator.certificate.public_key]
     owners = Owners(now=fleet.now - 2 * DAY, authority=fleet.authority, coordinators=listed)
-    identity = replace(fleet.identity(NAME, Role.HELPER, "_"), root=owners.roots[0])
+    identity = replace(fleet.identity(NAME, Role.HELPER, "_"), root=owners.roots[0], bundle=b"corrupt")
     shutil.rmtree(config.parent / "identity")
     (replace(identity, bundle=owners.bundle()) if has_old_metadata else identity).save(config.parent / "identity")
     owners.now = fleet.now
@@ -309,7 +311,7 @@ async def test_the_pinned_policy_is_the_owners(world: tuple[Coordinator, Path]) 
         coordinators=[fleet.coordinator.certificate.public_key],
         policy=replace(UNRESTRICTED, version=1, minimum_cohort=3),
     )
-    identity = replace(fleet.identity(NAME, Role.HELPER, "_"), root=owners.roots[0])
+    identity = replace(fleet.identity(NAME, Role.HELPER, "_"), root=owners.roots[0], bundle=b"corrupt")
     shutil.rmtree(config.parent / "identity")
     identity.save(config.parent / "identity")
     async with inside(config) as helper:

@@ -37,7 +37,7 @@ class CheckingHelper(ScriptedHelper):
 
     def __init__(self, fleet: SignedFleet) -> None:
         super().__init__(fleet)
-        self.verifier = fleet.identity(self.name, Role.HELPER, "_").verifier()
+        self.verifier = fleet.verifier()
         self.machine = HelperMachine(period=15 * DAY)
         self.machine.handle(ev.Restored(), T0)
 

@@ -42,7 +42,7 @@ NOW = unix_ms()
 MODEL = zoo.load("digits", seed=1)
 CARD = MODEL.card
 SIZES = tuple(slot.size for slot in CARD.tensors)
-FLEET = SignedFleet(live=True)
+FLEET = SignedFleet(policy=UNRESTRICTED, live=True)
 DEVICE = FLEET.identity("d-1", Role.DEVICE)
 COORDINATOR = FLEET.signer("coordinator", Role.COORDINATOR, "_")
 GATEWAY_IDENTITY = FLEET.identity("g-north", Role.GATEWAY)
@@ -63,7 +63,7 @@ def plan(site: SignedFleet = SITE, **changes: Any) -> Plan:
 
 def receiver(policy: Policy | None = None) -> Any:
     """A new receiver; `Any`, since each test knows which event it gets."""
-    verifier = DEVICE.verifier()
+    verifier = FLEET.verifier()
     if policy is not None:
         verifier.policy = policy
     return DeviceReceiver(verifier, DEVICE.certificate, on_revocations=lambda _: None)
@@ -324,7 +324,7 @@ def signed(
 def test_the_update_opens_to_exactly_the_plain_values(site: SignedFleet) -> None:
     asked = plan(site)
     message = signed(site, asked)
-    DEVICE.verifier().header(message.header, kind=MessageKind.UPDATE, now=NOW, sender="d-1")
+    FLEET.verifier().header(message.header, kind=MessageKind.UPDATE, now=NOW, sender="d-1")
     ring = derive_scheme(asked, SIZES).ring
     values, meta = site.open_update(message.header, message.body, ring)
     plain = prepared(dataclasses.replace(asked, mode=Mode.PLAIN, secure=None))

@@ -13,6 +13,7 @@ from fleetfed.device.serving.applications import choose
 from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.store import DeviceStore
 from fleetfed.models import zoo
+from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import Manifest, Release
 from fleetfed.shared.wire.selection import is_for, is_selected
@@ -24,7 +25,7 @@ def test_what_applications_have_or_had_is_not_fetched_again(tmp_path: Path) -> N
     directory, store = ReleaseDirectory(tmp_path / "release"), DeviceStore(tmp_path / "state")
     latest, card = manifest_of(b"latest", CARD, version=9, sha256=digest(b"latest"))
     store.downloads.write_chunk(latest.card, 0, card[0].chunk(0))
-    store.install_card(latest.card)
+    store.install_card(latest.card, Policy())
     store._commit_model(latest)
     releases = []
     for version, data in enumerate((b"first", b"second", b"third", b"fourth"), 1):
@@ -80,8 +81,8 @@ def test_downloads_need_not_show_which_release_was_held_back(tmp_path: Path, acc
         data = zoo.load("digits", seed=version).data
         manifest, blobs = manifest_of(data, CARD, version=version, sha256=digest(data))
         store.downloads.put(*(blob.data for blob in blobs))
-        store.install_card(manifest.card)
-        store.install(manifest)
+        store.install_card(manifest.card, Policy())
+        store.install(manifest, policy=Policy())
         return release_of(manifest, decided=version)
 
     def is_fetched(release: Release) -> bool:

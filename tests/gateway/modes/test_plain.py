@@ -15,6 +15,7 @@ from fleetfed.shared.aggregate import robust
 from fleetfed.shared.aggregate.accumulator import decode_words
 from fleetfed.shared.aggregate.outliers import norm
 from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.defense import Defense, Rule
 from fleetfed.shared.wire.envelope import parse_header
 from fleetfed.shared.wire.messages import Eligibility
@@ -26,7 +27,7 @@ SIZES = (60, 40)
 
 @pytest.fixture
 def fleet() -> SignedFleet:
-    return SignedFleet(sizes=SIZES)
+    return SignedFleet(policy=UNRESTRICTED, sizes=SIZES)
 
 
 def honest(count: int) -> np.ndarray:

@@ -17,6 +17,7 @@ from fleetfed.broker.render import render_acl
 from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
+from fleetfed.cloud_coordinator.authority.keys.provision import make_trust
 from fleetfed.sdk.client.control import OperatorConfig
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.mqtt.config import Endpoint
@@ -34,6 +35,7 @@ def keyring(tmp_path_factory: pytest.TempPathFactory) -> Keyring:
         ],
         now=unix_ms(),
     )
+    make_trust(keyring, now=unix_ms())
     return keyring
 
 

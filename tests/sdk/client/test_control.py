@@ -21,6 +21,7 @@ from fleetfed.cli.control import connected
 from fleetfed.cli.round import follow_rounds
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
+from fleetfed.cloud_coordinator.authority.keys.provision import make_trust
 from fleetfed.sdk.client.control import ControlClient, OperatorConfig
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.errors import NoAnswerError, RejectedError
@@ -126,6 +127,7 @@ async def test_no_broker(operator: OperatorConfig, broker: EmbeddedBroker) -> No
 async def test_a_broker_of_another_fleet(operator: OperatorConfig, tmp_path: Path) -> None:
     other = Keyring.create(tmp_path / "other", "demo", now=unix_ms())
     other.issue([NewMember(id="operator", role=MemberRole.OPERATOR)], now=unix_ms())
+    make_trust(other, now=unix_ms())
     stranger = replace(operator, identity=other.identity_directory("operator"))
     with pytest.raises(NoAnswerError, match="not trusted"):
         async with ControlClient(stranger, timeout=0.5):

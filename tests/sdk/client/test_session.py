@@ -31,6 +31,7 @@ from paho.mqtt.properties import Properties
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
+from fleetfed.cloud_coordinator.authority.keys.provision import make_trust
 from fleetfed.sdk.client.session import OperatorSession
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.mqtt.config import ConnectionConfig
@@ -275,6 +276,7 @@ async def test_an_attempt_that_is_cancelled_before_the_connack_closes_its_socket
 async def test_a_command_ends_while_its_handshake_still_hangs(tmp_path: Path, end: str) -> None:
     keyring = Keyring.create(tmp_path / "keys", "demo", now=unix_ms())
     keyring.issue([NewMember(id="alice", role=MemberRole.OPERATOR)], now=unix_ms())
+    make_trust(keyring, now=unix_ms())
     with socket.create_server(("127.0.0.1", 0)) as silent:
         broker = f'{{ host = "127.0.0.1", port = {silent.getsockname()[1]} }}'
         (tmp_path / "operator.toml").write_text(f'identity = "keys/identities/alice"\nbroker = {broker}\n')

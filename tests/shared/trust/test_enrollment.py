@@ -151,17 +151,10 @@ def test_an_enroller_certifies_no_role_but_devices(role: Role) -> None:
     assert caught.value.reason is RejectReason.BAD_CERTIFICATE
 
 
-def test_an_identity_trusts_its_authority_and_for_devices_its_enrollers() -> None:
-    gateway = identity(DEVICE, Role.GATEWAY, AUTHORITY)
-    verifier = dataclasses.replace(gateway, enrollers=(ENROLLER.public,)).verifier()
-    verifier.certificate(gateway.encoded_certificate, now=NOW)
-    verifier.certificate(identity(DEVICE, Role.DEVICE, ENROLLER).encoded_certificate, now=NOW)
-
-
 @pytest.mark.parametrize("role", [Role.GATEWAY, Role.COORDINATOR])
 def test_neither_a_gateway_nor_the_coordinator_can_enroll_a_device(role: Role) -> None:
     member = SigningKey.from_seed(b"member".ljust(32))
-    mallory = dataclasses.replace(identity(member, role, AUTHORITY), enrollers=(ENROLLER.public,))
+    mallory = identity(member, role, AUTHORITY)
     with pytest.raises(RemoteProtocolError) as caught:
         mallory.verifier().certificate(identity(DEVICE, Role.DEVICE, member).encoded_certificate, now=NOW)
     assert caught.value.reason is RejectReason.BAD_CERTIFICATE
@@ -210,9 +203,7 @@ def test_an_enroller_cannot_fill_the_memory_with_revocations() -> None:
 
 
 def test_an_identity_directory_keeps_who_issued_it_and_what_is_spent(tmp_path: Path) -> None:
-    enrolled = dataclasses.replace(
-        identity(DEVICE, Role.DEVICE, ENROLLER), enrollers=(ENROLLER.public, DEVICE.public), spent=12
-    )
+    enrolled = dataclasses.replace(identity(DEVICE, Role.DEVICE, ENROLLER), root=b"root", bundle=b"bundle", spent=12)
     enrolled.save(tmp_path)
     assert Identity.load(tmp_path, role=Role.DEVICE) == enrolled
 

@@ -26,6 +26,8 @@ def saved(tmp_path: Path) -> Path:
         certificate=certificate,
         encoded_certificate=issue(certificate, authority),
         authority_key=authority.public,
+        root=b"pinned",
+        bundle=b"signed",
     ).save(tmp_path)
     return tmp_path
 
@@ -38,7 +40,7 @@ def test_an_identity_survives_the_disk_and_its_key_is_private(saved: Path) -> No
     assert identity.key.public.hex() not in repr(identity.key)
 
 
-@pytest.mark.parametrize("name", [FLEET_FILE, KEY_FILE, CERTIFICATE_FILE])
+@pytest.mark.parametrize("name", [FLEET_FILE, KEY_FILE, CERTIFICATE_FILE, "trust/root.json", "trust/bundle.bin"])
 def test_a_missing_file_is_named_with_the_cure(saved: Path, name: str) -> None:
     (saved / name).unlink()
     with pytest.raises(ConfigError, match=rf"{name}.*fleetfed keys issue"):
@@ -47,7 +49,6 @@ def test_a_missing_file_is_named_with_the_cure(saved: Path, name: str) -> None:
 
 @pytest.mark.parametrize("name", [FLEET_FILE, KEY_FILE, CERTIFICATE_FILE, "trust/root.json"])
 def test_an_empty_file_is_named_with_the_cure(saved: Path, name: str) -> None:
-    (saved / name).parent.mkdir(exist_ok=True)
     (saved / name).write_bytes(b"")
     with pytest.raises(ConfigError, match=rf"{name}: .*; issue the identity again with `fleetfed keys issue`"):
         Identity.load(saved)

@@ -16,7 +16,7 @@ from fleetfed_testing.trust_repository import DAY, NOW, Owners, key
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import Identity
-from fleetfed.shared.trust.policy import UNRESTRICTED, OtherCards
+from fleetfed.shared.trust.policy import UNRESTRICTED, OtherCards, Policy
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.trust.store import TrustStore, _read, _SavedTrust, import_tuf, warnings
 from fleetfed.shared.trust.verifier import Trust, Verifier
@@ -290,15 +290,27 @@ def test_a_warning_names_the_time_left_and_the_remedy(role: str, left: int, text
     assert warning.startswith(text)
 
 
-@pytest.mark.parametrize("pinned", [False, True])
-def test_a_store_without_metadata_reports_nothing(tmp_path: Path, pinned: bool) -> None:
+def test_store_with_a_corrupt_bundle_trusts_no_coordinator_and_has_the_default_policy(tmp_path: Path) -> None:
     owners = Owners()
-    store, verifier = opened(tmp_path / "t", replace(member(owners, "d-1"), root=owners.roots[0] if pinned else b""))
-    assert (store.bundle, store.kept, store.issued, store.status(NOW)) == (b"", b"", 0, {})
+    store, verifier = opened(tmp_path / "t", member(owners, "d-1", bundle=b"corrupt"))
+    assert (store.bundle, store.kept, store.issued, store.status(NOW)["stale"]) == (b"", b"", 0, True)
     assert store.coordinators == frozenset()
-    assert (verifier.has_metadata, verifier.policy) == (pinned, UNRESTRICTED)
-    assert verifier.is_coordinator(key("anybody").id) is not pinned
-    assert store.take(owners.bundle(), now=NOW) is pinned
+    assert verifier.policy == Policy()
+    assert not verifier.is_coordinator(key("coordinator").id)
+    assert store.take(owners.bundle(), now=NOW)
+
+
+def test_store_without_a_root_does_not_open(tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match=r"root\.json is invalid"):
+        opened(tmp_path / "t", replace(member(Owners(), "d-1"), root=b""))
+
+
+def test_verifier_without_a_store_rejects_a_plan_that_the_policy_allows() -> None:
+    fleet = SignedFleet()
+    secure, _ = fleet.plan(secure=fleet.secure(minimum_cohort=5))
+    fleet.verifier().check_plan(secure, now=NOW)
+    with pytest.raises(RemoteProtocolError, match="no current trust metadata"):
+        fleet.identity("d-1").verifier().check_plan(secure, now=NOW)
 
 
 def test_a_bundle_without_a_timestamp_is_kept_but_not_passed_on(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.messages import Mode
 from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.open_round import NORTH, SOUTH, Open
@@ -46,7 +47,7 @@ async def opened(tmp_path: Path) -> AsyncIterator[Callable[..., Any]]:
 
     async def make(owners: dict[str, str] | None = None, **changes: Any) -> Open:
         settings: dict[str, Any] = {"mode": Mode.SECURE, "minimum_cohort": 3, "weight_cap": 50, "start_when": 14}
-        fleet = SignedFleet(predictable=True)
+        fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
         fleet.owners |= owners or {}
         world = World(tmp_path / str(len(made)), fleet=fleet, rounds=plain_rounds(**{**settings, **changes}))
         made.append(world)

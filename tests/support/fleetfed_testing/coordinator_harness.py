@@ -24,6 +24,7 @@ from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.chunks import split
 from fleetfed.shared.wire.envelope import Digest, MessageKind, SignedHeader, parse_header
@@ -42,6 +43,7 @@ from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.signed_fleet import T0, SignedFleet, opened, whole_messages
 from fleetfed_testing.small_models import small_model, write_model
+from fleetfed_testing.trust_repository import save_online_keys
 
 T = TypeVar("T")
 
@@ -100,7 +102,7 @@ class World:
         **settings: Any,
     ) -> None:
         self.directory = directory
-        self.fleet = fleet or SignedFleet(predictable=True)
+        self.fleet = fleet or SignedFleet(policy=UNRESTRICTED, predictable=True)
         self.clock = Clock()
         self.sent = Sent()
         self.topics = SiteTopics(self.fleet.name, "_")
@@ -115,6 +117,7 @@ class World:
             **settings,
         )
         self.identity = self.fleet.identity("coordinator", Role.COORDINATOR, "_")
+        save_online_keys(self.config.identity)
         self._store, self._blobs = store, blobs
         self._signer = self.fleet.signer("coordinator", Role.COORDINATOR, "_")
         self._open = self._busy = False

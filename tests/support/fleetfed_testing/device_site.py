@@ -24,12 +24,14 @@ from fleetfed.device.training.supervisor import AnyTrainer
 from fleetfed.models import zoo
 from fleetfed.shared.model.patch import make_patch
 from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.blobs import Publishable, make_publishable
 from fleetfed.shared.wire.envelope import SignedHeader
 from fleetfed.shared.wire.messages import (
     Manifest,
     PatchRef,
 )
+from fleetfed.shared.wire.topics import Broadcast
 from fleetfed_testing.brokers import RunningBroker
 from fleetfed_testing.lone_gateway import LoneGateway, write_settings
 from fleetfed_testing.signed_fleet import SignedFleet
@@ -58,8 +60,9 @@ class Site:
     def __init__(self, directory: Path, broker: RunningBroker) -> None:
         self.directory = directory
         self.broker = broker
-        self.fleet = SignedFleet(live=True)
+        self.fleet = SignedFleet(policy=UNRESTRICTED, live=True)
         self.gateway = LoneGateway(broker.config("g-north", MemberRole.GATEWAY), self.fleet)
+        self.gateway.publish(self.gateway.topics.broadcast(Broadcast.TRUST), self.fleet.trust.bundle)
         self.manifest, self.blobs = manifest_of(MODEL.data, CARD, version=1, sha256=digest(MODEL.data))
         self.device = self.fleet.identity("d-1", Role.DEVICE)
         self.rounds = itertools.count(1)

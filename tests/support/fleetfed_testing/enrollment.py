@@ -18,6 +18,7 @@ from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.authority.enrollment.service import EnrollService
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
+from fleetfed.cloud_coordinator.authority.keys.provision import make_trust
 from fleetfed.device.enrollment import csr, enroll
 from fleetfed.device.enrollment.config import EnrollmentConfig
 from fleetfed.shared.audit.log import LOG, AuditEntry, read_log
@@ -47,6 +48,7 @@ class EnrollmentHarness:
             now=NOW,
         )
         self.keyring.issue([NewMember(id="g-north", role=MemberRole.GATEWAY, site="north")], now=NOW)
+        make_trust(self.keyring, now=NOW)
         self.directory = directory / "enroll"
         identity = self.keyring.identity_directory("enroller")
         arguments = ["init", "--identity", identity, "--keys", directory / "keys", "--dir", self.directory]

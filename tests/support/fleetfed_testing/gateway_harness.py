@@ -87,8 +87,7 @@ class GatewayHarness:
     async def start(self, *, connected: bool = True) -> None:
         """Start, and continue from the state on disk."""
         fleet = self.fleet
-        identity = fleet.identity(self.name, Role.GATEWAY, self.site.site)
-        self.verifier = identity.verifier()
+        self.verifier = self.fleet.verifier()
         self.rejections = Counters()
         self._threads = [ThreadPoolExecutor(1) for _ in range(2)]
         self.journal = self.make_journal(self.state / "journal.db")

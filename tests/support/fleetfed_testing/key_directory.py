@@ -18,9 +18,7 @@ NOW = 1_800_000_000_000
 
 def owners(keyring: Keyring) -> Owners:
     """Open the owners' part of the trust metadata."""
-    found = owners_of(keyring)
-    assert found is not None
-    return found
+    return owners_of(keyring)
 
 
 def online(keyring: Keyring, tmp_path: Path) -> OnlineTrust:

@@ -20,9 +20,13 @@ def reply_table(kind: type[Any], **given: Any) -> Table:
     required = (
         each for each in dataclasses.fields(kind) if each.default is each.default_factory is dataclasses.MISSING
     )
-    return {
-        each.name: _NEUTRAL.get(typing.get_origin(hints[each.name]) or hints[each.name], {}) for each in required
-    } | given
+    return {each.name: _neutral(hints[each.name]) for each in required} | given
+
+
+def _neutral(hint: Any) -> Any:
+    if isinstance(hint, type) and dataclasses.is_dataclass(hint):
+        return reply_table(hint)
+    return _NEUTRAL.get(typing.get_origin(hint) or hint, {})
 
 
 def reply(kind: type[T], **given: Any) -> T:

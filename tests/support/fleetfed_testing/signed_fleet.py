@@ -13,6 +13,7 @@ from __future__ import annotations
 import hashlib
 import itertools
 import secrets
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -31,7 +32,10 @@ from fleetfed.shared.secure.prg import add_masks
 from fleetfed.shared.trust.certificates import Certificate, Role, issue
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.keys import SigningKey
+from fleetfed.shared.trust.metadata import TrustSet
+from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.trust.signer import SignedMessage, Signer
+from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.blobs import Publishable
 from fleetfed.shared.wire.chunks import Assembler
@@ -58,6 +62,7 @@ from fleetfed.shared.wire.results import Results, RoundResult
 from fleetfed.shared.wire.revocations import extension_of
 from fleetfed.shared.wire.update import SECURE, UpdateExtension, box_size
 from fleetfed_testing.small_models import manifest_of, small_model
+from fleetfed_testing.trust_repository import Owners
 
 FLEET = "demo"
 YEAR = 366 * 86_400_000
@@ -84,6 +89,7 @@ class SignedFleet:
         helper: whether a helper holds a second mask seed by default.
         suite: the encryption suite of masked rounds.
         owners: member to owner, for certificates that are issued from now on.
+        policy: what the owners have signed.
         identities: the members so far, by name.
     """
 
@@ -98,8 +104,12 @@ class SignedFleet:
     helper: bool = False
     suite: int = SEALED_BOX
     owners: dict[str, str] = field(default_factory=dict)
+    policy: Policy = field(default_factory=Policy)
     authority: SigningKey = field(default_factory=SigningKey.generate)
     identities: dict[str, Identity] = field(default_factory=dict)
+    _coordinators: dict[str, SigningKey] = field(
+        default_factory=lambda: {name: SigningKey.generate() for name in ("c-main", "coordinator")}
+    )
     _signers: dict[str, Signer] = field(default_factory=dict)
     _seals: dict[tuple[str, int], SealSecret] = field(default_factory=dict)
     _serials: Any = field(default_factory=lambda: itertools.count(1))
@@ -119,7 +129,7 @@ class SignedFleet:
         """The identity of a member; the same for the same name."""
         if name not in self.identities:
             own = role is Role.AUTHORITY
-            key = self.authority if own else SigningKey.generate()
+            key = self.authority if own else self._coordinators.get(name) or SigningKey.generate()
             certificate = Certificate(
                 # Tests revoke small serial numbers, which must not hit the authority.
                 serial=10**6 if own else next(self._serials),
@@ -137,8 +147,31 @@ class SignedFleet:
                 certificate=certificate,
                 encoded_certificate=issue(certificate, self.authority),
                 authority_key=self.authority.public,
+                root=self.trust.root,
+                bundle=self.trust.bundle,
             )
         return self.identities[name]
+
+    @cached_property
+    def trust(self) -> TrustSet:
+        """The trust metadata of every identity. It is current for as long as the certificates are valid."""
+        owners = Owners(
+            now=T0 - 10 * YEAR,
+            days=defaultdict(lambda: 20 * 366),
+            coordinators=[key.public for key in self._coordinators.values()],
+            authority=self.authority,
+            policy=self.policy,
+        )
+        trust = TrustSet(owners.roots[0])
+        trust.load(owners.bundle())
+        return trust
+
+    def verifier(self) -> Verifier:
+        """The verifier of a member that has loaded the trust metadata."""
+        verifier = Verifier(self.name, self.authority.public)
+        assert self.trust.trust is not None
+        verifier.install(self.trust.trust)
+        return verifier
 
     def signer(self, name: str, role: Role = Role.DEVICE, site: str = "north") -> Signer:
         """Signs as that member."""

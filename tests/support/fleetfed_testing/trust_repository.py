@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any
 
 from tuf.api.metadata import DelegatedRole, Delegations
@@ -29,6 +30,12 @@ def key(name: str) -> SigningKey:
 def keys(role: str, *, generation: int = 1, count: int = 3) -> list[SigningKey]:
     """Keys of a role."""
     return [key(f"{role}-{generation}-{number}") for number in range(count)]
+
+
+def save_online_keys(identity: Path) -> None:
+    """Give a coordinator's identity directory the default keys of timestamp and snapshot."""
+    for name in ("timestamp", "snapshot"):
+        key(name).save(identity / "trust" / f"{name}.key")
 
 
 @dataclass

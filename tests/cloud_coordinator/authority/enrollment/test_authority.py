@@ -10,7 +10,7 @@ from fleetfed_testing.enrollment import NOW, EnrollmentHarness
 from fleetfed.cli.enroll.commands import run_command
 from fleetfed.cloud_coordinator.authority.enrollment.authority import sign_metadata
 from fleetfed.cloud_coordinator.authority.keys.online import OnlineTrust
-from fleetfed.cloud_coordinator.authority.keys.provision import make_trust
+from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
@@ -23,8 +23,6 @@ def imported(enrollment: EnrollmentHarness) -> None:
 
 
 def test_the_coordinator_signs_it_as_current_and_devices_count(enrollment: EnrollmentHarness) -> None:
-    make_trust(enrollment.keyring, now=NOW)
-    imported(enrollment)
     device = enrollment.enroll("d1")
     directory = enrollment.keyring.identity_directory("coordinator")
     identity = Identity.load(directory, role=Role.COORDINATOR)
@@ -46,18 +44,14 @@ def test_the_coordinator_signs_it_as_current_and_devices_count(enrollment: Enrol
 
 
 def test_a_service_that_the_owners_do_not_list_says_nothing(enrollment: EnrollmentHarness) -> None:
-    with pytest.raises(ConfigError, match="If the fleet uses trust metadata"):
-        sign_metadata(enrollment.enroller, now=NOW, days=7)
     enrollment.keyring.revoke(["enroller"], now=NOW)
-    make_trust(enrollment.keyring, now=NOW)
+    update_trust(enrollment.keyring, (), now=NOW)
     imported(enrollment)
     with pytest.raises(ConfigError, match="does not list"):
         sign_metadata(enrollment.enroller, now=NOW, days=7)
 
 
 def test_it_is_written_to_a_file(enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]) -> None:
-    make_trust(enrollment.keyring, now=NOW)
-    imported(enrollment)
     enrollment.enroll("d1")
     capsys.readouterr()
     out = enrollment.path / "bundle.bin"

@@ -17,6 +17,7 @@ from fleetfed_testing.enrollment import NOW, EnrollmentHarness, sealed
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.authority.keys.keyring import NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
+from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
 from fleetfed.device.enrollment import csr, enroll
 from fleetfed.device.enrollment.config import EnrollmentConfig
@@ -313,6 +314,7 @@ def test_a_certificate_of_the_services_earlier_identity_is_renewed_at_once(enrol
     before = enrollment.enroll("d1", url="https://localhost").certificate
     successor = NewMember(id="enroller-2", role=MemberRole.ENROLLER, hosts=("localhost",))
     enrollment.keyring.issue([successor], now=NOW)
+    update_trust(enrollment.keyring, enrollment.keyring.members, now=NOW)
     Identity.load(enrollment.keyring.identity_directory("enroller-2")).save(enrollment.directory / "identity")
     enrollment.reopen()
     own = enrollment.enroller.identity.certificate
@@ -431,8 +433,7 @@ def test_who_was_not_told_of_the_service_believes_none_of_its_devices(enrollment
     with pytest.raises(RemoteProtocolError) as caught:
         coordinator.verifier().certificate(encoded, now=NOW)
     assert caught.value.reason is RejectReason.BAD_CERTIFICATE
-    told = dataclasses.replace(coordinator, enrollers=(enrollment.enroller.identity.key.public,))
-    told.verifier().certificate(encoded, now=NOW)
+    enrollment.verifier().certificate(encoded, now=NOW)
 
 
 def test_randomness_makes_the_token(enrollment: EnrollmentHarness) -> None:

@@ -20,6 +20,7 @@ from fleetfed.broker.render import render_acl
 from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole
+from fleetfed.cloud_coordinator.authority.keys.provision import make_trust
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
@@ -44,6 +45,7 @@ def tls_files(keyring: Keyring, member: str) -> TlsFiles:
 
 def test_an_issued_identity_loads_and_its_signatures_are_believed(keyring: Keyring) -> None:
     keyring.issue([device("d-01"), NewMember(id="op", role=MemberRole.OPERATOR, owner="ward-3")], now=unix_ms())
+    make_trust(keyring, now=unix_ms())
     one = Identity.load(keyring.identity_directory("d-01"), role=Role.DEVICE)
     two = Identity.load(keyring.identity_directory("op"), role=Role.OPERATOR)
     assert (one.certificate.site, two.certificate.site, two.certificate.owner) == ("north", "_", "ward-3")
@@ -65,6 +67,7 @@ def test_tls_works_between_issued_broker_and_member(keyring: Keyring) -> None:
 
 def test_a_revoked_member_fails_the_handshake_and_the_verifier(keyring: Keyring) -> None:
     keyring.issue([device("d-01"), device("d-02")], now=unix_ms())
+    make_trust(keyring, now=unix_ms())
     keyring.revoke(["d-01"], now=unix_ms())
     keyring.issue([NewMember(id="broker", role=MemberRole.BROKER, hosts=("localhost",))], now=unix_ms())
     with pytest.raises(ssl.SSLError):
@@ -114,6 +117,7 @@ def handshake(keyring: Keyring, member: str) -> str:
 
 def test_revocation_lists_grow_and_never_go_back(keyring: Keyring) -> None:
     keyring.issue([device(f"d-{n}") for n in range(3)], now=unix_ms())
+    make_trust(keyring, now=unix_ms())
     verifier = Identity.load(keyring.identity_directory("d-2")).verifier()
     versions = []
     for name in ("d-0", "2"):
@@ -214,8 +218,8 @@ def test_an_enroller_has_a_server_certificate_and_its_key_is_pinned_in_what_is_i
         keyring.issue([NewMember(id="enroller", role=MemberRole.ENROLLER)], now=unix_ms())
     keyring.issue([NewMember(id="enroller", role=MemberRole.ENROLLER, hosts=("localhost",))], now=unix_ms())
     keyring.issue([NewMember(id="g", role=MemberRole.GATEWAY, site="north")], now=unix_ms())
+    make_trust(keyring, now=unix_ms())
     enroller = Identity.load(keyring.identity_directory("enroller"), role=Role.ENROLLER)
-    assert Identity.load(keyring.identity_directory("g")).enrollers == (enroller.key.public,)
     assert [(each.public_key, each.roles) for each in keyring.authorities()] == [
         (keyring.authority_key, frozenset(Role)),
         (enroller.key.public, frozenset({Role.DEVICE})),
@@ -227,6 +231,7 @@ def test_an_enroller_has_a_server_certificate_and_its_key_is_pinned_in_what_is_i
 def test_a_helper_is_a_member_of_the_clouds_site(keyring: Keyring) -> None:
     members = [NewMember(id="c", role=MemberRole.COORDINATOR), NewMember(id="h-two", role=MemberRole.HELPER)]
     keyring.issue(members, now=unix_ms())
+    make_trust(keyring, now=unix_ms())
     certificate = Identity.load(keyring.identity_directory("h-two"), role=Role.HELPER).certificate
     assert (certificate.role, certificate.site) == (Role.HELPER, "_")
     acl = parse_acl(render_acl(inventory_of(keyring)))

@@ -49,7 +49,7 @@ def test_a_corrupt_directory_says_so(keyring: Keyring) -> None:
     (trust / "targets.json").write_bytes(b"{")
     with pytest.raises(StorageError, match="backup"):
         owners(keyring)
-    with pytest.raises(ConfigError, match="keys init"):
+    with pytest.raises(ConfigError, match="Restore it"):
         Owners(trust / "nowhere")
 
 

@@ -41,16 +41,6 @@ def test_key_files_are_for_their_owner_alone(keyring: Keyring) -> None:
     assert not list((keyring.identity_directory("d-01") / "trust").glob("*.key"))
 
 
-def test_a_fleet_without_metadata_trusts_certificates_alone(tmp_path: Path) -> None:
-    keyring = Keyring.create(tmp_path / "keys", "plain", now=NOW)
-    issued = keyring.issue([NewMember(id="d-01", role=MemberRole.DEVICE, site="north")], now=NOW)
-    assert update_trust(keyring, issued, now=NOW) == []
-    device = keeper(keyring, tmp_path)
-    assert device.trust is None
-    assert not device.take(b"anything", now=NOW)
-    assert device.status(NOW) == {}
-
-
 def test_a_coordinator_that_is_revoked_is_listed_no_more(keyring: Keyring, tmp_path: Path) -> None:
     issued = keyring.issue([NewMember(id="second", role=MemberRole.COORDINATOR)], now=NOW)
     update_trust(keyring, issued, now=NOW)

@@ -14,15 +14,15 @@ from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.cloud_coordinator.authority.keys.trust_status import list_status
 from fleetfed.cloud_coordinator.coordinator.control.report import trust_status
 from fleetfed.shared.clock import DAY
-from fleetfed.shared.control.replies import Empty, TrustStatus
+from fleetfed.shared.control.replies import TrustStatus
 from fleetfed.shared.trust.store import WARN_BEFORE
 
 
-def warnings_of(keyring: Keyring, live: TrustStatus | Empty | None = None, *, now: int = NOW) -> dict[str, str]:
+def warnings_of(keyring: Keyring, live: TrustStatus | None = None, *, now: int = NOW) -> dict[str, str]:
     return {row.role: row.warning for row in list_status(owners(keyring), keyring, live, now=now) if row.warning}
 
 
-def published(keyring: Keyring, tmp_path: Path) -> TrustStatus | Empty:
+def published(keyring: Keyring, tmp_path: Path) -> TrustStatus:
     """Return the status that a coordinator reports after it has started."""
     coordinator = online(keyring, tmp_path)
     coordinator.start(now=NOW)
@@ -50,7 +50,8 @@ def test_what_the_coordinator_lacks_must_be_published(keyring: Keyring, tmp_path
 
 
 def test_a_coordinator_without_metadata_lacks_all_of_it(keyring: Keyring) -> None:
-    assert warnings_of(keyring, Empty()) == {"root": "fleetfed keys publish", "targets": "fleetfed keys publish"}
+    unpublished = TrustStatus(versions={}, expiries={}, policy=0, expires=0, stale=True, warnings=())
+    assert warnings_of(keyring, unpublished) == {"root": "fleetfed keys publish", "targets": "fleetfed keys publish"}
 
 
 def test_a_coordinator_that_the_owners_have_not_listed_is_named_with_the_missing_keys(

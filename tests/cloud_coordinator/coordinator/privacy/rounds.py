@@ -12,6 +12,7 @@ from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
 from fleetfed.cloud_coordinator.coordinator.privacy.noising import Noise, PrivateSums
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.messages import Weighting
 
 
@@ -22,7 +23,7 @@ def settings(privacy: PrivacyConfig, **given: Any) -> RoundConfig:
 async def world_of(
     directory: Path, privacy: PrivacyConfig, devices: int = 8, **given: Any
 ) -> tuple[World, ScriptedGateway]:
-    fleet = SignedFleet(predictable=True)
+    fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
     world = World(directory, fleet=fleet, rounds=settings(privacy, **given))
     gateway = ScriptedGateway(fleet, "north", [f"d{i}" for i in range(devices)])
     await world.join(gateway)

@@ -15,6 +15,7 @@ from fleetfed.cloud_coordinator.coordinator.privacy import noising
 from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
 from fleetfed.cloud_coordinator.coordinator.privacy.matrix import MatrixState
 from fleetfed.cloud_coordinator.coordinator.storage.store import NOISE
+from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.messages import Weighting
 from fleetfed.shared.wire.privacy import Mechanism
@@ -31,7 +32,7 @@ PRIVACY = PrivacyConfig(
 async def drive(directory: Path, fuse: Fuse) -> int:
     """Run all rounds over however many deaths; return how many there were."""
     store, blobs = fused(fuse)
-    fleet = SignedFleet(predictable=True)
+    fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
     gateway = ScriptedGateway(fleet, "north", ["a", "b", "c"])
     settings = plain_rounds(rounds=ROUNDS, weighting=Weighting.UNIFORM, cohort_cap=20, start_when=3, privacy=PRIVACY)
     world = World(directory, fleet=fleet, start=False, store=store, blobs=blobs, rounds=settings)

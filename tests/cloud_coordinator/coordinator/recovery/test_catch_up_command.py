@@ -10,6 +10,7 @@ import pytest
 from fleetfed_testing.brokers import Embedded
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import write_model
+from fleetfed_testing.trust_repository import save_online_keys
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.recovery.catch_up_command import CatchUpOnce, Given
@@ -24,6 +25,7 @@ from fleetfed.shared.trust.certificates import Role
 def config(tmp_path: Path, embedded_broker: Callable[..., Embedded]) -> CoordinatorConfig:
     """The configuration of a coordinator with an empty database."""
     SignedFleet(predictable=True).identity("coordinator", Role.COORDINATOR, "_").save(tmp_path / "identity")
+    save_online_keys(tmp_path / "identity")
     broker = Endpoint(host="127.0.0.1", port=embedded_broker(tls=False).port, tls=False)
     return CoordinatorConfig(identity=tmp_path / "identity", state=tmp_path / "state", broker=broker, autostart=True)
 
