@@ -37,7 +37,9 @@ async def test_devices_evaluate_and_report_drift(tmp_path: Path, capsys: pytest.
         "quorum_fraction": 1.0,
         "drift": {"rounds": 1, "interval": 0},
     }
-    async with prepared(tmp_path, devices=2, cohort=2, helper=True, rounds=rounds) as fleet:
+    async with prepared(
+        tmp_path, devices=2, cohort=2, policy={"exact_statistics": True}, helper=True, rounds=rounds
+    ) as fleet:
         digits(fleet)
         source = DataConfig(path=tmp_path / "data.npz")
         whole = dataset.load(DataConfig(path=fleet.settings.validation), fleet.card)

@@ -20,7 +20,13 @@ async def test_the_metrics_of_a_fleet_are_those_of_its_pooled_data(tmp_path: Pat
     parts = partition(DIGITS.x, DIGITS.y, devices=4)
     rounds = {"mode": "secure", "minimum_cohort": 2, "minimum_sums": 1, "quorum_fraction": 1.0}
     async with prepared(
-        tmp_path, devices=4, cohort=2, gateways=2, helper=True, rounds=rounds | {"seed_holders": 2}
+        tmp_path,
+        devices=4,
+        cohort=2,
+        policy={"exact_statistics": True},
+        gateways=2,
+        helper=True,
+        rounds=rounds | {"seed_holders": 2},
     ) as local:
         local.learn_digits()
         for name, (x, y) in parts.items():

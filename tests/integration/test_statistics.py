@@ -89,7 +89,9 @@ async def test_statistics_equal_those_of_the_pooled_data_before_a_model_exists(t
 
 async def test_statistics_do_not_disturb_training(tmp_path: Path) -> None:
     pytest.importorskip("ai_edge_litert", reason="devices train in LiteRT")
-    async with prepared(tmp_path, devices=2, cohort=2, rounds={"quorum_fraction": 1.0}) as local:
+    async with prepared(
+        tmp_path, devices=2, cohort=2, policy={"exact_statistics": True}, rounds={"quorum_fraction": 1.0}
+    ) as local:
         local.learn_digits()
         await local.start()
         await local.begin()

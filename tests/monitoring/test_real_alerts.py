@@ -204,7 +204,13 @@ async def test_rounds_and_models_that_go_wrong(tmp_path: Path) -> None:
 async def test_data_that_drift(tmp_path: Path) -> None:
     rounds = {"start_when": 2, "drift": {"rounds": 1, "interval": 0}}
     async with prepared(
-        tmp_path / "fleet", metrics=True, devices=2, cohort=2, trainer="misbehaving", rounds=rounds
+        tmp_path / "fleet",
+        metrics=True,
+        devices=2,
+        cohort=2,
+        policy={"exact_statistics": True},
+        trainer="misbehaving",
+        rounds=rounds,
     ) as fleet:
         await fleet.start()
         async with monitored(fleet) as prometheus:
