@@ -314,8 +314,10 @@ class ControlClient:
         Raises:
             NoAnswerError: the broker or the coordinator did not answer.
         """
-        # The list is retained, so the broker delivers it before the response to any later request.
-        await self.request(Command.ROUND_STATUS)
+        # The list is retained, so the broker delivers it before the response to any later request. That includes
+        # the rejection that a key publisher gets.
+        with contextlib.suppress(RejectedError):
+            await self.request(Command.ROUND_STATUS)
         return self._verifier.revocations if self._verifier.has_list else None
 
     async def _on_message(self, topic: str, payload: bytes, retained: bool) -> None:

@@ -1,6 +1,7 @@
 """Decide which commands a certificate allows. The rule follows a command's class, so a new command needs no entry.
 
 =============  ==========================  ===============================================
+key publisher  `Role.KEY_PUBLISHER`        only ``keys.publish`` and ``keys.revoke``
 viewer         `Role.VIEWER`               every `Query` but `GetStatistics`
 site operator  `Role.OPERATOR` of a site   also the quarantine of that site's devices
 operator       `Role.OPERATOR`             every command
@@ -12,7 +13,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final
 
-from fleetfed.shared.control.commands import GetStatistics, Operation, QuarantineDevice, Query, UnquarantineDevice
+from fleetfed.shared.control.commands import (
+    GetStatistics,
+    Operation,
+    PublishRevocations,
+    PublishTrust,
+    QuarantineDevice,
+    Query,
+    UnquarantineDevice,
+)
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.trust.certificates import Certificate, Role
 from fleetfed.shared.wire.topics import CLOUD_SITE
@@ -35,7 +44,7 @@ def check_access(
     """Reject a command that the sender may not give.
 
     Args:
-        sender: The verified certificate of an operator or a viewer.
+        sender: The verified certificate of one of these roles.
         command: The decoded command.
         site_of: Returns a device's site, or None if no gateway lists the device.
         is_withdrawn: Returns whether `fleetfed fleet withdraw` has quarantined a device.
@@ -43,6 +52,10 @@ def check_access(
     Raises:
         CommandError: The sender's role does not allow the command.
     """
+    if sender.role is Role.KEY_PUBLISHER:
+        if isinstance(command, PublishRevocations | PublishTrust):
+            return
+        raise _not_allowed(command, f"{sender.id} is a key publisher, and may only publish and revoke keys")
     if (isinstance(command, Query) and not isinstance(command, GetStatistics)) or controls_fleet(sender):
         return
     role = f"an operator of site {sender.site}"
@@ -59,4 +72,8 @@ def check_access(
         reason = f"{sender.id} is {role}, but {command.id} was withdrawn from the fleet"
     else:
         return
-    raise CommandError(NOT_ALLOWED, f"{command.command} is not allowed: {reason}. Ask an operator of the whole fleet.")
+    raise _not_allowed(command, reason)
+
+
+def _not_allowed(command: Operation[Any], reason: str) -> CommandError:
+    return CommandError(NOT_ALLOWED, f"{command.command} is not allowed: {reason}. Ask an operator of the whole fleet.")

@@ -65,7 +65,7 @@ class Identity:
 
     @classmethod
     def load(cls, directory: Path, *, role: Role | None = None) -> Identity:
-        """Read an identity directory and check that its parts fit each other. A viewer counts as an operator.
+        """Read an identity directory and check that its parts fit each other. `OPERATORS` count as operators.
 
         Raises:
             ConfigError: a file is missing, corrupt, of another key, or not of the wanted ``role``.

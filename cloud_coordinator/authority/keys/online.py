@@ -119,10 +119,10 @@ class OnlineTrust:
             RemoteProtocolError: the owners' part has expired, so nothing can be signed as current.
             ConfigError: the identity directory lacks keys that the root lists.
         """
+        self.due = now + _RETRY
         return self._sign(self._parts, now, fresh=False)
 
     def _sign(self, parts: TrustBundle, now: int, *, fresh: bool) -> bool:
-        self.due = now + _RETRY
         root = tuf.parse(Root, parts.roots[-1]).signed
         timestamp_key, snapshot_key = self._key(root, Timestamp.type), self._key(root, Snapshot.type)
         # Metadata signed by a removed key is void, including its version.

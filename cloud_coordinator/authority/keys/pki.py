@@ -67,6 +67,7 @@ class MemberRole(StrEnum):
     GATEWAY = "gateway"
     OPERATOR = "operator"
     VIEWER = "viewer"
+    KEY_PUBLISHER = "key-publisher"
     COORDINATOR = "coordinator"
     BROKER = "broker"
     """A broker's TLS server certificate; it signs no messages."""

@@ -10,7 +10,7 @@ argument_specs:
       enroller_operator:
         type: str
         default: o-{{ inventory_hostname }}
-        description: The operator's identity with which it sends revocations to the coordinator.
+        description: The identity with which it sends revocations to the coordinator. It has the role C(key-publisher).
       enroller_hosts:
         type: list
         elements: str

@@ -29,7 +29,7 @@
     pki_owner: fleetfed-enroller
     pki_notify: Restart the enrollment service
 
-- name: Copy the operator's identity
+- name: Copy the key publisher's identity
   ansible.builtin.include_role:
     name: fleetfed.fleet.pki
     tasks_from: identity

@@ -33,13 +33,17 @@ class Enrollment:
         self.keys = fleet.directory.keys
         self.port = free_port()
         self.ca = self.keys / "identities" / "enroller" / "tls" / "ca.pem"
-        self.watcher = fleet.directory.path / "watcher.toml"
+        self.publisher = fleet.directory.path / "publisher.toml"
 
     def set_up(self) -> None:
         """Set the service up as an operator does."""
         keyring = self.fleet.lay_out()
         issued = keyring.issue(
-            [NewMember(id="enroller", role=MemberRole.ENROLLER, hosts=("localhost",))], now=unix_ms()
+            [
+                NewMember(id="enroller", role=MemberRole.ENROLLER, hosts=("localhost",)),
+                NewMember(id="o-enroller", role=MemberRole.KEY_PUBLISHER),
+            ],
+            now=unix_ms(),
         )
         assert update_trust(keyring, issued, now=unix_ms()) == []
         identities = self.keys / "identities"
@@ -54,8 +58,11 @@ class Enrollment:
         }
         (self.directory / "enroll.toml").write_text(toml(table))
         self.command("files")
-        operator = {"identity": str(identities / WATCHER), "broker": {"host": layout.HOST, "port": self.fleet.port}}
-        self.watcher.write_text(toml(operator))
+        operator = {
+            "identity": str(identities / "o-enroller"),
+            "broker": {"host": layout.HOST, "port": self.fleet.port},
+        }
+        self.publisher.write_text(toml(operator))
         path = self.fleet.directory.role(BROKER) / "broker.toml"
         own, current = identities / BROKER / "tls", self.directory / "broker" / "current"
         broker = {
@@ -132,7 +139,7 @@ async def test_a_device_enrolls_takes_part_and_is_shut_out(tmp_path: Path, capsy
         fleet.hold(issued.id, enrolled.id)
         await fleet.begin(1)
         await fleet.training(enrolled.id)
-        await asyncio.to_thread(service.command, "revoke", device, "--config", service.watcher)
+        await asyncio.to_thread(service.command, "revoke", device, "--config", service.publisher)
         assert "The coordinator has the new list" in capsys.readouterr().out
         # The list has yet to pass the gateway; a device that finished before would send its update.
         await said(fleet.directory.role(enrolled.id) / "state" / "status.json", "own certificate was revoked")

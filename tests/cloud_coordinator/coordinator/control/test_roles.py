@@ -1,4 +1,4 @@
-"""Covers what viewers, site operators and operators may do, for every command."""
+"""Covers what each role may do, for every command."""
 
 from __future__ import annotations
 
@@ -10,47 +10,49 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.shared.audit.log import LOG, read_log
 from fleetfed.shared.control.access import NOT_ALLOWED
-from fleetfed.shared.control.commands import OPERATIONS
+from fleetfed.shared.control.commands import OPERATIONS, Query
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Command, Request
 
 ROLES = {"viewer": (Role.VIEWER, "_"), "site operator": (Role.OPERATOR, "north"), "operator": (Role.OPERATOR, "_")}
-ALL, SITE, FLEET = {*ROLES}, {"site operator", "operator"}, {"operator"}
+READERS, SITE, FLEET = {*ROLES}, {"site operator", "operator"}, {"operator"}
+ROLES["key publisher"] = (Role.KEY_PUBLISHER, "_")
+KEYS = {"key publisher", "operator"}
 ALLOWED: dict[str, tuple[set[str], dict[str, Any]]] = {
     "round.start": (FLEET, {}),
-    "round.check": (ALL, {}),
+    "round.check": (READERS, {}),
     "round.evaluate": (FLEET, {}),
     "round.pause": (FLEET, {}),
     "round.resume": (FLEET, {}),
     "round.abort": (FLEET, {}),
-    "round.status": (ALL, {}),
-    "round.list": (ALL, {}),
-    "round.contributors": (ALL, {"round": 1}),
-    "round.costs": (ALL, {}),
+    "round.status": (READERS, {}),
+    "round.list": (READERS, {}),
+    "round.contributors": (READERS, {"round": 1}),
+    "round.costs": (READERS, {}),
     "data.query": (FLEET, {}),
     "data.result": (FLEET, {"round": 1}),
     "model.upload": (FLEET, {"name": "model", "size": 1, "offset": 0, "data": b"x"}),
-    "model.download": (ALL, {"version": 1, "name": "card", "offset": 0}),
+    "model.download": (READERS, {"version": 1, "name": "card", "offset": 0}),
     "model.publish": (FLEET, {"upload": "00"}),
-    "model.list": (ALL, {}),
-    "model.show": (ALL, {}),
-    "model.metrics": (ALL, {}),
+    "model.list": (READERS, {}),
+    "model.show": (READERS, {}),
+    "model.metrics": (READERS, {}),
     "model.rollback": (FLEET, {"version": 1}),
-    "release.list": (ALL, {}),
+    "release.list": (READERS, {}),
     "release.promote": (FLEET, {"site": "north"}),
     "release.rollback": (FLEET, {}),
     "release.hold": (FLEET, {}),
-    "fleet.list": (ALL, {}),
-    "fleet.show": (ALL, {"id": "a"}),
-    "fleet.devices": (ALL, {}),
+    "fleet.list": (READERS, {}),
+    "fleet.show": (READERS, {"id": "a"}),
+    "fleet.devices": (READERS, {}),
     "fleet.quarantine": (SITE, {"id": "a"}),
     "fleet.unquarantine": (SITE, {"id": "a"}),
     "fleet.withdraw": (FLEET, {"id": "a"}),
-    "keys.revoke": (FLEET, {"revocations": b"x"}),
-    "keys.publish": (FLEET, {"bundle": b"x"}),
-    "audit.list": (ALL, {}),
-    "task.list": (ALL, {}),
+    "keys.revoke": (KEYS, {"revocations": b"x"}),
+    "keys.publish": (KEYS, {"bundle": b"x"}),
+    "audit.list": (READERS, {}),
+    "task.list": (READERS, {}),
     "task.add": (FLEET, {"name": "camera"}),
     "task.remove": (FLEET, {"name": "camera"}),
 }
@@ -73,7 +75,8 @@ async def test_each_role_is_allowed_or_rejected(world: World, north: ScriptedGat
         if role not in roles:
             assert (facts(world), world.coordinator.quarantine.current) == before
     logged = [entry.what for entry in read_log(world.config.state / LOG).entries if entry.rejected == NOT_ALLOWED]
-    assert logged == [command for command, (roles, _) in ALLOWED.items() if role not in roles]
+    rejected = [command for command, (roles, _) in ALLOWED.items() if role not in roles]
+    assert logged == [command for command in rejected if not issubclass(OPERATIONS[command], Query)]
     assert (world.config.state / "uploads").exists() == (role == "operator")
 
 
