@@ -10,7 +10,7 @@ import copy
 from dataclasses import replace
 from typing import Any, Final
 
-from fleetfed.models.export import folding, fusing
+from fleetfed.models.export import folding, fusing, lowering
 from fleetfed.models.export.graph import Graph, constants, parse, write
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE, ModelCard, file_fields
@@ -49,6 +49,7 @@ def make_inference_file(data: bytes, *, unpack: bool = False) -> bytes:
         free &= folding.fold(graph, unpack=unpack)
         folding.open_loops(graph)
         fusing.fuse(graph)
+        lowering.lower(graph)
     if not free:
         for body in model.subgraphs:
             for tensor in body.tensors:
