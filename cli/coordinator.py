@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+import tomllib
 from functools import cache, partial
 from pathlib import Path
 
@@ -17,18 +19,18 @@ TEMPLATE = """\
 # Configuration of the FleetFed coordinator. Relative paths are resolved against this file's directory.
 # Commented-out lines show the default or an example.
 
-identity = "{identity}"        # made by `fleetfed keys init` or `keys issue`
+identity = {identity}        # made by `fleetfed keys init` or `keys issue`
 state = "state"                # the database, model files and status.json
 # autostart = false            # true: start rounds without waiting for `fleetfed round start`
 # log_level = "info"
 
 [broker]
-host = "{host}"
+host = {host}
 port = {port}
 {prefixes}
 # Published as version 1 if there is no model yet; `fleetfed model build` makes both files.
 [model]
-file = "{model}"               # the .card file must be in the same directory
+file = {model}               # the .card file must be in the same directory
 
 # Validation set for every version; without it the devices' held-out examples are used.
 # [validation]
@@ -108,6 +110,7 @@ def init(
 ) -> None:
     """Create a commented coordinator.toml and a matching operator.toml."""
     from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+    from fleetfed.shared import config
     from fleetfed.shared.mqtt.config import check_prefix
 
     operator = config_path.with_name("operator.toml")
@@ -117,17 +120,20 @@ def init(
     for setting, prefix in (("topic_prefix", topic_prefix), ("client_id_prefix", client_id_prefix)):
         check_prefix(prefix, setting)
         prefixes += f'{setting} = "{prefix}"\n' if prefix else ""
-    config_path.parent.mkdir(parents=True, exist_ok=True)
-    config_path.write_text(
-        TEMPLATE.format(identity=identity, host=host, port=port, prefixes=prefixes, model=model, cohort=cohort)
+    # JSON strings are valid TOML strings.
+    quoted = partial(json.dumps, ensure_ascii=False)
+    text = TEMPLATE.format(
+        identity=quoted(identity), host=quoted(host), port=port, prefixes=prefixes, model=quoted(model), cohort=cohort
     )
-    CoordinatorConfig.load(config_path)
+    config.build(CoordinatorConfig, tomllib.loads(text), where=str(config_path), base=config_path.parent)
+    config_path.parent.mkdir(parents=True, exist_ok=True)
+    config_path.write_text(text)
     files = [config_path]
     if not operator.exists():
         member = Path(identity).with_name("operator")
         operator.write_text(
-            f'# Used by `fleetfed round`, `model` and `fleet`.\nidentity = "{member}"\n\n'
-            f'[broker]\nhost = "{host}"\nport = {port}\n{prefixes}'
+            f"# Used by `fleetfed round`, `model` and `fleet`.\nidentity = {quoted(str(member))}\n\n"
+            f"[broker]\nhost = {quoted(host)}\nport = {port}\n{prefixes}"
         )
         files.append(operator)
     if as_json:

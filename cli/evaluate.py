@@ -37,7 +37,7 @@ from fleetfed.shared.system import console
 @output.json_option
 def evaluate(
     fraction: float, labels: tuple[str, ...], metrics: tuple[str, ...], config: Path, timeout: float, as_json: bool
-) -> None:
+) -> int:
     """Evaluate the latest version on the devices' held-out examples.
 
     The evaluation runs as the next round and uses secure aggregation if the training rounds do. It does not affect the
@@ -53,6 +53,7 @@ def evaluate(
         output.print_json(row)
     else:
         console.print_lines(*describe(row))
+    return output.EXIT_FAILED if row.score is None and not row.drift else 0
 
 
 def describe(row: RoundRow) -> list[str]:

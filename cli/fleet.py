@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from fleetfed.cli import output
 from fleetfed.cli.control import ask, connected, control_options, operator_config
+from fleetfed.cli.options import directory_option
 from fleetfed.sdk.client.pages import ask_devices, ask_gateways
 from fleetfed.shared.clock import format_duration
 from fleetfed.shared.control import aborts, commands
-from fleetfed.shared.control.replies import DeviceRow, GatewayDetails, Withdrawal
+from fleetfed.shared.control.replies import DeviceRow, GatewayDetails, Withdrawal, Withdrawals
 from fleetfed.shared.control.tables import to_table
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.system import console
 from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.messages import MemberState
+
+if TYPE_CHECKING:
+    from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 
 _FIRST = ("id", "kind", "state", "since")
 
@@ -259,28 +266,72 @@ def unquarantine(device: str, config: Path, timeout: float, as_json: bool) -> No
 
 @fleet.command(epilog=output.example("fleetfed fleet withdraw d-07"))
 @click.argument("device")
+@click.option(
+    "--revoke/--no-revoke", default=None, help="Also revoke the device.  [default: ask, if --dir has issued it]"
+)
+@directory_option("keys", "Key directory, for revoking the device.")
 @control_options
 @output.json_option
-def withdraw(device: str, config: Path, timeout: float, as_json: bool) -> None:
+def withdraw(device: str, revoke: bool | None, directory: Path, config: Path, timeout: float, as_json: bool) -> int:
     """Delete DEVICE's record, and name the last model version without its updates.
 
-    The device is quarantined, so that it takes no part until you revoke it. Revoking needs the offline keys or the
+    The device is quarantined, so that it takes no part until you revoke it. Revoking needs the key directory or the
     enrollment service. No round may be open.
     """
+    from fleetfed.cli.keys import revoke_members
+
+    keyring = _issuer(device, directory) if revoke else None
     result = ask(config, commands.WithdrawDevice(id=device), timeout=timeout)
+    if not as_json:
+        _show_withdrawals(result, operator_config(config).task)
+        if revoke is None and sys.stdin.isatty():
+            keyring = _offer_revocation(device, directory)
+    revocation = None if keyring is None else revoke_members(keyring, [device], config)
+    code = revocation.exit_code if revocation else 0
+    unquarantine = f"fleetfed fleet unquarantine {device} --config {config}"
     if as_json:
-        output.print_json(result)
-        return
+        output.print_json({**to_table(result), "revocation": revocation})
+    elif revocation is not None:
+        revocation.show()
+        if not code:
+            print(f"To delete its last entry, run: {unquarantine}")
+    else:
+        if not any(each.contributions for each in (result, *result.other_tasks.values())):
+            print(f"Check the id. If it is wrong, run `fleetfed fleet unquarantine {device}`, and do not revoke it.")
+        console.print_lines(
+            f"{device} is quarantined, but not revoked. To revoke it, run:",
+            f"  fleetfed keys revoke {device} --config {config}    # if it enrolled: fleetfed-enroll revoke",
+            f"  {unquarantine}",
+        )
+    return code
+
+
+def _issuer(device: str, directory: Path) -> Keyring:
+    """Open a key directory; raise `ConfigError` unless it can revoke the device."""
+    from fleetfed.cli.keys_trust import open_owners
+
+    keyring, _ = open_owners(directory)
+    if not any(each.id == device and each.role == "device" and not each.revoked for each in keyring.members):
+        raise ConfigError(
+            f"{directory} has no valid identity of a device {device}. If it enrolled, omit --revoke, and then run "
+            f"`fleetfed-enroll revoke {device}`."
+        )
+    return keyring
+
+
+def _offer_revocation(device: str, directory: Path) -> Keyring | None:
+    """Return the key directory if it can revoke the device, and the operator agrees."""
+    try:
+        keyring = _issuer(device, directory)
+    except ConfigError:
+        return None
+    return keyring if click.confirm(f"Revoke {device} now? This cannot be undone.") else None
+
+
+def _show_withdrawals(result: Withdrawals, own_task: str) -> None:
     console.print_lines(
-        *_withdrawal_lines(result, operator_config(config).task if result.other_tasks else ""),
+        *_withdrawal_lines(result, own_task if result.other_tasks else ""),
         *(f"[{task}] {line}" for task, each in result.other_tasks.items() for line in _withdrawal_lines(each, task)),
-    )
-    if not any(each.contributions for each in (result, *result.other_tasks.values())):
-        print(f"Check the id. If it is wrong, run `fleetfed fleet unquarantine {device}`, and do not revoke it.")
-    console.print_lines(
-        f"{device} is quarantined, but not revoked. To revoke it, run:",
-        f"  fleetfed keys revoke {device} --config {config}    # if it enrolled: fleetfed-enroll revoke",
-        f"  fleetfed fleet unquarantine {device} --config {config}",
     )
 
 

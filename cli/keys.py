@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -239,46 +240,73 @@ def issue(
 
 @keys.command(epilog=output.example("fleetfed keys revoke d-07 --config operator.toml", "fleetfed keys revoke 17"))
 @click.argument("names", nargs=-1, metavar="[ID|SERIAL]...")
-@operator_option("the list is sent to the coordinator immediately")
+@operator_option("the list is sent to the coordinator immediately", search=True)
 @dir_option
 @output.json_option
-def revoke(names: tuple[str, ...], operator: Path | None, directory: Path, as_json: bool) -> None:
+def revoke(names: tuple[str, ...], operator: Path | None, directory: Path, as_json: bool) -> int:
     """Revoke identities, or resend the current revocation list.
 
     The signed list is sent to the coordinator, which publishes it to every site. Without arguments, the command resends
-    the current list.
+    the current list. The exit code is 1 if the list was not delivered, or if signatures are missing.
 
     Brokers reject the TLS certificates once they load the new revocation list (DIR/tls/crl-site.pem or
     DIR/tls/crl-cloud.pem).
     """
+    keyring, _ = open_owners(directory)
+    result = revoke_members(keyring, names, operator)
+    output.print_json(result) if as_json else result.show()
+    return result.exit_code
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Revocation:
+    """The result of `revoke_members`, as ``--json`` prints it."""
+
+    revoked: Sequence[dict[str, object]]
+    delivered: bool
+    detail: str
+    list: Path
+    crl: Path
+    missing: Sequence[MissingSignatures]
+
+    @property
+    def exit_code(self) -> int:
+        """0 only if the coordinator has the list, and no change of the trust metadata waits for signatures."""
+        return 0 if self.delivered and not self.missing else output.EXIT_FAILED
+
+    def show(self) -> None:
+        """Print the result and the next steps."""
+        for row in self.revoked:
+            print(f"Added {row['id']} ({row['role']}, serial {row['serial']}) to the revocation list.")
+        _unlisted(self.missing)
+        print(self.detail)
+        print(f"To revoke the TLS certificates too, copy {self.crl} to each broker and reload it (SIGHUP).")
+
+
+def revoke_members(keyring: Keyring, names: Sequence[str], operator: Path | None) -> Revocation:
+    """Revoke identities, and send the list to the coordinator of the configuration ``operator``.
+
+    Raises:
+        ConfigError: A name is unknown or already revoked, or there is no list to send.
+        RejectedError: The coordinator rejected the list.
+    """
     # Imported late, because the other commands need no MQTT client.
     from fleetfed.sdk.client.trust_exchange import deliver_list, fetch_list
 
-    keyring, _ = open_owners(directory)
     active = None if operator is None else fetch_list(operator)
     revoked = keyring.revoke(names, now=unix_ms(), active=active) if names or active is not None else ()
     signed = keyring.revocations()
     if signed is None:
         raise ConfigError("no revocation list exists yet. Specify the ID or serial number that you want to revoke.")
     delivered, detail = deliver_list(operator, signed, again="fleetfed keys revoke --config operator.toml")
-    missing = update_trust(keyring, (), now=unix_ms())
-    if as_json:
-        output.print_json(
-            {
-                "revoked": _rows(keyring, revoked),
-                "delivered": delivered,
-                "detail": detail,
-                "list": directory / "revocations.bin",
-                "crl": keyring.crl_file(),
-                "missing": missing,
-            }
-        )
-        return
-    if revoked:
-        _table(revoked)
-    _unlisted(missing)
-    print(detail)
-    print(f"To revoke the TLS certificates too, copy {keyring.crl_file()} to each broker and reload it (SIGHUP).")
+    return Revocation(
+        revoked=_rows(keyring, revoked),
+        delivered=delivered,
+        detail=detail,
+        list=keyring.directory / "revocations.bin",
+        crl=keyring.crl_file(),
+        missing=update_trust(keyring, (), now=unix_ms()),
+    )
 
 
 @keys.command(epilog=output.example("fleetfed keys crl --days 90"))

@@ -58,9 +58,7 @@ _publish_option = operator_option("the policy is published as soon as it has eno
 @_publish_option
 @dir_option
 @output.json_option
-def set_(
-    changes: tuple[str, ...], keys: tuple[str, ...], operator: Path | None, directory: Path, as_json: bool
-) -> None:
+def set_(changes: tuple[str, ...], keys: tuple[str, ...], operator: Path | None, directory: Path, as_json: bool) -> int:
     """Change policy settings, or replace the policy with FILE.
 
     The change is signed with the available keys. Run `fleetfed keys policy show` to list the settings, and see
@@ -76,7 +74,7 @@ def set_(
             raise ConfigError(f"cannot read {changes[0]}: {error}. Specify a policy file or NAME=VALUE.") from error
     else:
         wanted = with_settings(owners.next_policy, changes)
-    _sign(keyring, owners, wanted, keys, operator, as_json)
+    return _sign(keyring, owners, wanted, keys, operator, as_json)
 
 
 @policy.command(epilog=output.example("fleetfed keys policy allow-model cnn.tflite --config operator.toml"))
@@ -87,7 +85,7 @@ def set_(
 @output.json_option
 def allow_model(
     models: tuple[Path, ...], keys: tuple[str, ...], operator: Path | None, directory: Path, as_json: bool
-) -> None:
+) -> int:
     """Allow a new architecture or externally trained weights.
 
     FILE is a .tflite file with its .card in the same directory. A model file is code that runs on every device, so
@@ -97,21 +95,26 @@ def allow_model(
     """
     keyring, owners = open_owners(directory)
     before = owners.next_policy
-    _sign(keyring, owners, functools.reduce(with_model, models, before), keys, operator, as_json)
+    code = _sign(keyring, owners, functools.reduce(with_model, models, before), keys, operator, as_json)
     if before.other_cards is OtherCards.FIRST and not before.cards and len(models) == 1:
         click.echo(
             "The policy does not list the fleet's first model. Allow that model too if you may want to roll back to "
             "it.",
             err=True,
         )
+    return code
 
 
 def _sign(
     keyring: Keyring, owners: Owners, wanted: Policy, keys: Sequence[str], operator: Path | None, as_json: bool
-) -> None:
+) -> int:
     """Stage and sign a policy, and publish it once it is complete; repeating this changes nothing."""
+    from fleetfed.sdk.client.control import OperatorConfig
     from fleetfed.sdk.client.trust_exchange import deliver_bundle
 
+    if operator is not None:
+        # A wrong --config must not leave a new policy behind.
+        OperatorConfig.load(operator).load_identity()
     signers, staged = [SigningKey.open(name) for name in keys], owners.next_policy
     rightful, before = tuf.keys_of(owners.root.signed, tuf.Targets.type), owners.policy
     for path, key in zip(keys, signers, strict=True):
@@ -127,4 +130,6 @@ def _sign(
         provision_identities(keyring, owners, keyring.members)
         deliver_bundle(operator, owners.bundle())
     published, changed = operator is not None and not missing, is_new or owners.policy != before
-    finish(keyring, owners, missing, as_json, published=published, policy=owners.next_policy.version, changed=changed)
+    return finish(
+        keyring, owners, missing, as_json, published=published, policy=owners.next_policy.version, changed=changed
+    )

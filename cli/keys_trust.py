@@ -64,13 +64,14 @@ def open_owners(directory: Path) -> tuple[Keyring, Owners]:
     return keyring, owners_of(keyring)
 
 
-def finish(keyring: Keyring, owners: Owners, missing: Sequence[MissingSignatures], as_json: bool, **more: Any) -> None:
-    """Print the result of signing; provision the identity directories once the metadata is active."""
+def finish(keyring: Keyring, owners: Owners, missing: Sequence[MissingSignatures], as_json: bool, **more: Any) -> int:
+    """Print the result of signing, and provision the identity directories if it is complete; return the exit code."""
+    code = output.EXIT_FAILED if missing else 0
     if not missing:
         provision_identities(keyring, owners, keyring.members)
     if as_json:
         output.print_json({"active": not missing, "missing": list(missing), **more})
-        return
+        return code
     for name, value in more.items():
         print(f"{name.replace('_', ' ')}: {('no', 'yes')[value] if isinstance(value, bool) else value}")
     if missing:
@@ -81,6 +82,7 @@ def finish(keyring: Keyring, owners: Owners, missing: Sequence[MissingSignatures
         )
     elif not more.get("published"):
         print("Fully signed, but not published yet. Next: fleetfed keys publish --config operator.toml")
+    return code
 
 
 @click.command(
@@ -121,7 +123,8 @@ def sign(
 ) -> None:
     """Sign the staged trust metadata.
 
-    The metadata becomes active once it has enough signatures.
+    The metadata becomes active once it has enough signatures. The exit code is 1 if signatures are missing and the
+    command added none.
 
     To sign with a key on another machine, write a file with --export, sign it there with --file, and load the result
     here with --import. Signing with --file does not need a key directory.
@@ -143,7 +146,7 @@ def sign(
     keyring, owners = open_owners(directory)
     if discard:
         owners.discard()
-        finish(keyring, owners, [], as_json)
+        output.print_json({"discarded": True}) if as_json else print("No trust metadata is staged now.")
     elif out is not None:
         missing = signing.export(owners, out)
         if as_json:
@@ -155,10 +158,13 @@ def sign(
         )
         for each in missing:
             print(f"{each.role} needs {each.needs} more of these keys to sign: {', '.join(each.by)}")
-    elif back is not None:
-        finish(keyring, owners, signing.take_back(owners, back), as_json)
     else:
-        finish(keyring, owners, owners.sign(held), as_json)
+        before = owners.missing()
+        missing = owners.sign(held) if back is None else signing.take_back(owners, back)
+        code = finish(keyring, owners, missing, as_json)
+        # A key holder's job is one signature.
+        if missing == before:
+            raise click.exceptions.Exit(code)
 
 
 @click.command(epilog=output.example("fleetfed keys renew targets", "fleetfed keys renew root --days 365"))
@@ -171,14 +177,15 @@ def sign(
 @key_option
 @dir_option
 @output.json_option
-def renew(role: str, days: int | None, keys: tuple[str, ...], directory: Path, as_json: bool) -> None:
-    """Renew the root or targets metadata before it expires."""
+def renew(role: str, days: int | None, keys: tuple[str, ...], directory: Path, as_json: bool) -> int:
+    """Renew the root or targets metadata before it expires.
+
+    The exit code is 1 while signatures are missing. Repeating the command keeps the staged metadata and its signatures.
+    """
     keyring, owners = open_owners(directory)
-    if role == tuf.Root.type:
-        owners.stage_root(now=unix_ms(), days=days or ROOT_DAYS)
-    else:
-        owners.stage_targets(now=unix_ms(), days=days or TARGETS_DAYS)
-    finish(keyring, owners, owners.sign([SigningKey.open(name) for name in keys]), as_json)
+    signers = [SigningKey.open(name) for name in keys]
+    expires = owners.stage_renewal(role, now=unix_ms(), days=days)
+    return finish(keyring, owners, owners.sign(signers), as_json, expires=expires if as_json else output.when(expires))
 
 
 @click.command(
@@ -201,7 +208,7 @@ def rotate(
     keys: tuple[str, ...],
     directory: Path,
     as_json: bool,
-) -> None:
+) -> int:
     """Replace a role's keys with new ones.
 
     This creates new root metadata, which must be signed by a threshold of both the old and the new keys.
@@ -210,20 +217,22 @@ def rotate(
     old key with `fleetfed keys revoke`.
     """
     keyring, owners = open_owners(directory)
+    signers = [SigningKey.open(name) for name in keys]
     successor = SigningKey.open(new_key) if new_key else None
     made = owners.stage_root(
         now=unix_ms(), rotate=role, remove=names, successor=successor, passphrase=new_passphrase(passphrase)
     )
     if role == tuf.Targets.type:
-        owners.stage_targets(now=unix_ms())
-    missing = owners.sign([SigningKey.open(name) for name in keys])
+        owners.stage_renewal(role, now=unix_ms())
+    missing = owners.sign(signers)
     place = owners.directory / ("offline" if role in OFFLINE else "online")
     paths = made if new_key else [str(place / f"{name}.key") for name in made]
-    finish(keyring, owners, missing, as_json, new_keys=", ".join(paths))
+    code = finish(keyring, owners, missing, as_json, new_keys=", ".join(paths))
     if not as_json and role not in OFFLINE:
         print(
             f"Copy {keyring.directory}/identities/ID/trust to the coordinator's identity directory before you publish."
         )
+    return code
 
 
 @click.command(name="passphrase", epilog=output.example("fleetfed keys passphrase /media/stick/targets-2.key"))
@@ -244,7 +253,7 @@ def set_passphrase(file: Path, new_passphrase_file: str | None, as_json: bool) -
 @click.command(
     epilog=output.example("fleetfed keys publish --config operator.toml", "fleetfed keys publish --file b.bin")
 )
-@operator_option("the metadata is sent to the coordinator")
+@operator_option("the metadata is sent to the coordinator", search=True)
 @click.option(
     "--file",
     "out",

@@ -23,19 +23,22 @@ def directory_option(default: str, text: str) -> Callable[[F], F]:
     )
 
 
-def operator_option(purpose: str) -> Callable[[F], F]:
+def operator_option(purpose: str, *, search: bool = False) -> Callable[[F], F]:
     """Return the option ``--config`` for commands that also work without the coordinator.
 
     Args:
         purpose: what the command does with the coordinator, after "If specified,".
+        search: whether ``operator.toml`` in the working directory is the default, if it exists.
     """
+    here = Path("operator.toml")
     return click.option(
         "--config",
         "-c",
         "operator",
         type=click.Path(path_type=Path, dir_okay=False),
         envvar="FLEETFED_CONFIG",
-        help=f"Path of operator.toml. If specified, {purpose}.",
+        callback=lambda _context, _option, given: given or (here if search and here.is_file() else None),
+        help=f"Path of operator.toml. If specified{' or in this directory' if search else ''}, {purpose}.",
     )
 
 

@@ -42,3 +42,23 @@
       ansible.builtin.include_role:
         name: fleetfed.fleet.broker
         tasks_from: follow
+
+- name: Check the result
+  hosts: "{{ (groups['authority'] | default([])) or ['localhost'] }}"
+  gather_facts: false
+  vars:
+    revoke_enrolled: "{{ hostvars[groups['enrollers'][0]].enroller_done | default({}) if groups['enrollers'] | default([]) else {} }}"
+    revoke_results: "{{ [pki_done, revoke_enrolled] | selectattr('rc', 'defined') | list }}"
+  tasks:
+    # A host that is decommissioned may never have enrolled.
+    - name: Check that the members exist
+      ansible.builtin.assert:
+        that: revoke_results | length > 0 or decommission is defined
+        fail_msg: "Nothing was revoked, because no member is called {{ revoke }}"
+        quiet: true
+
+    - name: Check that the fleet rejects them
+      ansible.builtin.assert:
+        that: revoke_results | selectattr('rc') | list | length == 0
+        fail_msg: "The revocation is not complete. {{ revoke_results | selectattr('rc') | map(attribute='stdout') | join(' ') }}"
+        quiet: true

@@ -63,3 +63,21 @@
       ansible.builtin.include_role:
         name: fleetfed.fleet.pki
         tasks_from: publish
+
+    - name: Check that the trust metadata was renewed
+      ansible.builtin.assert:
+        that: renewal.rc | default(0) == 0
+        fail_msg: >-
+          The {{ renewal.item }} metadata was not renewed. Have its key holders sign (docs/how-to/members.md), then rerun
+          this playbook. {{ renewal.stdout | default('') }} {{ renewal.stderr | default('') }}
+        quiet: true
+      loop: "{{ pki_renewals.results | default([]) }}"
+      loop_control:
+        loop_var: renewal
+        label: "{{ renewal.item }}"
+
+    - name: Check that the fleet rejects the replaced identities
+      ansible.builtin.assert:
+        that: pki_replaced.rc | default(0) == 0
+        fail_msg: "The revocation is not complete. {{ pki_replaced.stdout | default('') }}"
+        quiet: true

@@ -76,7 +76,7 @@ def run_command(arguments: Sequence[str] | None = None) -> int:
 _dir_option = directory_option(
     "enroll", "Directory of the service. It holds the key that signs device certificates, so keep it private."
 )
-_operator_option = operator_option("the result is sent to the coordinator immediately")
+_operator_option = operator_option("the result is sent to the coordinator immediately", search=True)
 
 
 def open_enroller(directory: Path) -> closing[Enroller]:
@@ -214,12 +214,12 @@ def sign(request: Path, out: Path, directory: Path, as_json: bool) -> None:
 @_operator_option
 @_dir_option
 @output.json_option
-def revoke(names: tuple[str, ...], operator: Path | None, directory: Path, as_json: bool) -> None:
+def revoke(names: tuple[str, ...], operator: Path | None, directory: Path, as_json: bool) -> int:
     """Revoke devices, or resend the current revocation list.
 
     The command updates the signed revocation list, so that gateways and the coordinator reject the devices' updates. It
     also replaces the brokers' TLS revocation list and access list in one step. Without arguments, it resends the
-    current list.
+    current list. The exit code is 1 if the list was not delivered.
     """
     from fleetfed.cloud_coordinator.authority.enrollment.authority import REVOCATIONS, imported_revocations
     from fleetfed.cloud_coordinator.authority.enrollment.broker_files import write_broker_files
@@ -241,6 +241,7 @@ def revoke(names: tuple[str, ...], operator: Path | None, directory: Path, as_js
         finally:
             # Rounds must reject these devices even if something is wrong with the brokers' files.
             delivered, detail = deliver_list(operator, signed, again="fleetfed-enroll revoke --config operator.toml")
+    code = 0 if delivered else output.EXIT_FAILED
     if as_json:
         output.print_json(
             {
@@ -251,7 +252,7 @@ def revoke(names: tuple[str, ...], operator: Path | None, directory: Path, as_js
                 "files": files,
             }
         )
-        return
+        return code
     for device in revoked:
         print(f"Revoked {device.id} (owner {device.owner}).")
     print(detail)
@@ -262,6 +263,7 @@ def revoke(names: tuple[str, ...], operator: Path | None, directory: Path, as_js
         )
     else:
         print(f"{files}: acl, ca.pem and crl.pem are up to date.")
+    return code
 
 
 @cli.command(epilog=output.example("fleetfed-enroll files --out /etc/mosquitto/fleetfed"))
@@ -515,8 +517,7 @@ def list_tokens(only_open: bool, directory: Path, as_json: bool) -> None:
 def revoke_tokens(labels: tuple[str, ...], directory: Path, as_json: bool) -> None:
     """Revoke unused tokens."""
     with open_enroller(directory) as enroller:
-        for label in labels:
-            enroller.revoke_token(label, now=unix_ms())
+        enroller.revoke_token(*labels, now=unix_ms())
     if as_json:
         output.print_json({"revoked": list(labels)})
         return

@@ -17,7 +17,7 @@ from fleetfed.cloud_coordinator.authority.keys.provision import owners_of, provi
 from fleetfed.cloud_coordinator.authority.keys.trust_status import list_status
 from fleetfed.sdk.client.trust_exchange import deliver_bundle
 from fleetfed.shared.clock import unix_ms
-from fleetfed.shared.errors import FleetFedError
+from fleetfed.shared.errors import ConfigError, FleetFedError
 from fleetfed.shared.system.files import write_atomic
 
 ROOT, OPERATOR = Path("/fleet"), Path("/tmp/operator.toml")  # noqa: S108  # the container's own tmpfs
@@ -52,9 +52,10 @@ def renew(root: Path, operator: Path, now: int) -> None:
     if due & {"root", "targets"}:
         unpublished.touch()
         if "root" in due:
-            owners.stage_root(now=now)
-        owners.stage_targets(now=now)
-        owners.sign()
+            owners.stage_renewal("root", now=now)
+        owners.stage_renewal("targets", now=now)
+        if missing := owners.sign():
+            raise ConfigError(f"{missing[0].role} lacks {missing[0].needs} signatures. Run `fleetfed keys sign`.")
         provision_identities(keyring, owners, keyring.members)
     if unpublished.exists():
         deliver_bundle(operator, owners.bundle())

@@ -68,3 +68,14 @@ def test_status_shows_the_file_and_is_healthy_only_while_it_is_fresh(
     assert call(capsys, *status) == (0, {"updated": 1, "round": 7})
     assert run(status) == 0
     assert capsys.readouterr().out.split()[:2] == ["round", "7"]
+
+
+def test_init_keeps_quotes_and_backslashes_in_a_path(tmp_path: Path) -> None:
+    config, identity = tmp_path / "coordinator.toml", 'the "new"\\keys/coordinator'
+    assert run(["coordinator", "init", "--config", str(config), "--identity", identity]) == 0
+    assert CoordinatorConfig.load(config).identity == tmp_path / identity
+
+
+def test_init_with_an_invalid_setting_writes_no_file(tmp_path: Path) -> None:
+    assert run(["coordinator", "init", "--config", str(tmp_path / "coordinator.toml"), "--model", ""]) == 2
+    assert not any(tmp_path.iterdir())

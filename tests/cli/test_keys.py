@@ -63,7 +63,7 @@ def test_revoking_without_a_coordinator_says_how_the_list_is_delivered(
     run(["keys", "issue", "d-1", "--role", "device", "--site", "north", "--dir", str(keys)])
     capsys.readouterr()
     code, answer = call(capsys, "keys", "revoke", "d-1", "--dir", keys)
-    assert (code, answer["delivered"]) == (0, False)
+    assert (code, answer["delivered"]) == (1, False)
     assert "keys revoke --config" in answer["detail"]
     assert Path(answer["list"]).exists()
     assert Path(answer["crl"]).exists()
@@ -83,7 +83,7 @@ def test_revoking_keeps_the_list_when_nobody_listens(
     assert (code, answer["error"]) == (2, "config")
     assert not (keys / "revocations.bin").exists()
     code, answer = call(capsys, "keys", "revoke", "d-1", "--dir", keys, "--config", config)
-    assert (code, answer["delivered"]) == (0, False)
+    assert (code, answer["delivered"]) == (1, False)
     assert "fleetfed keys revoke --config operator.toml" in answer["detail"]
     assert [row["id"] for row in answer["revoked"]] == ["d-1"]
     assert (keys / "revocations.bin").read_bytes() == Keyring.load(keys).revocations()

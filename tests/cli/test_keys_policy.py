@@ -23,9 +23,9 @@ def test_a_policy_goes_round_over_machines(keys: Path, tmp_path: Path, capsys: p
     file.write_text(capsys.readouterr().out.replace("minimum_cohort = 5", "minimum_cohort = 20"))
     wrong = call(capsys, "keys", "policy", "set", file, "--key", away / "root-1.key", "--dir", keys)[1]
     assert "is not a `targets` key" in wrong["detail"]
-    assert call(capsys, "keys", "policy", "set", file, "--dir", keys)[0] == 0
+    assert call(capsys, "keys", "policy", "set", file, "--dir", keys)[0] == 1
     code, answer = call(capsys, "keys", "policy", "set", f"cards={'12' * 32}", f"models={'cd' * 32}", "--dir", keys)
-    assert (code, answer["active"], answer["missing"][0]["needs"]) == (0, False, 2)
+    assert (code, answer["active"], answer["missing"][0]["needs"]) == (1, False, 2)
     assert call(capsys, "keys", "status", "--dir", keys)[0] == 1, "somebody has to sign"
     assert call(capsys, "keys", "sign", "--export", request, "--dir", keys)[0] == 0
     for name in ("targets-1", "targets-2"):
@@ -104,10 +104,11 @@ def test_a_change_without_signatures_is_neither_shown_nor_published(
     keys: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     vault(keys)
+    (keys / "operator.toml").write_text('identity = "identities/operator"\n[broker]\nhost = "127.0.0.1"\nport = 1\n')
     code, answer = call(
-        capsys, "keys", "policy", "set", "minimum_cohort=20", "--config", keys / "none.toml", "--dir", keys
+        capsys, "keys", "policy", "set", "minimum_cohort=20", "--config", keys / "operator.toml", "--dir", keys
     )
-    assert (code, answer["published"]) == (0, False)
+    assert (code, answer["published"]) == (1, False)
     assert run(["keys", "policy", "show", "--dir", str(keys)]) == 0
     printed = capsys.readouterr()
     assert "minimum_cohort = 5" in printed.out

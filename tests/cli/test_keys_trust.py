@@ -7,8 +7,10 @@ from pathlib import Path
 import pytest
 from fleetfed_testing.command_line import call, vault
 
+from fleetfed.cli import keys_trust
 from fleetfed.cli.app import run
 from fleetfed.cloud_coordinator.authority.keys.owners import Owners
+from fleetfed.shared.clock import DAY, unix_ms
 
 
 def test_init_says_which_keys_to_move_away(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -126,7 +128,8 @@ def printed(capsys: pytest.CaptureFixture[str], *arguments: object) -> str:
 
 def test_each_step_of_offline_signing_names_the_next(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
     away, request = vault(keys), keys.parent / "next.json"
-    text = printed(capsys, "renew", "targets", "--dir", keys)
+    assert run(["keys", "renew", "targets", "--dir", str(keys)]) == 1
+    text = capsys.readouterr().out
     assert "targets needs 2 more of these keys" in text
     assert "Next: fleetfed keys sign" in text
     text = printed(capsys, "sign", "--export", request, "--dir", keys)
@@ -156,3 +159,60 @@ def test_publish_needs_a_destination(
     code, answer = call(capsys, "keys", "publish", "--dir", keys)
     assert code == 2
     assert "--file FILE" in answer["detail"]
+
+
+def contents(keys: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in keys.rglob("*") if path.is_file()}
+
+
+@pytest.mark.parametrize("line", ["renew root", "renew targets", "rotate root", "policy set minimum_cohort=9"])
+def test_a_change_that_lacks_signatures_fails_and_survives_its_repetition_and_a_renewal(
+    keys: Path, monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    vault(keys)
+    where = "--dir", str(keys)
+    assert run(["keys", *line.split(), *where]) == 1
+    staged = contents(keys)
+    monkeypatch.setattr(keys_trust, "unix_ms", lambda: unix_ms() + 7 * DAY)
+    assert run(["keys", *line.split(), *where]) != 0
+    assert run(["keys", "renew", "root" if "root" in line else "targets", *where]) == 1
+    assert contents(keys) == staged
+
+
+def test_a_renewal_replaces_staged_metadata_that_has_expired(keys: Path) -> None:
+    owners, now = Owners(keys / "trust"), unix_ms()
+    owners.stage_renewal("targets", now=now, days=1)
+    assert owners.stage_renewal("targets", now=now + 2 * DAY) == now + 92 * DAY
+
+
+def test_signing_fails_only_if_it_adds_no_missing_signature(keys: Path) -> None:
+    away = vault(keys)
+    run(["keys", "renew", "targets", "--dir", str(keys)])
+    sign = "keys", "sign", "--dir", str(keys), "--key"
+    assert [run([*sign, f"{away}/{name}.key"]) for name in ("root-1", "targets-1", "targets-2")] == [1, 0, 0]
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "renew targets --key missing.key",
+        "rotate root --key missing.key",
+        "policy set minimum_cohort=9 --config missing.toml",
+        "revoke operator --config missing.toml",
+        "revoke operator nobody",
+        "issue b --role broker --host bücher.example",
+    ],
+)
+def test_a_rejected_command_leaves_the_key_directory_unchanged(keys: Path, line: str) -> None:
+    before = contents(keys)
+    assert run(["keys", *line.split(), "--dir", str(keys)]) == 2
+    assert contents(keys) == before
+
+
+def test_a_repeated_revocation_of_a_service_still_reports_missing_signatures(
+    keys: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    call(capsys, "keys", "issue", "c-2", "--role", "coordinator", "--dir", keys)
+    vault(keys)
+    assert call(capsys, "keys", "revoke", "c-2", "--dir", keys)[1]["missing"]
+    assert call(capsys, "keys", "revoke", "--dir", keys)[1]["missing"]

@@ -162,16 +162,17 @@ class Enroller:
         with self._lock:
             return self._store.tokens()
 
-    def revoke_token(self, label: str, *, now: int) -> None:
-        """Revoke a token that is not used yet.
+    def revoke_token(self, *labels: str, now: int) -> None:
+        """Revoke tokens that are not used yet.
 
         Raises:
-            ConfigError: there is none.
+            ConfigError: a label has no such token; nothing has changed.
         """
         with self._writing():
-            if not self._store.revoke_token(label, now):
-                raise ConfigError(f"there is no unused token labeled {label}; see `fleetfed-enroll token list`")
-            self._audit.append(self._deed("token.revoke", token=label), now=now)
+            for label in labels:
+                if not self._store.revoke_token(label, now):
+                    raise ConfigError(f"there is no unused token labeled {label}; see `fleetfed-enroll token list`")
+            self._audit.append(*(self._deed("token.revoke", token=label) for label in labels), now=now)
 
     # --- Requests -----------------------------------------------------------------------------------------------------
 

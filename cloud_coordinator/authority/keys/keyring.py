@@ -104,6 +104,8 @@ class NewMember:
             raise ConfigError(f"{self.id}: only a gateway can have an upstream site; omit --upstream")
         if self.role.is_server and not self.hosts:
             raise ConfigError(f"{self.id}: a server certificate needs a hostname; specify --host NAME")
+        if not all(host and host.isascii() for host in self.hosts):
+            raise ConfigError(f"{self.id}: a hostname is empty or not ASCII; write international names as xn--…")
         if self.key and self.role.certified is None:
             raise ConfigError(f"{self.id}: a {self.role} has no signing key; omit --key")
         if not 1 <= self.days <= 36_500:
@@ -375,7 +377,7 @@ class Keyring:
                     raise ConfigError(f"{name} is not a known member or serial number; see `fleetfed keys list`")
                 live = [member.serial for member in known if not member.revoked]
                 if not live:
-                    raise ConfigError(f"{name} is already revoked")
+                    raise ConfigError(f"{name} is already revoked; to resend the list, run the command without names")
                 chosen.update(live)
             changed = tuple(replace(each, revoked=now) if each.serial in chosen else each for each in members)
             if chosen:

@@ -224,6 +224,11 @@ class Owners:
         same = self._staged_or(files.AUTHORITIES) == files.render_authorities(dict(online.authorities)).encode()
         return ids == listed and same
 
+    def changes_services(self) -> bool:
+        """Return whether staged targets list other online services than the current ones."""
+        staged = self.staged(Targets)
+        return staged is not None and staged.signed.delegations != self.targets.signed.delegations
+
     def stage_root(
         self,
         *,
@@ -245,7 +250,7 @@ class Owners:
             passphrase: encrypts generated offline keys, unless it is empty.
 
         Raises:
-            ConfigError: the role or a key does not exist, or ``successor`` does not fit.
+            ConfigError: the role or a key does not exist, a key is not active yet, or ``successor`` does not fit.
         """
         before = (self.staged(Root) or self.root).signed
         if successor is not None and (rotate not in OFFLINE or len(remove) != 1):
@@ -261,6 +266,12 @@ class Owners:
                     raise ConfigError(
                         f"the {role} role has no key {unknown[0]!r}; its keys are {', '.join(k.name for k in held)}"
                     )
+                if waiting := [key.name for key in gone if key.keyid not in self.root.signed.keys]:
+                    # Its successor would get the same name, and overwrite its file.
+                    raise ConfigError(
+                        f"the new key {waiting[0]} is still waiting for signatures. Run `fleetfed keys sign`, or "
+                        "`fleetfed keys sign --discard` to start again."
+                    )
                 new = [self._renamed(key, before.version + 1, successor, passphrase) for key in gone]
                 made += [key.name for key in new]
                 held = [key for key in held if key not in gone] + new
@@ -272,6 +283,21 @@ class Owners:
             self.directory / "staged" / "root.json", authoring.root(version, now + days * DAY, roles).to_bytes()
         )
         return made
+
+    def stage_renewal(self, role: str, *, now: int, days: int | None = None) -> int:
+        """Stage the root or the targets with a new expiry; return that expiry in unix milliseconds.
+
+        Metadata that is already staged stays as it is until it expires. Any change would void its signatures,
+        including those that key holders have not returned yet.
+        """
+        staged = self.staged(Root) if role == Root.type else self.staged(Targets)
+        if staged is not None and (expires := tuf.millis(staged.signed.expires)) > now:
+            if days:
+                _log.warning("--days does not apply to staged metadata. Run `fleetfed keys sign --discard` first")
+            return expires
+        stage, default = (self.stage_root, ROOT_DAYS) if role == Root.type else (self.stage_targets, TARGETS_DAYS)
+        stage(now=now, days=days or default)
+        return now + (days or default) * DAY
 
     def staged(self, cls: type[tuf.S]) -> Metadata[tuf.S] | None:
         """Return the staged metadata; None if there is none."""

@@ -97,6 +97,8 @@ def update_trust(keyring: Keyring, members: Iterable[IssuedIdentity], *, now: in
         if not missing:
             # All other members receive the change from the coordinator.
             new += [each for each in keyring.members if each.role is MemberRole.COORDINATOR and each not in new]
+    elif owners.changes_services():
+        missing = owners.missing()
     provision_identities(keyring, owners, new)
     return missing
 

@@ -97,22 +97,23 @@ def take_back(owners: Owners, path: Path) -> list[MissingSignatures]:
         ConfigError: the file was not made by `export`, or not from the metadata that is staged now.
     """
     request = _read(path)
-    _merge(owners, Root, request, path)
-    _merge(owners, Targets, request, path)
+    for part in (_merged(owners, Root, request, path), _merged(owners, Targets, request, path)):
+        if part is not None:
+            write_atomic(owners.directory / "staged" / f"{part.signed.type}.json", part.to_bytes())
     return owners.sign()
 
 
-def _merge(owners: Owners, cls: type[tuf.S], request: _Request, path: Path) -> None:
+def _merged(owners: Owners, cls: type[tuf.S], request: _Request, path: Path) -> Metadata[tuf.S] | None:
     came, staged = _next(cls, request, path), owners.staged(cls)
     if came is None:
-        return
+        return None
     if staged is None or came.signed_bytes != staged.signed_bytes:
         raise ConfigError(
             f"{path}: its {cls.type} metadata no longer matches the staged version; export a new file and have it "
             "signed"
         )
     staged.signatures |= came.signatures
-    write_atomic(owners.directory / "staged" / f"{cls.type}.json", staged.to_bytes())
+    return staged
 
 
 def policy_in(path: Path) -> str:

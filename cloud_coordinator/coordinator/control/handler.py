@@ -23,7 +23,7 @@ from fleetfed.cloud_coordinator.coordinator.status import StatusPublisher
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.shared.audit.log import AuditEntry
 from fleetfed.shared.control.access import NOT_ALLOWED, check_access, controls_fleet
-from fleetfed.shared.control.commands import OPERATIONS, Change, Operation, Query
+from fleetfed.shared.control.commands import OPERATIONS, Change, GetStatus, Operation, Query
 from fleetfed.shared.control.errors import CLOCK, UNKNOWN_COMMAND, CommandError
 from fleetfed.shared.control.tables import Reply, to_table
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
@@ -95,7 +95,8 @@ class CommandHandler:
             if issubclass(kind, Change) and rejection.label not in ("no_expiry", "storage"):
                 with self.outbox.transaction():
                     self._store(operator, header, response)
-            if not issubclass(kind, Query) or rejection.label == NOT_ALLOWED:
+            # A key publisher asks for the status before each revocation, see `ControlClient.revocations`.
+            if not issubclass(kind, Query) or (rejection.label == NOT_ALLOWED and kind is not GetStatus):
                 self._log(operator, request, rejected=rejection.label)
             self._send(operator, response)
 

@@ -93,7 +93,7 @@ def test_one_command_revokes_and_writes_every_list(
     settings.write_text(settings.read_text() + '\n[broker]\nout = "broker"\n')
     first, second = enrollment.enroll("d1").certificate, enrollment.enroll("d2").certificate
     code, answer = call(enrollment, capsys, "revoke", first.id)
-    assert (code, answer["revoked"], answer["delivered"]) == (0, [first.id], False)
+    assert (code, answer["revoked"], answer["delivered"]) == (1, [first.id], False)
     current = enrollment.directory / "broker" / "current"
     acl = (current / "acl").read_text()
     assert f"user {first.id}\ntopic deny ff1/demo/#" in acl
@@ -169,9 +169,11 @@ def test_init_never_overwrites(enrollment: EnrollmentHarness, capsys: pytest.Cap
     assert (enrollment.directory / "state" / "ca.key").stat().st_mode & 0o077 == 0
 
 
-def printed(enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str], *arguments: object) -> str:
-    """Run a command that must succeed; return its standard output."""
-    assert run_command([*map(str, arguments), "--dir", str(enrollment.directory)]) == 0
+def printed(
+    enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str], *arguments: object, code: int = 0
+) -> str:
+    """Run a command that must exit with ``code``; return its standard output."""
+    assert run_command([*map(str, arguments), "--dir", str(enrollment.directory)]) == code
     return capsys.readouterr().out
 
 
@@ -208,7 +210,7 @@ def test_a_revocation_says_whether_brokers_learn_of_it(
     enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]
 ) -> None:
     device = enrollment.enroll("d1").certificate.id
-    text = printed(enrollment, capsys, "revoke", device)
+    text = printed(enrollment, capsys, "revoke", device, code=1)
     assert f"Revoked {device} (owner ward-3)." in text
     assert "The list was not sent" in text
     assert "No [broker] table" in text
@@ -220,4 +222,13 @@ def test_a_revocation_says_whether_brokers_learn_of_it(
 
     settings = enrollment.directory / "enroll.toml"
     settings.write_text(settings.read_text() + '\n[broker]\nout = "broker"\n')
-    assert "acl, ca.pem and crl.pem are up to date" in printed(enrollment, capsys, "revoke")
+    assert "acl, ca.pem and crl.pem are up to date" in printed(enrollment, capsys, "revoke", code=1)
+
+
+def test_no_token_is_revoked_if_one_label_is_unknown(
+    enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]
+) -> None:
+    enrollment.token()
+    before = enrollment.enroller.tokens()
+    assert call(enrollment, capsys, "token", "revoke", before[0].label, "nobody")[0] == 2
+    assert enrollment.enroller.tokens() == before

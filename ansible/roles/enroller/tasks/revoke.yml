@@ -18,22 +18,19 @@
 
 - name: Select the members to revoke
   ansible.builtin.set_fact:
-    enroller_out: >-
-      {{ (enroller_devices.stdout | from_json).devices | selectattr('id', 'in', enroller_revoked) | rejectattr('revoked')
-         | map(attribute='id') | list }}
+    enroller_named: >-
+      {{ (enroller_devices.stdout | from_json).devices | selectattr('id', 'in', enroller_revoked) | list }}
 
+# If all are revoked already, this sends the list again, because an earlier run may have failed to deliver it.
 - name: Revoke them
+  vars:
+    enroller_out: "{{ enroller_named | rejectattr('revoked') | map(attribute='id') | list }}"
   ansible.builtin.command:
     argv: >-
       {{ ['runuser', '-u', 'fleetfed-enroller', '--', '/opt/fleetfed/current/bin/fleetfed-enroll', 'revoke'] + enroller_out
          + ['--config', '/var/lib/fleetfed-enroller/operator.toml', '--dir', '/var/lib/fleetfed-enroller', '--json'] }}
   register: enroller_done
-  changed_when: true
-  when: enroller_out | length > 0
-
-- name: Check that the fleet was notified
-  ansible.builtin.assert:
-    that: (enroller_done.stdout | from_json).delivered
-    fail_msg: "{{ (enroller_done.stdout | from_json).detail }}"
-    quiet: true
-  when: enroller_done is changed and not ansible_check_mode
+  changed_when: enroller_out | length > 0
+  # The brokers need their lists even if the coordinator is unreachable, so the playbook checks the result last.
+  failed_when: "'revoked' not in enroller_done.stdout | default('{}', true) | from_json"
+  when: enroller_named | length > 0

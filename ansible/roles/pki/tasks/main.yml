@@ -65,6 +65,8 @@
       {{ [pki_software ~ '/current/bin/fleetfed', 'keys', 'policy', 'set', '--dir', pki_directory ~ '/keys', '--json']
          + pki_policy | fleetfed.fleet.to_assignments }}
   register: pki_signed
+  # The next task explains missing signatures.
+  failed_when: "'active' not in pki_signed.stdout | default('{}', true) | from_json"
   changed_when: pki_signed.rc == 0 and (pki_signed.stdout | from_json).changed
   when: pki_policy | length > 0
 

@@ -26,6 +26,9 @@
       - --dir
       - "{{ pki_directory }}/keys"
       - --json
+  register: pki_replaced
+  # Once the old identity is revoked, its successor is needed in any case. The playbook checks the result last.
+  failed_when: "'revoked' not in pki_replaced.stdout | default('{}', true) | from_json"
   changed_when: true
 
 - name: Issue the new one

@@ -5,25 +5,22 @@
 
 - name: Select the members to revoke
   ansible.builtin.set_fact:
-    pki_out: >-
-      {{ pki_members | selectattr('id', 'match', '^(' ~ (pki_revoked | join('|')) ~ ')(-r[0-9]+)?$') | rejectattr('revoked')
-         | map(attribute='id') | list }}
+    pki_named: >-
+      {{ pki_members | selectattr('id', 'match', '^(' ~ (pki_revoked | join('|')) ~ ')(-r[0-9]+)?$') | list }}
 
+# If all are revoked already, this sends the list again, because an earlier run may have failed to deliver it.
 - name: Revoke them
+  vars:
+    pki_out: "{{ pki_named | rejectattr('revoked') | map(attribute='id') | list }}"
   ansible.builtin.command:
     argv: >-
       {{ [pki_software ~ '/current/bin/fleetfed', 'keys', 'revoke'] + pki_out
          + ['--config', pki_directory ~ '/operator.toml', '--dir', pki_directory ~ '/keys', '--json'] }}
   register: pki_done
-  changed_when: true
-  when: pki_out | length > 0
-
-- name: Check that the fleet was notified
-  ansible.builtin.assert:
-    that: (pki_done.stdout | from_json).delivered
-    fail_msg: "{{ (pki_done.stdout | from_json).detail }}"
-    quiet: true
-  when: pki_done is changed and not ansible_check_mode
+  changed_when: pki_out | length > 0
+  # The brokers need their lists even if the coordinator is unreachable, so the playbook checks the result last.
+  failed_when: "'revoked' not in pki_done.stdout | default('{}', true) | from_json"
+  when: pki_named | length > 0
 
 - name: Export the public files
   ansible.builtin.include_tasks: export.yml

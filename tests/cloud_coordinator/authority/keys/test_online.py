@@ -135,3 +135,13 @@ def test_the_enrollment_services_word_joins_beside_newer_targets_than_it_knows(
     assert trust is not None
     assert trust.directory is not None
     assert (trust.policy.minimum_cohort, trust.directory.revocations) == (9, 9)
+
+
+def test_a_rejected_bundle_does_not_postpone_the_renewal(keyring: Keyring, tmp_path: Path) -> None:
+    coordinator, bundle = online(keyring, tmp_path), owners(keyring).bundle()
+    coordinator.offer(bundle, now=NOW)
+    due, parts = coordinator.due, codec.decode(TrustBundle, bundle, limit=MAX_BUNDLE)
+    forged = replace(parts, files={**parts.files, files.POLICY: b"version = 9"})
+    with pytest.raises(RemoteProtocolError):
+        coordinator.offer(codec.encode(forged), now=due - 1)
+    assert coordinator.is_due(due)

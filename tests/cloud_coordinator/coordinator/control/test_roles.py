@@ -10,7 +10,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.shared.audit.log import LOG, read_log
 from fleetfed.shared.control.access import NOT_ALLOWED
-from fleetfed.shared.control.commands import OPERATIONS, Query
+from fleetfed.shared.control.commands import OPERATIONS
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Command, Request
@@ -76,7 +76,7 @@ async def test_each_role_is_allowed_or_rejected(world: World, north: ScriptedGat
             assert (facts(world), world.coordinator.quarantine.current) == before
     logged = [entry.what for entry in read_log(world.config.state / LOG).entries if entry.rejected == NOT_ALLOWED]
     rejected = [command for command, (roles, _) in ALLOWED.items() if role not in roles]
-    assert logged == [command for command in rejected if not issubclass(OPERATIONS[command], Query)]
+    assert logged == [command for command in rejected if command != "round.status"]
     assert (world.config.state / "uploads").exists() == (role == "operator")
 
 
