@@ -4,12 +4,30 @@ from __future__ import annotations
 
 import copy
 
+import numpy as np
 from ai_edge_litert import schema_py_generated as schema
 
 from fleetfed.models.export.graph import Graph, Operator
 
 
 def lower(graph: Graph) -> None:
+    """Rewrite a graph in place. Its constants must be folded, and its shapes settled."""
+    _replace_selects(graph)
+    _replace_expansions(graph)
+
+
+def _replace_expansions(graph: Graph) -> None:
+    """Add axes to masks and indices with RESHAPE, because TFLite Micro's EXPAND_DIMS rejects their types."""
+    for each in graph.operators(Operator.EXPAND_DIMS):
+        result = graph.body.tensors[int(each.outputs[0])]
+        shape = np.asarray(result.shape if result.shapeSignature is None else result.shapeSignature, np.int32)
+        if result.type in (schema.TensorType.BOOL, schema.TensorType.INT32) and np.count_nonzero(shape < 0) <= 1:
+            each.opcodeIndex = graph.code(Operator.RESHAPE, 1)
+            each.inputs = [int(each.inputs[0]), graph.add_constant(shape)]
+            each.builtinOptionsType, each.builtinOptions = schema.BuiltinOptions.NONE, None
+
+
+def _replace_selects(graph: Graph) -> None:
     """Turn ``where(c, x + n, x)`` on int32 into ``x + c * n``, because TFLite Micro cannot select between those.
 
     `Embedding` and ``take`` use this expression to count negative indices from the end.

@@ -13,6 +13,7 @@ from fleetfed.models import zoo
 from fleetfed.models.export.graph import interpreter_of
 from fleetfed.models.export.inference import make_inference_file
 from fleetfed.models.export.integer import make_integer_file
+from fleetfed.sdk.models import build
 
 pytestmark = [
     pytest.mark.tensorflow,
@@ -60,3 +61,11 @@ def test_an_int8_export_in_tflite_micro_matches_litert(name: str) -> None:
     examples = np.random.default_rng(3).uniform(-1, 1, size=(50, *model.card.input_shape)).astype(np.float32)
     export = make_integer_file(model.data, examples)
     compare(export, export, 2)
+
+
+def test_an_embedding_with_a_mask_in_tflite_micro_matches_the_trainable_file() -> None:
+    import keras
+
+    layers = keras.layers.Embedding(9, 4, mask_zero=True), keras.layers.GlobalAveragePooling1D()
+    data = build(keras.Sequential([keras.Input((6,)), *layers, keras.layers.Dense(3, "softmax")])).model
+    compare(make_inference_file(data), data, 1e-4)
