@@ -19,7 +19,7 @@ from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.device.cli import main as device_command
 from fleetfed.sdk.local import layout
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR, WATCHER, toml
+from fleetfed.sdk.local.layout import BROKER, COORDINATOR, toml
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.trust.identity import Identity
 
