@@ -318,7 +318,10 @@ def import_(file: Path, out: Path, name: str, classes: int | None, class_names: 
 @control_options
 @output.json_option
 def publish(file: Path, card: Path | None, config: Path, timeout: float, as_json: bool) -> None:
-    """Upload a model file, and publish it as the next version."""
+    """Upload a model file, and publish it as the next version to train.
+
+    Applications keep their release, unless this is the first model. See `fleetfed release promote`.
+    """
     from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
     from fleetfed.sdk.client.models import upload_model
 
@@ -383,7 +386,10 @@ def show(version: int | None, config: Path, timeout: float, as_json: bool) -> No
 @control_options
 @output.json_option
 def rollback(version: int, config: Path, timeout: float, as_json: bool) -> None:
-    """Roll back by republishing an earlier version as a new one."""
+    """Roll training back by republishing an earlier version as a new one.
+
+    Applications keep their release. To roll them back too, pass the new version to `fleetfed release promote`.
+    """
     _show(ask(config, commands.RollBackModel(version=version), timeout=max(timeout, _PUBLISH_TIMEOUT)), as_json)
 
 

@@ -73,7 +73,7 @@ class ModelSync:
         on_progress: called during a long download, and with None at its end.
 
     Attributes:
-        releases: those of the last valid manifest; None before the first.
+        releases: those of the last valid manifest; None before the first, or if it says that nothing is released.
     """
 
     def __init__(
@@ -150,7 +150,7 @@ class ModelSync:
         manifest = event.manifest
         try:
             held = self._check(manifest)
-            self.releases = manifest.releases
+            self.releases = None if manifest.unreleased else manifest.releases
             if held:
                 return None
         except RemoteProtocolError as error:

@@ -137,7 +137,10 @@ class Fleet:
         return self._connected(lambda client: ask_metrics(client, site=site))
 
     def publish(self, model: Any) -> int:
-        """Publish a model in any form that `simulate` accepts, and return its version number."""
+        """Publish a model in any form that `simulate` accepts, and return its version number.
+
+        The fleet trains from it. Applications keep their release, unless this is the first model.
+        """
         run, timeout = as_run(model), max(self._timeout, _FOR_MODELS)
         row = self._connected(lambda client: upload_model(client, run.model, run.card.encode(), timeout=timeout))
         return row.version

@@ -166,7 +166,7 @@ class FleetAnalytics:
         if raised := after.alarm and not before.alarm:
             _log.warning("round %d: %s", self.machine.last_round, after.warning)
             # Scores on the old data say nothing about versions for the new data.
-            self.registry.change_releases(self.registry.releases.forget_scores(held_out_only=True))
+            self.registry.change_releases(self.registry.releases.forget_held_out_scores())
             self.guard.restart(self.registry.versions.recent[0])
         return raised
 

@@ -12,12 +12,13 @@ from fleetfed.cloud_coordinator.coordinator.retained import Publisher
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, manifest_of
-from fleetfed.shared.model.metric import UNCONFIRMED
+from fleetfed.shared.model.metric import UNCONFIRMED, Score
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import MessageKind
+from fleetfed.shared.wire.messages import Release
 
 
 @dataclass(kw_only=True, eq=False)
@@ -29,6 +30,7 @@ class ModelRegistry:
     """
 
     config: CoordinatorConfig
+    task: str
     store: CoordinatorStore
     blobs: BlobStore
     versions: Versions
@@ -50,6 +52,10 @@ class ModelRegistry:
         record = self.releases.last(ReleaseStage.ACTIVE)
         return 0 if record is None else record.release.version
 
+    def promote_command(self, version: int) -> str:
+        """Return the command line that releases a version of this task."""
+        return f"fleetfed release promote {version}{f' --task {self.task}' if self.task else ''}"
+
     def add_version(self, record: VersionRecord, released: ReleaseLog | None = None) -> None:
         """Store a version with its signed manifest; the caller publishes it (`events.ModelStored`).
 
@@ -63,6 +69,15 @@ class ModelRegistry:
             if released is not None:
                 self._store_releases(released)
             self.store_manifest(record.created)
+
+    def add_published(self, record: VersionRecord) -> None:
+        """Store a version that an operator chose to train from. Only a fleet's first model is also released."""
+        log = replace(self.releases, restarted=record.version)
+        if self.versions.latest is None:
+            log = log.add(
+                self.versions.release_of(record), Score.of(record.metrics), now=record.created, reason="published"
+            )
+        self.add_version(record, log)
 
     def add_metrics(self, metrics: dict[str, float]) -> None:
         """Add the devices' measurements to the current version, in the surrounding transaction."""
@@ -82,16 +97,40 @@ class ModelRegistry:
                 self.store_manifest(self.clock())
                 self.publisher.model()
 
+    def apply_policy(self) -> None:
+        """Stop offering the releases whose model cards the policy does not allow."""
+        self.change_releases(self.releases.keep_allowed(self.verifier.policy.allows_card))
+        manifest = self.publisher.manifest
+        if manifest is not None and len(manifest.releases) != len(self._offered):
+            with self.outbox.transaction():
+                self.store_manifest(self.clock())
+                self.publisher.model()
+
+    def keep_version_in_use(self) -> None:
+        """Release the latest version if releases were off until now, because applications already use it."""
+        manifest = self.publisher.manifest
+        if self.config.release.every and manifest is not None and manifest.releases_every_version:
+            latest, now = self.versions.recent[0], self.clock()
+            release, score = self.versions.release_of(latest), Score.of(latest.metrics)
+            with self.store.transaction():
+                self._store_releases(self.releases.add(release, score, now=now, reason="already in use"))
+                self.store_manifest(now)
+
+    @property
+    def _offered(self) -> tuple[Release, ...]:
+        # Gateways would reject the whole manifest for a release whose card the owners have removed from the policy.
+        allowed = (each for each in self.releases.named if self.verifier.policy.allows_card(each.card.digest))
+        return tuple(allowed) if self.config.release.every else ()
+
     def _store_releases(self, changed: ReleaseLog) -> None:
         self.releases = changed
         self.store.put_document(RELEASES, codec.encode(changed))
 
     def store_manifest(self, now: int) -> None:
         """Sign and store the manifest of the latest version."""
-        # Gateways would reject the whole manifest for a release whose card the owners have removed from the policy.
-        allowed = (each for each in self.releases.named if self.verifier.policy.allows_card(each.card.digest))
-        named = tuple(allowed) if self.config.release.every else ()
-        manifest = self.publisher.fitted(manifest_of(self.versions.recent, available=self.blobs.has, releases=named))
+        manifest = manifest_of(self.versions.recent, available=self.blobs.has, releases=self._offered)
+        unreleased = bool(self.config.release.every) and not manifest.releases
+        manifest = self.publisher.fitted(replace(manifest, unreleased=unreleased))
         self.publisher.store_manifest(self.signer.sign(MessageKind.MANIFEST, manifest, now=now).encode())
 
     def collect_blobs(self) -> None:

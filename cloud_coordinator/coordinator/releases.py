@@ -6,6 +6,9 @@ than the best release before it, by the validation set or else by the devices' h
     a version ── not worse ──► canary on some devices ── after a while, few hold it back ──► active for all
                                       └─ many hold it back ──► worse: the release before is active again
 
+Only a fleet's first model is released without these checks. Publishing or rolling back a model changes what is trained.
+Its versions then need a score that can be compared with the active release's, or an operator who promotes them.
+
 Devices influence releases in two ways. In the round after a release, they score it and the previous one on the same
 held-out examples. If the summed scores are worse, it is rolled back at once (`judge_scores`). Each device also holds
 back a release that is much worse on its own examples. These devices are counted after a delay (`judge`).
@@ -21,7 +24,7 @@ from enum import StrEnum
 from typing import Annotated, Final
 
 from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
-from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord
+from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
 from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.errors import HeldBack
 from fleetfed.shared.model.metric import Metric, Score, worse_by
@@ -73,7 +76,7 @@ class ReleaseRecord:
         judged: Whether the reports of the devices were counted.
         compared: Whether a round has asked devices to compare it with the release before, or no comparison is needed.
         comparison: The result of that comparison, or None.
-        outdated: Whether its score is not a baseline for later versions, because the model or the data have changed, or
+        outdated: Whether its score is not a baseline for later versions, because the data have changed, or
             because it is unconfirmed.
         reason: Why it was released or rolled back.
     """
@@ -97,11 +100,13 @@ class ReleaseLog:
         records: The most recent releases.
         held: Whether only operators release versions.
         decided: Time of the last decision, in unix milliseconds.
+        restarted: The last version that an operator published or made by a rollback, or 0.
     """
 
     records: Annotated[tuple[ReleaseRecord, ...], Length(0, _MOST_ROWS)] = ()
     held: bool = False
     decided: Count = 0
+    restarted: Count = 0
 
     def last(self, stage: ReleaseStage) -> ReleaseRecord | None:
         """Return the latest release in a state."""
@@ -134,10 +139,25 @@ class ReleaseLog:
         """Return whether enough versions were made since the last release."""
         return not self.held and version >= max((each.release.version for each in self.records), default=0) + every
 
+    def continues_release(self, version: VersionRecord) -> bool:
+        """Return whether a recent version was trained from the model that applications use."""
+        used = self.last(ReleaseStage.ACTIVE)
+        if used is None:
+            return False
+        return used.release.version >= self.restarted and used.release.card.digest == version.card_ref.digest
+
+    def is_as_good(self, score: Score | None, tolerance: float) -> bool:
+        """Return whether a score is known to be within ``tolerance`` of the active release's, or better."""
+        used = self.last(ReleaseStage.ACTIVE)
+        if used is None or used.outdated or score is None or not score.confirmed or used.metric != _name(score):
+            return False
+        return worse_by(used.score, score.value, score.metric) <= tolerance
+
     def is_worse(self, score: Score | None, tolerance: float, *, since: int = 0) -> bool:
         """Return whether a confirmed score is worse than that of the best release by more than ``tolerance``.
 
-        Scores on held-out examples count from version ``since`` on, so that an inflated score expires.
+        Scores on held-out examples count from version ``since`` on, so that an inflated score expires. Those of a
+        model that an operator has replaced do not count.
         """
         if score is None or not score.confirmed:
             return False
@@ -146,7 +166,7 @@ class ReleaseLog:
         known = [
             each.score
             for each in valid
-            if each.metric == _name(score) and each.release.version >= since * score.held_out
+            if each.metric == _name(score) and each.release.version >= max(self.restarted, since * score.held_out)
         ]
         if not known:
             return False
@@ -164,9 +184,9 @@ class ReleaseLog:
 
         return replace(self, records=tuple(map(rescore, self.records)))
 
-    def forget_scores(self, *, held_out_only: bool = False) -> ReleaseLog:
-        """Discard the baseline scores: all of them, or only those on the devices' held-out examples."""
-        kept = set(Metric) if held_out_only else set()
+    def forget_held_out_scores(self) -> ReleaseLog:
+        """Discard the baseline scores on the devices' held-out examples."""
+        kept = set(Metric)
         records = (each if each.metric in kept else replace(each, outdated=True) for each in self.records)
         return replace(self, records=tuple(records))
 
@@ -184,7 +204,7 @@ class ReleaseLog:
             # Devices of the old stage that are not in the new one must receive a later decision.
             log = log._again(ReleaseStage.ACTIVE, now)
         # Later releases repeat a rollback, for the devices that were offline.
-        rollbacks = (release.rollback, *(each.release.rollback for each in self.records))
+        rollbacks = (release.rollback, *(each.release.rollback for each in self.records if not each.release.is_canary))
         record = ReleaseRecord(
             release=replace(release, decided=now, rollback=max(each for each in rollbacks if each <= release.version)),
             stage=ReleaseStage.CANARY if canary else ReleaseStage.ACTIVE,
@@ -198,12 +218,6 @@ class ReleaseLog:
             oldest = next(each for each in log.records if each.release not in log.needed)
             log = replace(log, records=tuple(each for each in log.records if each is not oldest))
         return replace(log, records=(*log.records, record), decided=now)
-
-    def add_published(self, release: Release, record: VersionRecord) -> ReleaseLog:
-        """Release a version that an operator published or rolled back to, because it is meant for applications."""
-        if record.origin is Origin.ROLLBACK:
-            release = replace(release, rollback=record.version)
-        return self.forget_scores().add(release, Score.of(record.metrics), now=record.created, reason="published")
 
     def keep_allowed(self, allows_card: Callable[[bytes], bool]) -> ReleaseLog:
         """Withdraw the earlier releases whose cards a new policy does not allow, so that no rollback leads to them."""
@@ -323,12 +337,13 @@ def judge(log: ReleaseLog, lists: Iterable[DeviceList], now: int) -> ReleaseLog:
                 "release of version %d: %s. Rolling back to the previous release.", record.release.version, verdict
             )
             return back
-    elif not verdict.devices and (record.release.labels or record.release.sites):
+    elif not verdict.devices and record.stage is ReleaseStage.CANARY:
         _log.error(
-            "the canary release of version %d matches no device. Check labels and sites.", record.release.version
+            "the canary release of version %d selects no device. Check fraction, labels and sites.",
+            record.release.version,
         )
-        return log.roll_back(ReleaseStage.SKIPPED, "no connected device matches its labels and site", now) or log
-    elif record.stage is ReleaseStage.CANARY:
+        return log.roll_back(ReleaseStage.SKIPPED, "it selects no connected device", now) or log
+    elif record.stage is ReleaseStage.CANARY and not log.held:
         _log.info("version %d is released to all devices", record.release.version)
         return log.promote(now)
     judged = replace(record, judged=True)
@@ -366,7 +381,8 @@ def judge_scores(
 def due(log: ReleaseLog, config: ReleaseConfig) -> int | None:
     """Return when to call `judge`, in unix milliseconds, or None."""
     record = log.last(ReleaseStage.CANARY) or log.last(ReleaseStage.ACTIVE)
-    if record is None or record.judged:
+    # A canary release that waited for the end of a hold is judged again.
+    if record is None or (record.judged and (log.held or record.stage is ReleaseStage.ACTIVE)):
         return None
     return record.release.decided + round(config.seconds * 1000)
 
@@ -398,8 +414,10 @@ def candidate(
     # Rounds may be faster than stages. If each release ended the stage before it, none would ever be active.
     if log.last(ReleaseStage.CANARY) is not None and not last:
         return None
-    since = chosen.version - 2 * _long_time(config)
-    return None if log.is_worse(Score.of(chosen.metrics, monitor), config.tolerance, since=since) else chosen
+    score, since = Score.of(chosen.metrics, monitor), chosen.version - 2 * _long_time(config)
+    if not log.continues_release(chosen):
+        return chosen if log.is_as_good(score, config.tolerance) else None
+    return None if log.is_worse(score, config.tolerance, since=since) else chosen
 
 
 def overdue(log: ReleaseLog, config: ReleaseConfig, latest: int) -> str:

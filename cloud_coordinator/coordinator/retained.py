@@ -70,6 +70,11 @@ class Publisher:
         self._previous = self._parsed(PREVIOUS)
 
     @property
+    def manifest(self) -> Manifest | None:
+        """The current manifest, or None before the first version."""
+        return None if self._current is None else self._current.manifest
+
+    @property
     def has_large_chunks(self) -> bool:
         """Whether the current manifest names chunks that are too large, because the chunk size was lowered since."""
         return self._current is not None and not all(map(self._fits, self._current.refs))

@@ -45,7 +45,7 @@ def choose(
     """Return the version for applications; None to leave the one that they use.
 
     Args:
-        releases: the releases in the latest manifest; None if there is none yet.
+        releases: the releases in the latest manifest; None if nothing is known to be released.
         store: holds the models on this device.
         directory: holds the version that applications use, and those before it.
         device, site, labels: this device's id, site and labels.

@@ -323,9 +323,15 @@ class VersionRow(Reply):
 
 @dataclass(frozen=True, kw_only=True)
 class PublishedVersion(VersionRow):
-    """A version that an operator added. If the rounds are paused, ``rounds`` explains how to continue them."""
+    """A version that an operator added.
+
+    Attributes:
+        rounds: How to continue the rounds, if they are paused.
+        applications: Whether applications use the version, or how to release it.
+    """
 
     rounds: str = ""
+    applications: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from pathlib import Path
@@ -84,7 +85,7 @@ async def test_a_far_rollback_and_a_large_step_need_no_owners(fleet: LocalFleet,
     assert any("largest_step" in warning for warning in status["warnings"])
 
 
-async def test_applications_follow_a_rollback_to_a_worse_model(fleet: LocalFleet) -> None:
+async def test_applications_follow_a_promoted_rollback_to_a_worse_model(fleet: LocalFleet) -> None:
     def released() -> set[int]:
         return {fleet.directory.status(name)["release"]["version"] for name in fleet.devices}
 
@@ -93,6 +94,7 @@ async def test_applications_follow_a_rollback_to_a_worse_model(fleet: LocalFleet
     await fleet.ask(Command.RELEASE_PROMOTE, version=11)
     await eventually(lambda: released() == {11})
     version = (await fleet.ask(Command.MODEL_ROLLBACK, version=1))["version"]
+    await fleet.ask(Command.RELEASE_PROMOTE, version=version)
     await eventually(lambda: released() == {version})
 
 
@@ -123,3 +125,18 @@ async def test_operator_and_device_see_that_the_policy_allows_less(fleet: LocalF
     assert warning in await run_module("device", "status", "--config", fleet.directory.config(fleet.devices[0]))
     assert fleet._client is not None
     assert warning in (await Feed(fleet._client).look()).warnings
+
+
+async def test_a_device_that_joins_after_a_new_architecture_gets_the_release(fleet: LocalFleet, tmp_path: Path) -> None:
+    late, other = fleet.devices[0], zoo.load("wrist")
+    file = tmp_path / "wrist.tflite"
+    file.write_bytes(other.data)
+    file.with_suffix(".card").write_bytes(other.card.encode())
+    await fleet.kill(late)
+    shutil.rmtree(fleet.directory.role(late) / "state")
+    for each in (fleet.model, file):
+        await sign(fleet, "allow-model", each)
+    await fleet.publish(file)
+    await fleet.start_again(late)
+    await fleet.held_by_all(2)
+    await eventually(lambda: {fleet.directory.status(name)["release"]["version"] for name in fleet.devices} == {1})

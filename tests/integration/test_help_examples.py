@@ -52,7 +52,7 @@ CIRCUMSTANCES = re.compile(
             "fewer updates than minimum_cohort|no metrics for site 'north'",
             "in use by another process|the check would disconnect it|there is no fleet yet",
             "no round is open|no rounds are running|round \\d+ was aborted: .* labels",
-            r"there is no version \d+|no canary release|no earlier release",
+            r"there is no version \d+|no canary release|selects no connected device|no earlier release",
             "no trust metadata is staged|no revocation list",
             "d-07|not a known member or serial",
             "examples have shape|not through enrollment|exists already|already exists|holds an identity already",

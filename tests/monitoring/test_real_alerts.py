@@ -198,6 +198,7 @@ async def test_rounds_and_models_that_go_wrong(tmp_path: Path) -> None:
 
             # The first model knows nothing, and the devices see that.
             await fleet.publish(fleet.model)
+            await fleet.ask(Command.RELEASE_PROMOTE, version=(await fleet.ask(Command.ROUND_STATUS))["version"])
             await prometheus.until(firing={"FleetfedReleaseRolledBack": [{}]})
 
 

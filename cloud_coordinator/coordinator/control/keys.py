@@ -59,7 +59,7 @@ class KeyCommands:
             ) from error
 
         def apply() -> TrustStatus:
-            self.registry.change_releases(self.registry.releases.keep_allowed(self.verifier.policy.allows_card))
+            self.registry.apply_policy()
             return report.trust_status(status)
 
         return apply

@@ -145,7 +145,6 @@ class ModelCommands:
 
     async def _add(self, make: Callable[[], VersionRecord], what: str) -> Callable[[], PublishedVersion]:
         record = await in_thread(make)
-        release = await in_thread(lambda: self.versions.release_of(record))
         lost = await in_thread(lambda: self._loses_names(record))
         # A round may have opened, or a catch-up ended, while the model was processed in a thread.
         check_no_round(self.machine, what)
@@ -157,14 +156,20 @@ class ModelCommands:
             )
 
         def apply() -> PublishedVersion:
-            self.registry.add_version(record, self.registry.releases.add_published(release, record))
+            self.registry.add_published(record)
             self.guard.restart(record)
             if lost:
                 self._lost_names = {record.version: lost}
                 _log.warning("%s", lost)
             self.executor.handle(ModelStored(record.version, rollback=record.origin is Origin.ROLLBACK))
             paused = report.how_to_continue(self.machine)
-            return PublishedVersion(**vars(report.version_row(record)), rounds=paused and f"paused; {paused}")
+            return PublishedVersion(
+                **vars(report.version_row(record)),
+                rounds=paused and f"paused; {paused}",
+                applications="use this version"
+                if self.registry.released_version == record.version
+                else f"unchanged; `{self.registry.promote_command(record.version)}` releases this version",
+            )
 
         return apply
 
@@ -174,7 +179,7 @@ class ModelCommands:
             named = self.versions.recent and self.versions.card(self.versions.recent[0]).class_names
             if named and (card := self.versions.card(record)).classes and not card.class_names:
                 return (
-                    f"version {record.version} has no class names, unlike the version before it. Applications now get "
+                    f"version {record.version} has no class names, unlike the one before it. It gives applications "
                     "class indices, and devices with string labels cannot train. To keep the names, repeat "
                     "--class-name on `fleetfed model build`, then publish again."
                 )

@@ -12,12 +12,13 @@ from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, ReleaseRecord, ReleaseStage, Verdict, overdue
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
+from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.metrics import MOST_NOISE
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import ComparisonRow, ReleaseList, ReleaseRow
+from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.metric import MONITOR, NOISE, Score
 
 
@@ -46,7 +47,7 @@ class ReleaseCommands:
 
     def warnings(self) -> list[str]:
         """Return warnings about releases that are overdue, or that no score protects."""
-        found = [overdue(self.registry.releases, self.config, self.versions.latest_number)]
+        found = self._other_model() or [overdue(self.registry.releases, self.config, self.versions.latest_number)]
         last = next((each for each in reversed(self.history) if each.version), None)
         score = None if last is None else Score.of(last.report)
         if last is not None and score is not None and not score.confirmed:
@@ -64,14 +65,37 @@ class ReleaseCommands:
             )
         return [each for each in found if each]
 
+    def _other_model(self) -> list[str]:
+        """Return warnings if the fleet trains a different model than applications use."""
+        log, latest = self.registry.releases, self.versions.latest
+        if not self.config.every or latest is None or log.continues_release(latest):
+            return []
+        found = [
+            "applications do not use the model that is being trained. It is released automatically only if it is "
+            "measured to be as good as the active release. To release it now, run "
+            f"`{self.registry.promote_command(latest.version)}`"
+        ]
+        for release in log.named:
+            try:
+                self.versions.check_card(release.card, f"version {release.version}")
+            except ConfigError as error:
+                found.append(f"devices that join now cannot get the release: {error}")
+        return found
+
     async def promote(self, command: commands.PromoteRelease) -> Callable[[], ReleaseList]:
         """Release a version to some or all devices. Without a version, release the canary release to all."""
         self._check_enabled()
         if not command.version:
             if command.percent < 100 or command.labels or command.site:
                 raise CommandError("no_version", "a canary release needs a version. Specify the version to release.")
-            if self.registry.releases.last(ReleaseStage.CANARY) is None:
+            if (canary := self.registry.releases.last(ReleaseStage.CANARY)) is None:
                 raise CommandError("no_canary", "there is no canary release. Specify the version to release.")
+            if not Verdict.of(canary.release, self.fleet.lists.values()).devices:
+                raise CommandError(
+                    "empty_canary",
+                    "the canary release selects no connected device, so it is untested. To release it to all devices "
+                    f"anyway, run `{self.registry.promote_command(canary.release.version)}`.",
+                )
             return lambda: self._apply(self.registry.releases.promote(self.clock()))
         if command.site:
             self._check_site(command.site)
@@ -82,6 +106,7 @@ class ReleaseCommands:
             fraction=min(command.percent, 100) / 100,
             labels=command.labels,
             sites=(command.site,) if command.site else (),
+            rollback=version.version if version.origin is Origin.ROLLBACK else 0,
         )
         score, reason = Score.of(version.metrics), "released by an operator"
         return lambda: self._apply(self.registry.releases.add(release, score, now=self.clock(), reason=reason))
@@ -94,7 +119,9 @@ class ReleaseCommands:
             raise CommandError(
                 "nothing_before", "there is no earlier release to roll back to. See `fleetfed release list`."
             )
-        for release in after.named:
+        # A canary release can always be withdrawn, or it would reach all devices after its trial period.
+        if self.registry.releases.last(ReleaseStage.CANARY) is None:
+            (release,) = after.named
             self.versions.check_card(release.card, f"version {release.version}")
         return lambda: self._apply(after)
 

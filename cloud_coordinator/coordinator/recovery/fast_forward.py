@@ -138,10 +138,14 @@ class Adoption:
             record = replace(record, card_ref=manifest.card)
             if "epsilon" in manifest.metrics:
                 await asyncio.to_thread(accounting.load)
-        if manifest is None or not manifest.releases:
-            releases = releases.add_published(
-                await asyncio.to_thread(self.registry.versions.release_of, record), record
-            )
+        if before == 1:
+            # A new database starts from the configured file, which must not reach the fleet's applications again.
+            releases = replace(releases, records=())
+        if manifest is None:
+            releases = replace(releases, restarted=record.version)
+        elif manifest.releases_every_version:
+            release = await asyncio.to_thread(self.registry.versions.release_of, record)
+            releases = releases.add(release, None, now=now, reason="already in use")
         elif manifest.releases != releases.named:
             for release in reversed(manifest.releases):
                 releases = releases.add(release, None, now=release.decided, reason="released after the backup")

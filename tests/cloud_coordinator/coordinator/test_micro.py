@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from fleetfed_testing.coordinator_harness import World
+from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
 from fleetfed.models import zoo
@@ -64,6 +65,7 @@ async def test_releases_and_rollbacks_replace_the_export_and_canaries_do_not(wor
     assert (version, file) == (2, second)
     third = make_inference_file(release(world, 3, fraction=0.5))
     assert await published(world) == (2, first_decision, second)
+    await world.join(ScriptedGateway(world.fleet, "north", list("abcdefghij")))
     await world.ask(Command.RELEASE_PROMOTE)
     version, second_decision, file = await published(world)
     assert (version, file) == (3, third)

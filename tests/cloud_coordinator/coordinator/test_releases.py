@@ -7,14 +7,17 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.small_models import write_model
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
 from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, ReleaseStage, Verdict, judge, judge_scores
 from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.model.metric import Metric, Score
 from fleetfed.shared.system.on_demand import Workload
+from fleetfed.shared.trust.policy import OtherCards
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import BlobRef, Command, MemberState, Release
 from fleetfed.shared.wire.topics import Verb
@@ -129,8 +132,9 @@ def test_the_active_release_is_not_forgotten_however_many_canaries_followed() ->
     assert len(log.records) == 50
 
 
-def test_a_stage_for_no_device_does_not_go_to_all() -> None:
-    log = ReleaseLog().add(release(1), None, now=1).add(release(2, sites=("mars",)), None, now=2)
+@pytest.mark.parametrize("selection", [{"sites": ("mars",)}, {"labels": {"a": "b"}}, {"fraction": 0.0001}])
+def test_a_canary_that_selects_no_device_is_not_promoted(selection: dict[str, Any]) -> None:
+    log = ReleaseLog().add(release(1), None, now=1).add(release(2, **selection), None, now=2)
     assert [each.version for each in judge(log, devices(20, held_back=0), 100).named] == [1]
 
 
@@ -164,7 +168,7 @@ async def test_devices_judge_a_release_after_its_time(tmp_path: Path) -> None:
 
 
 async def test_a_stage_is_not_judged_before_its_devices_have_reported(tmp_path: Path) -> None:
-    world, north = await started(tmp_path, every=1, fraction=0.5, seconds=60.0)
+    world, north = await started(tmp_path, every=1, sites=("north",), seconds=60.0)
     judged_by(world, ScriptedEvaluator(0.9))
     await rounds(world, north, 1)
     assert named(world) == [2, 1]
@@ -180,7 +184,7 @@ async def test_a_stage_is_not_judged_before_its_devices_have_reported(tmp_path: 
 
 
 async def test_a_stage_lasts_its_time_however_fast_rounds_are(tmp_path: Path) -> None:
-    world, north = await started(tmp_path, every=1, fraction=0.5, seconds=60.0)
+    world, north = await started(tmp_path, every=1, sites=("north",), seconds=60.0)
     judged_by(world, ScriptedEvaluator(0.9, 0.91, 0.92))
     await world.ask(Command.ROUND_START, rounds=0)
     for _ in range(3):
@@ -188,16 +192,6 @@ async def test_a_stage_lasts_its_time_however_fast_rounds_are(tmp_path: Path) ->
         await world.run_round(north)
     await world.pass_time(15_000)
     assert named(world) == [2]
-    await world.close()
-
-
-async def test_a_new_model_is_not_measured_by_the_scores_of_the_old_one(tmp_path: Path) -> None:
-    world, north = await started(tmp_path, every=1)
-    judged_by(world, ScriptedEvaluator(0.95, 0.2, 0.6))
-    await rounds(world, north, 1)
-    await world.publish(write_model(tmp_path / "new", seed=2))
-    await rounds(world, north, 1)
-    assert named(world) == [4], "applications would keep the untrained version 3"
     await world.close()
 
 
@@ -217,7 +211,7 @@ def test_summed_scores_roll_back_a_release_that_is_surely_worse(
 
 
 async def test_a_coordinator_on_demand_stays_until_it_has_judged_a_stage(tmp_path: Path) -> None:
-    world, north = await started(tmp_path, every=1, fraction=0.5, seconds=60.0)
+    world, north = await started(tmp_path, every=1, sites=("north",), seconds=60.0)
     judged_by(world, ScriptedEvaluator(0.9))
     await rounds(world, north, 1)
     assert world.coordinator.workload() is Workload.NONE
@@ -229,4 +223,90 @@ async def test_a_coordinator_on_demand_stays_until_it_has_judged_a_stage(tmp_pat
     assert world.coordinator.workload() is Workload.BUSY
     await world.pass_time(31_000)
     assert (named(world), world.coordinator.workload()) == ([2], Workload.NONE)
+    await world.close()
+
+
+async def publish_other(world: World, name: str = "small") -> None:
+    file = write_model(world.directory / "new", seed=2, name=name)
+    assert "unchanged" in (await world.publish(file)).result["applications"]
+
+
+@pytest.mark.parametrize("name", ["small", "other"])
+async def test_a_published_model_is_released_once_it_is_as_good_as_the_release(tmp_path: Path, name: str) -> None:
+    world, north = await started(tmp_path, every=1)
+    judged_by(world, ScriptedEvaluator(0.95, 0.2, 0.6, 0.94))
+    await rounds(world, north, 1)
+    await publish_other(world, name)
+    assert named(world) == [2]
+    await rounds(world, north, 1)
+    assert named(world) == [2]
+    await rounds(world, north, 1)
+    assert named(world) == [5]
+    await world.close()
+
+
+async def test_a_published_model_without_a_comparable_score_waits_for_an_operator(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1)
+    await publish_other(world)
+    await world.restart()
+    await world.join(north)
+    await rounds(world, north, 2)
+    assert named(world) == [1]
+    assert "release promote 4" in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
+    await world.close()
+
+
+async def test_a_promoted_model_is_not_measured_by_the_scores_of_the_old_one(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1)
+    judged_by(world, ScriptedEvaluator(0.95, 0.2, 0.6))
+    await rounds(world, north, 1)
+    await publish_other(world)
+    await world.ask(Command.RELEASE_PROMOTE, version=3)
+    await rounds(world, north, 1)
+    assert named(world) == [4]
+    await world.close()
+
+
+async def test_a_model_rollback_reaches_applications_only_when_promoted(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1)
+    judged_by(world, ScriptedEvaluator(0.95))
+    await rounds(world, north, 1)
+    version = (await world.ask(Command.MODEL_ROLLBACK, version=1)).result["version"]
+    assert named(world) == [2]
+    await world.ask(Command.RELEASE_PROMOTE, version=version)
+    assert world.manifest().releases[0].rolls_back(2)
+    await world.close()
+
+
+async def test_a_canary_is_not_promoted_until_a_hold_ends(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1, sites=("north",), seconds=60.0)
+    judged_by(world, ScriptedEvaluator(0.9))
+    await rounds(world, north, 1)
+    await world.ask(Command.RELEASE_HOLD)
+    await world.pass_time(61_000)
+    assert named(world) == [2, 1]
+    await world.ask(Command.RELEASE_HOLD, held=0)
+    await world.pass_time(1)
+    assert named(world) == [2]
+    await world.close()
+
+
+async def test_a_policy_without_the_released_card_does_not_release_the_latest_version(tmp_path: Path) -> None:
+    world, _ = await started(tmp_path)
+    await publish_other(world, "other")
+    verifier = world.coordinator.verifier
+    verifier.policy = replace(verifier.policy, other_cards=OtherCards.NONE, cards=(world.manifest().card.digest,))
+    world.coordinator.registry.apply_policy()
+    verifier.check_manifest(world.manifest())
+    assert not world.manifest().releases_every_version
+    assert "cannot get the release" in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
+    await world.close()
+
+
+async def test_turning_releases_on_keeps_the_version_that_applications_use(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=0)
+    await rounds(world, north, 2)
+    world.config = replace(world.config, release=ReleaseConfig())
+    await world.restart()
+    assert named(world) == [3]
     await world.close()

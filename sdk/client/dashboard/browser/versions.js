@@ -79,7 +79,7 @@ const rollBackButton = (version) =>
     line: `fleetfed model rollback ${version}`,
     command: "model.rollback",
     given: () => ({ version }),
-    done: `Training and applications go back to version ${version}.`,
+    done: `Training goes back to version ${version}. The release stays.`,
     sure: `Roll back to version ${version}?`,
     kind: "small",
   });

@@ -189,6 +189,7 @@ async def test_a_detour_over_another_architecture_does_not_lead_to_any_weights(w
     world.coordinator.verifier.policy = with_model(Policy(), allowed)
     assert (await world.publish(planted)).error == "large_step"
     assert (await world.publish(allowed)).result["version"] == 2
+    await world.ask(Command.RELEASE_PROMOTE, version=2)
     # The policy never named the first architecture.
     for back in (await world.ask(Command.MODEL_ROLLBACK, version=1), await world.ask(Command.RELEASE_ROLLBACK)):
         assert "allow-model" in back.detail

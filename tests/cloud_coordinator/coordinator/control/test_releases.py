@@ -19,9 +19,11 @@ async def test_an_operator_decides(tmp_path: Path) -> None:
     assert named(world) == [4], "no round follows: the last version is released"
     assert (await world.ask(Command.RELEASE_PROMOTE)).error == "no_canary"
     assert (await world.ask(Command.RELEASE_PROMOTE, version=9)).error == "no_such_version"
-    await world.ask(Command.RELEASE_PROMOTE, version=3, percent=10)
+    await world.ask(Command.RELEASE_PROMOTE, version=3, site="north")
     assert named(world) == [3, 4]
     await world.restart()
+    assert (await world.ask(Command.RELEASE_PROMOTE)).error == "empty_canary"
+    await world.join(north)
     await world.ask(Command.RELEASE_PROMOTE)
     assert named(world) == [3]
     result = (await world.ask(Command.RELEASE_ROLLBACK, reason="doors jam")).result

@@ -62,3 +62,15 @@ async def test_correlated_noise_does_not_continue_after_a_restore(start: Start, 
         await returns(restored, Broadcast.PLAN, retained(fleet, Broadcast.PLAN))
     assert "matrix mechanism cannot continue" in (await restored.ask(Command.ROUND_START)).detail
     assert not (await restored.ask(Command.ROUND_START, privacy={"mechanism": "central", "band": 1})).error
+
+
+@pytest.mark.parametrize("has_manifest", [True, False])
+async def test_a_new_database_that_catches_up_releases_nothing_new(start: Start, has_manifest: bool) -> None:
+    fleet, new = start("fleet", rounds=plain_rounds(weight_cap=50, rounds=2)), start("new", autostart=False)
+    await train(fleet, 2)
+    new.coordinator.blobs.put(*map(fleet.coordinator.blobs.get, fleet.store.references()))
+    signed = retained(fleet, Broadcast.MODEL) if has_manifest else b""
+    await new.coordinator.adoption.adopt(assemble(fleet.manifest(), new.coordinator.blobs), version=3, signed=signed)
+    assert new.manifest().releases == (fleet.manifest().releases if has_manifest else ())
+    assert not new.manifest().releases_every_version
+    assert (await new.ask(Command.RELEASE_ROLLBACK)).error == "nothing_before"

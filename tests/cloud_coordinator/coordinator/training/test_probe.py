@@ -50,6 +50,7 @@ async def test_a_file_that_does_not_run_is_not_published(
 async def test_no_manifest_names_a_card_that_the_policy_does_not_allow(tmp_path: Path) -> None:
     world = World(tmp_path, autostart=False)
     await world.publish(write_model(tmp_path, name="second"))
+    await world.ask(Command.RELEASE_PROMOTE, version=2)
     world.coordinator.verifier.policy = replace(
         UNRESTRICTED, other_cards=OtherCards.NONE, cards=(world.manifest().card.digest,)
     )

@@ -36,4 +36,5 @@ async def test_a_model_file_that_has_changed_since_the_first_start_is_reported(w
     (warning,) = (await world.ask(Command.ROUND_STATUS)).result["warnings"]
     assert f"`fleetfed model publish {file}`" in warning
     await world.publish(file)
+    await world.ask(Command.RELEASE_PROMOTE, version=2)
     assert (await world.ask(Command.ROUND_STATUS)).result["warnings"] == []
