@@ -10,7 +10,7 @@ from pathlib import Path
 import click
 
 from fleetfed.cli import output
-from fleetfed.cli.recovery import backup, catch_up, config_option, restore
+from fleetfed.cli.recovery import backup, catch_up, claim_store, config_option, restore
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.system.logs import FORMATS, LEVELS
 from fleetfed.shared.system.on_demand import WAIT, WAIT_HELP
@@ -80,7 +80,7 @@ def coordinator() -> None:
     """Set up and run the coordinator."""
 
 
-for _command in (backup, restore, catch_up):
+for _command in (backup, restore, catch_up, claim_store):
     coordinator.add_command(_command)
 
 

@@ -97,7 +97,7 @@ def quickstart(
         ("docs/tutorials/your-model.md", "add a device, move one to another machine, export the model"),
     )
     return local_fleet.train(
-        next_steps, model=model, build=build, data=data, reading=reading, directory=directory, **options
+        next_steps, model=model, build=build, data=data, reading=reading, directory=directory, lasting=True, **options
     )
 
 

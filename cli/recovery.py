@@ -1,4 +1,4 @@
-"""`fleetfed coordinator backup`, `restore` and `catch-up`: recover the coordinator's state."""
+"""`fleetfed coordinator backup`, `restore`, `catch-up` and `claim-store`: recover the coordinator's state."""
 
 from __future__ import annotations
 
@@ -46,7 +46,8 @@ def _load(config_path: Path) -> CoordinatorConfig:
 def backup(file: Path, config_path: Path, as_json: bool) -> None:
     """Back up the database, the models and the audit log to FILE.
 
-    The coordinator can keep running. An existing FILE is replaced only after the new backup is complete.
+    The coordinator can keep running. An existing FILE is replaced only if it is an earlier backup of this fleet, and
+    only after the new backup is complete.
     """
     from fleetfed.cloud_coordinator.coordinator.recovery.backup import write_backup
     from fleetfed.cloud_coordinator.coordinator.runtime import naming_remedy
@@ -78,7 +79,7 @@ def restore(file: Path, config_path: Path, as_json: bool) -> None:
         return
     console.print_lines(
         f"Restored the backup of {format_time(about.created)}: version {about.version}, round {about.round}.",
-        *([f"The previous database is in {replaced}. Delete it once the fleet is training again."] if replaced else []),
+        *([f"The previous database is in {replaced}. It may hold versions that the backup lacks."] if replaced else []),
         f"Next: fleetfed coordinator run --config {config_path}",
     )
 
@@ -159,3 +160,17 @@ def _await_status(path: Path, wait: float) -> tuple[CatchUpStatus, int, int]:
         time.sleep(0.2)
     status = health.read(path)
     return status["catch_up"], status["model_version"], status["round"]
+
+
+@click.command(epilog=output.example("fleetfed coordinator claim-store"))
+@config_option
+def claim_store(config_path: Path) -> None:
+    """Let this database delete old model files.
+
+    Only the database that owns the stored files deletes any. Run this command after you have replaced that database for
+    good, and stop the coordinator first. Its next start deletes every model file that this database does not know.
+    """
+    from fleetfed.cloud_coordinator.coordinator.recovery import backup
+
+    backup.claim_store(_load(config_path))
+    print("This database owns the stored objects. The next start deletes those that it does not know.")

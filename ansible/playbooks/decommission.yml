@@ -12,6 +12,16 @@
         fail_msg: Pass -e decommission=HOST with a host from the inventory
         quiet: true
 
+    - name: Check that the host has no state that the fleet needs
+      ansible.builtin.assert:
+        that: >-
+          decommission not in groups['coordinators'] | default([]) + groups['enrollers'] | default([])
+          or decommission_backed_up | default(false) | bool
+        fail_msg: >-
+          {{ decommission }} runs a coordinator or an enrollment service, whose database would be deleted.
+          Back it up, then pass -e decommission_backed_up=true
+        quiet: true
+
 - name: Revoke its identities
   ansible.builtin.import_playbook: fleetfed.fleet.revoke
   vars:

@@ -9,6 +9,7 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.outbox import Outbox
 from fleetfed.cloud_coordinator.coordinator.releases import RELEASES, ReleaseLog, ReleaseStage
 from fleetfed.cloud_coordinator.coordinator.retained import Publisher
+from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, manifest_of
@@ -27,6 +28,7 @@ class ModelRegistry:
 
     Attributes:
         releases: The release history. Change it with `change_releases`.
+        ownership: Decides whether this database may delete objects.
     """
 
     config: CoordinatorConfig
@@ -40,9 +42,12 @@ class ModelRegistry:
     verifier: Verifier
     clock: Callable[[], int]
     releases: ReleaseLog = field(init=False)
+    ownership: Ownership = field(init=False)
 
     def __post_init__(self) -> None:
         self.releases = self.store.decoded_document(RELEASES, ReleaseLog, what="release log") or ReleaseLog()
+        self.ownership = Ownership(self.store, self.blobs)
+        self.ownership.renew()
 
     @property
     def released_version(self) -> int:
@@ -65,6 +70,7 @@ class ModelRegistry:
         """
         with self.store.transaction():
             self.store.add_version(record)
+            self.store.after_commit(self.ownership.renew)
             self.versions.add(record)
             if released is not None:
                 self._store_releases(released)
@@ -134,6 +140,6 @@ class ModelRegistry:
         self.publisher.store_manifest(self.signer.sign(MessageKind.MANIFEST, manifest, now=now).encode())
 
     def collect_blobs(self) -> None:
-        """Delete the objects that are no longer needed."""
-        released = {ref.digest for each in self.releases.needed for ref in (each.card, each.file)}
-        self.blobs.collect(self.store.references() | released)
+        """Delete the objects that are no longer needed, unless another database owns them."""
+        if self.ownership.renew():
+            self.blobs.collect(self.store.references() | self.releases.objects)

@@ -125,6 +125,11 @@ class ReleaseLog:
         return self.named if before is None else (*self.named, before.release)
 
     @property
+    def objects(self) -> set[bytes]:
+        """The names of the objects of the `needed` releases."""
+        return {ref.digest for each in self.needed for ref in (each.card, each.file)}
+
+    @property
     def to_compare(self) -> tuple[Release, ...]:
         """The latest release and the one that it replaces, until devices have compared them; else nothing."""
         record = self.last(ReleaseStage.CANARY) or self.last(ReleaseStage.ACTIVE)

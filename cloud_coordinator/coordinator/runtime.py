@@ -402,7 +402,7 @@ def naming_remedy(config: CoordinatorConfig) -> Iterator[None]:
         database = file or "the PostgreSQL database"
         reset = f"rename {file}" if file else "create a new database and set storage.database to its URL"
         raise StorageError(
-            f"{error if error.path else f'{database} is corrupt: {error}'}. Restore the latest backup with `fleetfed "
-            f"coordinator restore FILE`. If you have no backup, start with an empty database: {reset}. In either "
-            "case, the coordinator then catches up with the fleet"
+            f"{error if error.path else f'{database} is corrupt: {error}'}. Check the [storage] settings. "
+            "If they are right, restore the latest backup with `fleetfed coordinator restore FILE`. Without a backup, "
+            f"{reset}. The coordinator then recovers the latest model from the fleet, but not its history"
         ) from error

@@ -191,10 +191,10 @@ class ReleaseDirectory:
         """Remove older versions, and links to files of a suffix that is gone."""
         kept = {directory.name, before.directory.name if before else ""}
         for path in self._versions.iterdir():
-            if path.name not in kept:
+            if path.name.isdecimal() and path.name not in kept:
                 shutil.rmtree(path, ignore_errors=True)
         for path in self._directory.iterdir():
-            if path.is_symlink() and not path.exists():
+            if path.is_symlink() and not path.exists() and path.readlink() == Path("current", path.name):
                 path.unlink()
 
     def _grant(self, *paths: Path) -> None:

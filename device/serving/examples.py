@@ -185,7 +185,7 @@ class Examples:
                         raise StorageError(f"{file}: expected version {store.VERSION}, found version {version}")
                     yield connection
         except (sqlite3.Error, OSError, ValueError) as error:
-            remedy = "Check the directory's permissions and free space. If the store is corrupt, delete the directory"
+            remedy = "Check the directory's permissions and free space. If the store is corrupt, rename the directory"
             raise StorageError(f"{file}: the examples cannot be written: {error}. {remedy}") from error
 
 

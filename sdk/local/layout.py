@@ -47,6 +47,8 @@ OPERATOR: Final = "operator"
 WATCHER: Final = "watcher"
 """A second operator identity for the demo itself, so that the audit log tells it from the person at the terminal."""
 
+_LASTING: Final = "quickstart"
+"""Content of the mark of a fleet that no later run may replace."""
 _MARK: Final = ".fleetfed-demo"
 
 
@@ -92,13 +94,16 @@ class FleetDirectory:
         self.path = path.absolute()
         self._lock = ExitStack()
 
-    def prepare(self) -> None:
-        """Create the directory, or delete the files of an earlier run."""
+    def prepare(self, *, lasting: bool = False) -> None:
+        """Create the directory, or delete the files of an earlier run, unless that was prepared as ``lasting``."""
         mark = self.path / _MARK
         if self.path.exists() and not mark.exists() and any(self.path.iterdir()):
             raise ConfigError(f"{self.path} contains files that are not from an earlier demo. Use a different --dir")
+        if mark.exists() and mark.read_text() == _LASTING and not self.unfinished:
+            raise ConfigError(f"{self.path} holds a fleet that `fleetfed quickstart` made. Use a different --dir")
         self.path.mkdir(parents=True, exist_ok=True)
         self.lock()
+        mark.write_text(_LASTING if lasting else "")
         for entry in self.path.iterdir():
             if entry != mark:
                 shutil.rmtree(entry) if entry.is_dir() and not entry.is_symlink() else entry.unlink()
@@ -132,7 +137,8 @@ class FleetDirectory:
     @property
     def unfinished(self) -> bool:
         """Whether a run was interrupted before the fleet was complete; `prepare` then starts over."""
-        return (self.path / _MARK).exists() and not self.operator.exists()
+        has_run = (self.role(COORDINATOR) / "state").exists()
+        return (self.path / _MARK).exists() and not self.operator.exists() and not has_run
 
     def role(self, name: str) -> Path:
         """Return the directory of one process."""

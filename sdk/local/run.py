@@ -84,6 +84,7 @@ class Options:
     metrics: bool = False
     open_page: bool = False
     directory: Path = Path("runs/demo")
+    lasting: bool = False
     host: str = ""
 
 
@@ -132,7 +133,7 @@ async def run_fleet(options: Options, screen: Screen, show: Callable[[Report], N
             model, partition = _read_data(model, options, partitioning)
     for note in partition.notes[:_MOST_NOTES]:
         screen.say(f"Warning: {note}")
-    directory.prepare()
+    directory.prepare(lasting=options.lasting)
     try:
         fleet = FleetProcesses(
             directory,

@@ -89,7 +89,7 @@ def check_anchor(path: Path, report: AuditReport, anchors: Path) -> AuditReport:
         earlier = Head.decode(saved.read_bytes(), str(saved)) if saved.exists() else Head()
     except ConfigError as error:
         raise ConfigError(
-            f"{error}. Restore this anchor from a backup, or delete it so that a new one can be saved"
+            f"{error}. Restore this anchor from a backup, or move it away so that a new one can be saved"
         ) from error
     if problem := missing_entries(path, report.head, earlier):
         return _fail(report, f"{problem}. Its anchor is {saved}")

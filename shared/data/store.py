@@ -114,7 +114,7 @@ def _reading(directory: Path) -> Iterator[sqlite3.Connection]:
                 raise DataError(DataProblem.UNREADABLE, f"{message}. Use the same FleetFed in the application")
             yield connection
     except (sqlite3.Error, ValueError, KeyError, TypeError) as error:
-        problem, remedy = DataProblem.UNREADABLE, "If the store is corrupt, delete the directory"
+        problem, remedy = DataProblem.UNREADABLE, "If the store is corrupt, rename the directory"
         match getattr(error, "sqlite_errorname", ""):
             case "SQLITE_CANTOPEN":
                 problem, remedy = DataProblem.MISSING, f"Give this user read access to {FILE}"

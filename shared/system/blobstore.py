@@ -15,6 +15,7 @@ chunks by their hashes. Chunks that a power cut corrupted are downloaded again.
 from __future__ import annotations
 
 import logging
+import re
 import secrets
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -28,6 +29,8 @@ from fleetfed.shared.wire.messages import BlobRef
 
 _log = logging.getLogger(__name__)
 
+OBJECT_NAME = re.compile("[0-9a-f]{64}")
+"""The file name of an object. A store never deletes files with other names, except its temporary ones."""
 _PARALLEL = 4
 _RESTART = "restart the service, which will rebuild the file or report how to recover"
 
@@ -44,7 +47,7 @@ class BlobStore:
     """
 
     def __init__(self, root: Path, *, disk: Disk | None = None) -> None:
-        self._root = root
+        self.root = root
         self._disk = disk or Disk()
         try:
             root.mkdir(parents=True, exist_ok=True)
@@ -53,7 +56,7 @@ class BlobStore:
 
     def path(self, name: bytes) -> Path:
         """Return the path of an object, which need not exist."""
-        return self._root / name.hex()
+        return self.root / name.hex()
 
     def put(self, *objects: bytes | memoryview) -> list[Digest]:
         """Store objects durably; return their names, BLAKE2b-256 of the content, in order.
@@ -70,10 +73,10 @@ class BlobStore:
             for temporary, name in written:
                 self._disk.replace(temporary, self.path(name))
             if written:
-                self._disk.sync(self._root)
+                self._disk.sync(self.root)
         except OSError as error:
             raise StorageError(
-                f"{self._root}: {error.strerror}; free some disk space and restart the service"
+                f"{self.root}: {error.strerror}; free some disk space and restart the service"
             ) from error
         return [name for _, name in staged]
 
@@ -82,13 +85,17 @@ class BlobStore:
         name = digest(data)
         if self.has(name):
             return None, name
-        temporary = self._root / f".new-{secrets.token_hex(8)}"
+        temporary = self.root / f".new-{secrets.token_hex(8)}"
         self._disk.write(temporary, data)
         return temporary, name
 
     def has(self, name: bytes) -> bool:
         """Return whether an object exists that was put; that of a download may be incomplete."""
         return self.path(name).exists()
+
+    def names(self) -> set[bytes]:
+        """Return the names of the objects on this disk."""
+        return {bytes.fromhex(path.name) for path in self.root.iterdir() if OBJECT_NAME.fullmatch(path.name)}
 
     def get(self, name: bytes) -> bytes:
         """Read an object.
@@ -128,8 +135,7 @@ class BlobStore:
 
         Do not call it while another thread stores an object that ``keep`` does not have.
         """
-        kept = {name.hex() for name in keep}
-        gone = [path for path in self._root.iterdir() if path.name not in kept]
+        gone = [*map(self.path, self.names().difference(keep)), *self.root.glob(".new-*")]
         for path in gone:
             self._disk.remove(path)
         return len(gone)
@@ -137,7 +143,7 @@ class BlobStore:
     def discard_corrupt(self) -> list[bytes]:
         """Delete the objects on this disk whose content does not match their hash; return their names."""
         corrupt = []
-        for path in self._root.glob("[0-9a-f]" * 64):
+        for path in map(self.path, self.names()):
             if digest(path.read_bytes()).hex() != path.name:
                 _log.warning("deleting %s because it is corrupt", path)
                 self._disk.remove(path)

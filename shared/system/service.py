@@ -86,8 +86,8 @@ def run_program(state: Path | None, make: Callable[[], Runnable], *, replaceable
             if error.path is None or not any(map(error.path.match, replaceable or ())):
                 raise
             _log.warning("%s. Deleting the file and restarting without it", error)
-            for path in error.path.parent.glob(f"{error.path.name}*"):
-                path.unlink()
+            for suffix in ("", "-wal", "-shm", "-journal"):
+                Path(f"{error.path}{suffix}").unlink(missing_ok=True)
             asyncio.run(run())
 
 

@@ -130,7 +130,7 @@ def test_a_saved_anchor_finds_a_cut_that_no_program_has_seen(
     assert "the log had 5" in capsys.readouterr().out
     next(Path("anchors").iterdir()).write_bytes(b"junk")
     assert run(check)
-    assert "delete it so that a new one can be saved" in " ".join(capsys.readouterr().err.split())
+    assert "move it away so that a new one can be saved" in " ".join(capsys.readouterr().err.split())
 
 
 @pytest.mark.parametrize("in_place", [False, True])

@@ -76,7 +76,7 @@ def replace_all(out: Path, files: Mapping[str, bytes]) -> None:
     before = (out / CURRENT).resolve() if (out / CURRENT).is_symlink() else None
     os.replace(link, out / CURRENT)
     DISK.sync(out)
-    for old in out.glob("v-*"):
+    for old in out.glob("v-" + "[0-9a-f]" * 16):
         # The previous directory stays, because a broker may be reading it.
         if old not in (directory, before) and old.resolve() not in (directory.resolve(), before):
             try:

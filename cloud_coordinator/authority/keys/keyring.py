@@ -399,7 +399,7 @@ class Keyring:
             return None if encoded is None else decode_message(Revocations, encoded)[0]
         except RemoteProtocolError as error:
             raise StorageError(
-                f"{self.directory / 'revocations.bin'}: {error}. Delete the file, then run "
+                f"{self.directory / 'revocations.bin'}: {error}. Rename the file, then run "
                 "`fleetfed keys revoke --config operator.toml` to sign the list again"
             ) from error
 

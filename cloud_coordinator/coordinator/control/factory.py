@@ -80,6 +80,7 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
             coordinator.analytics.drift.warning,
             machine.evaluation_rejected,
             *releases.warnings(),
+            coordinator.registry.ownership.warning,
             *coordinator.unconfirmed.warnings(machine.last_round),
         ),
     )

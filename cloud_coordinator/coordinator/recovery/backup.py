@@ -30,8 +30,10 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.control.tasks import task_names
 from fleetfed.cloud_coordinator.coordinator.events import DesiredState, RunRequest
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
+from fleetfed.cloud_coordinator.coordinator.releases import RELEASES, ReleaseLog
 from fleetfed.cloud_coordinator.coordinator.retained import PLAN
-from fleetfed.cloud_coordinator.coordinator.storage.objectstore import open_blobs
+from fleetfed.cloud_coordinator.coordinator.storage.objectstore import ObjectStore, open_blobs
+from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
 from fleetfed.cloud_coordinator.coordinator.storage.shared_log import TRUST, fetch_files, open_audit_log
 from fleetfed.cloud_coordinator.coordinator.storage.store import NOISE, RUN, CoordinatorStore, has_tables
 from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST
@@ -85,7 +87,7 @@ def write_backup(config: CoordinatorConfig, file: Path, *, now: int) -> Backup:
     """Write a backup to ``file``, which is replaced only by a complete one. The coordinator may run meanwhile.
 
     Raises:
-        ConfigError: The coordinator has never run with these settings.
+        ConfigError: The coordinator has never run with these settings, or ``file`` must not be replaced.
         StorageError: The database or an object cannot be read.
     """
     identity = Identity.load(config.identity, role=Role.COORDINATOR)
@@ -104,12 +106,31 @@ def write_backup(config: CoordinatorConfig, file: Path, *, now: int) -> Backup:
             except StorageError:
                 if not attempts:
                     raise
+        _check_replaceable(file, about)
         partial.chmod(0o600)
         with partial.open("rb") as written:
             os.fsync(written.fileno())
         partial.replace(file)
     DISK.sync(file.parent)
     return about
+
+
+def _check_replaceable(file: Path, new: Backup) -> None:
+    """Reject an existing file, unless it is an earlier backup of the same fleet."""
+    if not file.exists() or not file.stat().st_size:
+        return
+    try:
+        with tarfile.open(file) as archive:
+            old = json.load(archive.extractfile(_ABOUT) or io.BytesIO())
+        if old["authority"] != new.authority:
+            found = "is a backup of a different fleet"
+        elif old["version"] > new.version:
+            found = f"holds version {old['version']}, but this database is only at version {new.version}"
+        else:
+            return
+    except (tarfile.TarError, EOFError, ValueError, KeyError, TypeError):
+        found = "is not a valid backup"
+    raise ConfigError(f"{file} was not replaced, because it {found}. Check --config, or choose a different file.")
 
 
 def _write(
@@ -123,7 +144,9 @@ def _write(
         last = _make_restorable(store, blobs, now)
         latest, names = store.latest_version(), store.references()
         # Parts of the manifest before the latest may be gone since a repair; the coordinator runs without them.
-        optional = set(store.published())
+        optional = set[bytes](store.published())
+        if releases := store.decoded_document(RELEASES, ReleaseLog, what="release log"):
+            optional |= releases.objects
         tasks = task_names(store, config.tasks)
     about = Backup(
         fleet=identity.certificate.fleet,
@@ -141,7 +164,7 @@ def _write(
 
     add(_ABOUT, json.dumps(asdict(about), indent=2).encode())
     archive.add(copy, _DATABASE)
-    for name in sorted(names):
+    for name in sorted(names | optional):
         if name not in optional or blobs.has(name):
             add(f"blobs/{name.hex()}", blobs.get(name))
     for file in sorted(files.keys() & {"audit.head", LOG, TRUST}):
@@ -203,10 +226,11 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[
         with closing(CoordinatorStore(config.database_url, blobs)) as store:
             for name in parts:
                 task, source = config.for_task(name), unpacked / "tasks" / name
-                with closing(CoordinatorStore(task.database_url, _prepare(task, source, now)[0])) as own:
-                    own.replace_content(sqlite_url(source / _DATABASE))
+                own_blobs, own_replaced = _prepare(task, source, now)
+                with closing(CoordinatorStore(task.database_url, own_blobs)) as own:
+                    _load(own, own_blobs, source, own_replaced)
             fetch_files(state, store)
-            store.replace_content(sqlite_url(unpacked / _DATABASE))
+            _load(store, blobs, unpacked, replaced)
             for names in ((TRUST,), ("audit.head", LOG)):
                 if not (state / names[-1]).exists():
                     for name in (name for name in names if (unpacked / name).exists()):
@@ -215,6 +239,34 @@ def restore_backup(config: CoordinatorConfig, file: Path, *, now: int) -> tuple[
             log = open_audit_log(state, identity, store)
             log.append(AuditEntry(who=getpass.getuser(), what=RESTORE, about=facts), now=now)
     return about, replaced
+
+
+def _load(store: CoordinatorStore, blobs: BlobStore, unpacked: Path, replaced: Path | None) -> None:
+    store.replace_content(sqlite_url(unpacked / _DATABASE))
+    # The directory's objects were set aside. An object store may still serve another coordinator.
+    if replaced and not isinstance(blobs, ObjectStore):
+        Ownership(store, blobs).claim()
+
+
+def claim_store(config: CoordinatorConfig) -> None:
+    """Make the database of each task the owner of its stored objects.
+
+    Raises:
+        ConfigError: The coordinator is running, or has no model.
+        StorageError: The database or the object store cannot be used.
+    """
+    with lock_directory(config.state):
+        blobs = open_blobs(config.state / "blobs", config.storage.blobs, config.storage.blobs_options)
+        with closing(CoordinatorStore(config.database_url, blobs)) as store:
+            if store.latest_version() is not None:
+                Ownership(store, blobs).claim()
+            elif not Ownership(store, blobs).renew():
+                raise ConfigError(
+                    f"the database for {config.state} has no model, so it would delete every object. "
+                    "Check storage.database, or start the coordinator first."
+                )
+            for task in task_names(store, config.tasks):
+                claim_store(config.for_task(task))
 
 
 def _prepare(config: CoordinatorConfig, unpacked: Path, now: int) -> tuple[BlobStore, Path | None]:

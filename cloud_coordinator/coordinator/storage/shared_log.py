@@ -64,8 +64,11 @@ def fetch_files(state: Path, store: CoordinatorStore) -> None:
     if local != copied and local.startswith(copied):
         return
     if not copied.startswith(local):
-        _log.warning("the database has a different audit log; keeping this machine's as %s.replaced", state / LOG)
-        write_atomic(state / f"{LOG}.replaced", local)
+        kept = state / f"{LOG}.replaced"
+        while kept.exists():
+            kept = kept.with_name(f"{kept.name}~")
+        _log.warning("the database has a different audit log; keeping this machine's as %s", kept)
+        write_atomic(kept, local)
     for name, content in files.items():
         if name == TRUST or FILE_NAME.fullmatch(name):
             write_atomic(state / name, content)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import logging
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any, Final, TypeVar
@@ -195,6 +195,7 @@ class CoordinatorStore:
         elif self._engine.dialect.name == "postgresql":
             sa.event.listen(self._engine, "connect", _claim_postgresql)
         self._depth = 0
+        self._after_commit: list[Callable[[], object]] = []
         # Decoding all exchanges of a large round at its end would hold up the event loop.
         self._cached_round = 0
         self._cached: dict[str, ExchangeRecord] = {}
@@ -266,6 +267,7 @@ class CoordinatorStore:
         except BaseException as error:
             self._depth = 0
             self._cached.clear()
+            self._after_commit.clear()
             self._connection.rollback()
             if isinstance(error, StatementError):
                 raise self._error(error) from error
@@ -273,6 +275,13 @@ class CoordinatorStore:
         self._depth -= 1
         if self._depth == 0:
             self._commit()
+            while self._after_commit:
+                self._after_commit.pop(0)()
+
+    def after_commit(self, action: Callable[[], object]) -> None:
+        """Call ``action`` once the open transaction is durable, and never if it fails."""
+        assert self._depth
+        self._after_commit.append(action)
 
     def _commit(self) -> None:
         try:

@@ -204,3 +204,12 @@ def test_the_group_reads_the_release_and_nothing_else(open_directory: Path, task
 def test_a_group_that_is_missing_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"the group 'visoin' does not exist\. Create it with `groupadd visoin`"):
         ReleaseDirectory(tmp_path / "release", group="visoin")
+
+
+def test_a_release_leaves_the_files_of_other_programs_alone(tmp_path: Path) -> None:
+    (tmp_path / "versions" / "mine").mkdir(parents=True)
+    (tmp_path / "data").symlink_to("unmounted")
+    (tmp_path / "source").write_bytes(b"model")
+    ReleaseDirectory(tmp_path).put(tmp_path / "source", b"card", {"version": 1, "suffix": ".tflite"})
+    assert (tmp_path / "versions" / "mine").exists()
+    assert (tmp_path / "data").is_symlink()

@@ -261,9 +261,9 @@ def test_a_device_needs_only_read_access_through_the_group() -> None:
 def test_a_corrupt_store_is_reported_to_both_sides(tmp_path: Path) -> None:
     examples = Examples(tmp_path)
     (tmp_path / store.FILE).write_bytes(b"garbage" * 1000)
-    with pytest.raises(StorageError, match="delete the directory"):
+    with pytest.raises(StorageError, match="rename the directory"):
         examples.add([1])
-    with pytest.raises(DataError, match="delete the directory"):
+    with pytest.raises(DataError, match="rename the directory"):
         TrainingData(DataConfig(path=tmp_path)).read(None)
 
 

@@ -128,3 +128,13 @@ def test_two_runs_do_not_share_a_directory(tmp_path: Path) -> None:
     one.release()
     two.prepare()
     two.release()
+
+
+def test_a_demo_does_not_replace_a_quickstart_fleet_even_without_its_operator_file(tmp_path: Path) -> None:
+    directory = FleetDirectory(tmp_path)
+    directory.prepare(lasting=True)
+    (state := directory.role("coordinator") / "state").mkdir(parents=True)
+    directory.release()
+    with pytest.raises(ConfigError, match="quickstart"):
+        directory.prepare()
+    assert state.exists()

@@ -15,6 +15,7 @@ from fleetfed.cloud_coordinator.coordinator.control.factory import command_handl
 from fleetfed.cloud_coordinator.coordinator.control.uploads import Uploads
 from fleetfed.cloud_coordinator.coordinator.outbox import Outgoing
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
+from fleetfed.cloud_coordinator.coordinator.storage.objectstore import ObjectStore
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.shared.aggregate.accumulator import Ring
@@ -126,7 +127,8 @@ class World:
 
     def open(self) -> None:
         """Start the coordinator on the disk as it is."""
-        blobs = self._blobs(self.directory / "state" / "blobs")
+        root, url = self.directory / "state" / "blobs", self.config.storage.blobs
+        blobs = ObjectStore(root, url) if url else self._blobs(root)
         self.store = self._store(self.config.database_url, blobs)
         try:
             self.coordinator = Coordinator(

@@ -166,7 +166,7 @@ def test_all_files_of_a_broker_change_at_once(tmp_path: Path) -> None:
 def test_a_broker_reloads_although_something_old_cannot_be_deleted(enrollment: EnrollmentHarness) -> None:
     settings = BrokerFiles(out=enrollment.path / "files", reload=("touch", str(enrollment.path / "reloaded")))
     settings.out.mkdir()
-    (settings.out / "v-no-directory").touch()
+    (settings.out / f"v-{0:016}").touch()
     write_broker_files(enrollment.enroller, settings, now=NOW)
     assert (enrollment.path / "reloaded").exists()
 

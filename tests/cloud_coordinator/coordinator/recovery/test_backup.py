@@ -99,7 +99,21 @@ async def test_a_file_that_is_no_intact_backup_of_the_fleet_changes_nothing(star
         file.write_bytes(content)
         with pytest.raises(ConfigError, match="is not a valid backup"):
             restore_backup(world.config, file, now=T0)
+    file.unlink()
     write_backup(start("other", fleet=SignedFleet(predictable=True)).config, file, now=T0)
     with pytest.raises(ConfigError, match="a different fleet"):
         restore_backup(world.config, file, now=T0)
     assert (world.config.state / "coordinator.db").read_bytes() == database
+
+
+async def test_a_release_can_be_rolled_back_after_a_restore_on_another_machine(start: Start, tmp_path: Path) -> None:
+    first, second = start("first"), start("second")
+    await train(first, 4)
+    for version in (2, 5):
+        await first.ask(Command.RELEASE_PROMOTE, version=version)
+    write_backup(first.config, tmp_path / "fleet.tar", now=T0)
+    await second.close()
+    restore_backup(second.config, tmp_path / "fleet.tar", now=T0)
+    second.open()
+    assert not (await second.ask(Command.RELEASE_ROLLBACK)).error
+    assert second.coordinator.blobs.has(second.manifest().releases[0].file.digest)

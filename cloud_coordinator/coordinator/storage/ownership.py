@@ -1,0 +1,112 @@
+"""Record which database owns the stored objects, so that no other database deletes them.
+
+The directory and the object store each have a file ``owner`` with the database's id and its latest version. The version
+exposes an older copy of the same database. Any database may add objects, because they are named by their content.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import secrets
+from collections.abc import Collection
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.storage.bucket import Bucket
+from fleetfed.cloud_coordinator.coordinator.storage.objectstore import ObjectStore
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.shared.system.blobstore import BlobStore
+from fleetfed.shared.system.files import write_atomic
+
+_log = logging.getLogger(__name__)
+
+_FILE: Final = "owner"
+_CONTENT: Final = re.compile(rb"([0-9a-f]{32}) (\d{1,19})\n")
+_ID: Final = "database_id"
+"""Name of the stored document."""
+
+
+class _Directory:
+    """The local directory, with the methods of a `Bucket`."""
+
+    def __init__(self, blobs: BlobStore) -> None:
+        self._root, self.names = blobs.root, blobs.names
+
+    def __str__(self) -> str:
+        return str(self._root)
+
+    def read(self, file: str) -> bytes | None:
+        path = self._root / file
+        return path.read_bytes() if path.exists() else None
+
+    def write(self, file: str, data: bytes) -> None:
+        write_atomic(self._root / file, data, mode=0o600)
+
+
+class Ownership:
+    """A database's right to delete objects. Its methods raise `StorageError` or `OSError` if the storage fails.
+
+    Attributes:
+        warning: Why the last `renew` failed, or empty if it succeeded.
+    """
+
+    def __init__(self, store: CoordinatorStore, blobs: BlobStore) -> None:
+        self.warning = ""
+        self._store = store
+        self._places: list[_Directory | Bucket] = [_Directory(blobs)]
+        if isinstance(blobs, ObjectStore):
+            self._places.append(blobs.bucket)
+
+    def renew(self) -> bool:
+        """Return whether the database owns the objects, and if so, record its latest version.
+
+        Call it before the first new version, and after each one is committed.
+        """
+        identifier, version = self._identify()
+        owners = {place: _CONTENT.fullmatch(place.read(_FILE) or b"") for place in self._places}
+        for place, owner in owners.items():
+            if owner and owner[1] == identifier and int(owner[2]) > version:
+                # Otherwise, this older copy would pass as the owner once it has caught up with the fleet.
+                identifier = self._new_identifier()
+            if owner and owner[1] != identifier:
+                return self._deny(f"{place} belongs to another database, or to a newer copy of this one")
+        if unknown := self._with_unknown_objects([each for each, owner in owners.items() if not owner]):
+            return self._deny(f"{unknown} has no valid file `{_FILE}`, and holds objects unknown to this database")
+        self._mark([each for each, owner in owners.items() if not owner or int(owner[2]) != version])
+        return True
+
+    def claim(self) -> None:
+        """Make the database the owner, in place of any other."""
+        # An older copy must not share its id with the database that it replaces.
+        if not self.renew():
+            self._mark(self._places)
+
+    def _with_unknown_objects(self, unmarked: Collection[_Directory | Bucket]) -> _Directory | Bucket | None:
+        if not unmarked:
+            return None
+        known = self._store.references().union(*(each.names() for each in self._places if each not in unmarked))
+        return next((each for each in unmarked if each.names() - known), None)
+
+    def _mark(self, places: Collection[_Directory | Bucket]) -> None:
+        content, self.warning = b"%s %d\n" % self._identify(), ""
+        for place in places:
+            place.write(_FILE, content)
+
+    def _identify(self) -> tuple[bytes, int]:
+        latest = self._store.latest_version()
+        return self._store.document(_ID) or self._new_identifier(), latest.version if latest else 0
+
+    def _new_identifier(self) -> bytes:
+        identifier = secrets.token_hex(16).encode()
+        self._store.put_document(_ID, identifier)
+        return identifier
+
+    def _deny(self, reason: str) -> bool:
+        warning = (
+            f"{reason}, so old objects are not deleted. Check storage.database and storage.blobs. If no other database "
+            "needs these objects, stop the coordinator and run `fleetfed coordinator claim-store`"
+        )
+        if warning != self.warning:
+            _log.warning("%s", warning)
+        self.warning = warning
+        return False
