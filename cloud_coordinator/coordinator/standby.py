@@ -1,7 +1,7 @@
 """Wait until no other coordinator uses the PostgreSQL database. Its lock decides, so there is no election.
 
 A standby holds a second lock, `_NEXT`, from the time it is next in line until it exits. So only one standby at a time
-tries to take over.
+tries to take over. A standby that is not ready gives up that lock.
 """
 
 from __future__ import annotations
@@ -15,8 +15,9 @@ import sqlalchemy as sa
 from sqlalchemy.exc import SQLAlchemyError
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.recovery import readiness
 from fleetfed.cloud_coordinator.coordinator.storage.store import ALIVE, CLAIM, CoordinatorStore
-from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.monitoring import common_metrics
 from fleetfed.shared.monitoring.catalog import MetricSource
 from fleetfed.shared.monitoring.samples import Samples
@@ -32,39 +33,69 @@ _IS_FREE: Final = sa.text(
     f"SELECT CASE WHEN NOT pg_try_advisory_lock({_NEXT}) THEN false "
     f"WHEN pg_try_advisory_lock({CLAIM}) THEN pg_advisory_unlock({CLAIM}) ELSE false END"
 )
+_CHECKING: Final = "checking the database, the object store and the broker"
 _POLL: Final = 0.5
 """Seconds between two checks of the lock, by the standby and by the active coordinator."""
 _FREE_POLLS: Final = 4
 """Consecutive checks that must find the lock free. Meanwhile, a coordinator that lost its lock notices and exits."""
-_TIMEOUTS: Final = {"connect_timeout": 5, "tcp_user_timeout": 20_000}
+_PROBE_AGAIN: Final = 2.0
+"""Seconds until a failed readiness check is repeated."""
+_PROBE_EVERY: Final = 10.0
+"""Seconds between two readiness checks. A check that takes longer counts as failed until it ends."""
 
 
 class Standby(Service):
-    """A coordinator that only waits and answers health checks. It connects to no broker and signs nothing.
+    """A coordinator that only waits and answers health checks. It logs in to no broker and signs nothing.
 
     Attributes:
         takes_over: Whether `run` returned because the database is free.
     """
 
-    def __init__(self, config: CoordinatorConfig, is_free: Callable[[], bool]) -> None:
+    def __init__(self, config: CoordinatorConfig, engine: sa.Engine) -> None:
         certificate = Identity.load(config.identity, role=Role.COORDINATOR).certificate
         super().__init__("coordinator", certificate, config.state, config.monitoring)
         self.takes_over = False
-        self._is_free = is_free
-        self._problem = "connecting to the database"
+        self._config, self._engine = config, engine
+        self._problem = self._probed = _CHECKING
+        readiness.check_settings(config)
 
     async def start(self) -> list[Coroutine[Any, Any, None]]:
-        """Return the task that watches the lock."""
+        """Return the tasks that check readiness and watch the lock."""
         _log.info("standing by until no other coordinator uses the database")
-        return [self._watch()]
+        return [self._probe(), self._watch()]
+
+    async def _probe(self) -> None:
+        while True:
+            check = asyncio.ensure_future(asyncio.to_thread(self._find_problem))
+            if not (await asyncio.wait([check], timeout=_PROBE_EVERY))[0]:
+                self._probed = self._probed or "the database, the object store or the broker does not answer"
+            self._probed = await check
+            await asyncio.sleep(_PROBE_AGAIN if self._probed else _PROBE_EVERY)
+
+    def _find_problem(self) -> str:
+        try:
+            readiness.check_storage(self._config)
+            readiness.check_broker(self._config.connection(self.id))
+        except (SQLAlchemyError, ConfigError, StorageError) as error:
+            return _describe(error)
+        return ""
+
+    def _is_free(self) -> bool:
+        if self._probed:
+            # Closing the connection releases `_NEXT` for a standby that is ready.
+            self._engine.dispose()
+            return False
+        with self._engine.begin() as connection:
+            connection.exec_driver_sql(ALIVE)
+            return bool(connection.scalar(_IS_FREE))
 
     async def _watch(self) -> None:
         free = 0
         while free < _FREE_POLLS:
             try:
-                free, problem = free + 1 if await asyncio.to_thread(self._is_free) else 0, ""
+                free, problem = free + 1 if await asyncio.to_thread(self._is_free) else 0, self._probed
             except SQLAlchemyError as error:
-                free, problem = 0, f"cannot reach the database: {getattr(error, 'orig', error)}".splitlines()[0]
+                free, problem = 0, _describe(error)
             if problem != self._problem:
                 self._problem = problem
                 self.update_status()
@@ -103,11 +134,17 @@ class Standby(Service):
         return samples
 
 
+def _describe(error: Exception) -> str:
+    if isinstance(error, SQLAlchemyError):
+        return f"cannot use the database: {getattr(error, 'orig', error)}".splitlines()[0]
+    return str(error)
+
+
 def stand_by(config: CoordinatorConfig, take_over: Callable[[], None]) -> None:
     """Call ``take_over`` once no other coordinator uses the database. Return without it on SIGTERM or SIGINT.
 
     Raises:
-        ConfigError: The state is not shared, or as `run_program`.
+        ConfigError: The state is not shared, a setting cannot be used, or as `run_program`.
     """
     if not config.database_url.startswith("postgresql") or not config.storage.blobs:
         raise ConfigError(
@@ -116,19 +153,14 @@ def stand_by(config: CoordinatorConfig, take_over: Callable[[], None]) -> None:
         )
     try:
         # The pool keeps its one connection, and so `_NEXT`, between the checks. It reconnects after a failure.
-        engine = sa.create_engine(config.database_url, pool_size=1, connect_args=_TIMEOUTS)
+        engine = sa.create_engine(config.database_url, pool_size=1, connect_args=readiness.DATABASE_TIMEOUTS)
     except (SQLAlchemyError, ModuleNotFoundError) as error:
         raise ConfigError(f"storage.database: {error}. Check the URL and `pip install 'fleetfed[postgres]'`") from error
-
-    def is_free() -> bool:
-        with engine.begin() as connection:
-            connection.exec_driver_sql(ALIVE)
-            return bool(connection.scalar(_IS_FREE))
 
     made: list[Standby] = []
 
     def make() -> Standby:
-        made.append(Standby(config, is_free))
+        made.append(Standby(config, engine))
         return made[0]
 
     try:

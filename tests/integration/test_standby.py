@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import tarfile
 from collections.abc import Iterator
 from dataclasses import replace
@@ -17,8 +18,10 @@ from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.cli.app import run
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, TaskConfig
+from fleetfed.cloud_coordinator.coordinator.recovery import readiness
 from fleetfed.cloud_coordinator.coordinator.recovery.backup import write_backup
 from fleetfed.sdk.fleet import Fleet
+from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.wire.messages import Command
 
 pytestmark = pytest.mark.slow
@@ -71,3 +74,39 @@ async def test_tasks_on_postgresql_are_backed_up_and_taken_over(tmp_path: Path, 
         await both.fleet.kill(first)
         tasks = await asyncio.to_thread(operator.tasks)
         assert [(each["name"], each["version"]) for each in tasks] == [("default", 1), ("arm-b", 1)]
+
+
+async def test_a_standby_without_its_store_is_unhealthy_and_leaves_the_takeover_to_another(
+    tmp_path: Path, server: PostgreSQL
+) -> None:
+    first, second = takeovers.NAMES
+    async with takeovers.pair(tmp_path, server.new_database(), members=False) as both:
+        config, status, mount = both.config(second), both.state(second) / "status.json", tmp_path / "mount"
+        config.write_text(config.read_text().replace("/bucket", "/mount"))
+        mount.symlink_to("bucket")
+        await both.stand_by(second)
+        mount.unlink()
+        await eventually(lambda: "lacks the latest model" in status.read_text())
+        assert await asyncio.to_thread(run, ["coordinator", "status", "-c", str(config), "--healthy"]) != 0
+        await both.fleet.kill(first)
+        await both.start(first)
+        assert (await both.fleet.ask(Command.ROUND_STATUS))["version"] == 1
+        mount.symlink_to("bucket")
+        await eventually(lambda: not json.loads(status.read_text())["not_ready_reason"])
+
+
+async def test_readiness_checks_name_what_a_takeover_would_lack(tmp_path: Path, server: PostgreSQL) -> None:
+    async with takeovers.pair(tmp_path, server.new_database(), members=False) as both:
+        config = CoordinatorConfig.load(both.config(takeovers.NAMES[1]))
+        read_only = str(
+            sa.make_url(config.database_url).update_query_dict({"options": "-cdefault_transaction_read_only=on"})
+        )
+        with pytest.raises(sa.exc.SQLAlchemyError, match="read-only"):
+            readiness.check_storage(replace(config, storage=replace(config.storage, database=read_only)))
+        (tmp_path / "bucket" / "tasks").touch()
+        with pytest.raises(StorageError, match="tasks/arm"):
+            readiness.check_storage(replace(config, tasks={"arm": TaskConfig()}))
+        with pytest.raises(ConfigError, match="cannot reach the broker"):
+            readiness.check_broker(replace(config.connection("coordinator"), port=1))
+        with pytest.raises(ConfigError, match="missing"):
+            readiness.check_settings(replace(config, tasks={"arm": TaskConfig(evaluator="missing:evaluate")}))

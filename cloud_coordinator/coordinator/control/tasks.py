@@ -24,7 +24,7 @@ from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.tasks import DEFAULT, check_names
 
-_TASKS: Final = "tasks"
+TASKS: Final = "tasks"
 """Name of the default task's stored document with the names of the tasks that operators added."""
 
 
@@ -40,7 +40,7 @@ def task_names(store: CoordinatorStore, configured: Collection[str]) -> tuple[st
 
 
 def _added(store: CoordinatorStore) -> set[str]:
-    return set((store.document(_TASKS) or b"").decode().split())
+    return set((store.document(TASKS) or b"").decode().split())
 
 
 @dataclass(kw_only=True)
@@ -109,6 +109,6 @@ class TaskCommands:
             Versions(config, blobs, evaluator=make_evaluator(config), policy=self.policy).of_file(source, now=0)
 
     def _store(self, added: set[str]) -> Empty:
-        self.store.put_document(_TASKS, " ".join(sorted(added)).encode())
+        self.store.put_document(TASKS, " ".join(sorted(added)).encode())
         self.restart()
         return Empty()

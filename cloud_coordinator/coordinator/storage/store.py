@@ -50,7 +50,8 @@ RUN: Final = "run"
 """Name of the stored document with the operator's request (`events.RunRequest`)."""
 NOISE: Final = "noise"
 """Name of the stored document that names the object with the noise state for the next round."""
-_SCHEMA_KEY: Final = "schema"
+SCHEMA_KEY: Final = "schema"
+"""Name of the stored document with the version of the schema."""
 _INLINE: Final = 4 * limits.MIB
 """Largest partial sum in bytes that is stored in the database itself, which needs one sync instead of three."""
 _COPIED: Final = 50
@@ -226,9 +227,9 @@ class CoordinatorStore:
         )
 
     def _check_schema(self) -> None:
-        found = self.document(_SCHEMA_KEY)
+        found = self.document(SCHEMA_KEY)
         if found is None:
-            self.put_document(_SCHEMA_KEY, str(tables.SCHEMA).encode())
+            self.put_document(SCHEMA_KEY, str(tables.SCHEMA).encode())
         elif found != str(tables.SCHEMA).encode():
             raise StorageError(
                 f"database {self._engine.url!r} has schema {found.decode(errors='replace')}, but this version uses "

@@ -110,6 +110,7 @@
         {{ common_prefix }}/current/bin/fleetfed coordinator run
         --config /var/lib/fleetfed-coordinator/coordinator.toml{{ ' --standby' if coordinator_standby | bool else '' }}
       memory: "{{ coordinator_memory }}"
+      service: "{{ coordinator_store_access if coordinator_store.startswith('/') else [] }}"
       notify: Restart the coordinator
 
 - name: Apply pending changes

@@ -16,3 +16,7 @@ coordinator_held_out:
 coordinator_answers:
   monitoring:
     listen: "{{ coordinator_metrics }}"
+coordinator_store: "{{ coordinator_settings.storage.blobs | default('') | regex_replace('^file://', '') }}"
+# The unit makes the rest of the file system read-only.
+coordinator_store_access:
+  - ReadWritePaths="{{ coordinator_store }}"
