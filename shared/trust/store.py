@@ -6,6 +6,7 @@ import contextlib
 import importlib
 import logging
 import sys
+import threading
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final, TypedDict
@@ -200,22 +201,27 @@ def _open(path: Path, identity: Identity, pinned: bytes) -> TrustSet:
     return pinned_set
 
 
+_importing = threading.Lock()
+
+
 def import_tuf() -> None:
     """Import TUF's reader without its optional libraries, unless the process has `cryptography` already.
 
     securesystemslib would import them where they are installed. libsodium checks our signatures, so they would only
     waste memory: 7 MB for `cryptography` alone.
     """
-    if "cryptography" in sys.modules:
-        return
-    unwanted = {"cryptography", "asn1crypto", "pkcs11"} - sys.modules.keys()
-    # An entry of None is how Python records that a module cannot be imported.
-    sys.modules.update(dict.fromkeys(unwanted))  # type: ignore[arg-type]
-    try:
-        importlib.import_module("securesystemslib.signer")
-    finally:
-        for name in unwanted:
-            del sys.modules[name]
+    # Devices that share a process start in threads, and must not see each other's entries.
+    with _importing:
+        if "cryptography" in sys.modules:
+            return
+        unwanted = {"cryptography", "asn1crypto", "pkcs11"} - sys.modules.keys()
+        # An entry of None is how Python records that a module cannot be imported.
+        sys.modules.update(dict.fromkeys(unwanted))  # type: ignore[arg-type]
+        try:
+            importlib.import_module("securesystemslib.signer")
+        finally:
+            for name in unwanted:
+                del sys.modules[name]
 
 
 def _same_fleet(kept: _SavedTrust, identity: Identity, pinned: bytes) -> bool:
