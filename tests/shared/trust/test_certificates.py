@@ -60,7 +60,7 @@ def test_no_certificate_is_issued_with_a_bad_name_or_validity(change: dict[str, 
         (signed(FIXED + bytes(4)), "id ''"),
         (signed(FIXED + b"\1f\1d\1#\0"), "id '#'"),
         (signed(BODY[:-1] + b"\xff"), "'ascii'"),
-        (signed(b"FFID\1\x09" + BODY[6:]), "9 is not a valid Role"),
+        (signed(b"FFID\1\x63" + BODY[6:]), "99 is not a valid Role"),
     ],
     ids=lambda each: each if isinstance(each, str) else "",
 )
