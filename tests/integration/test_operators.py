@@ -35,6 +35,7 @@ from fleetfed.shared.mqtt.diagnosis import diagnose
 from fleetfed.shared.mqtt.slots import slot_certificate, slot_names
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
 from fleetfed.shared.node.member_limits import BURST
+from fleetfed.shared.trust.policy import OtherCards
 from fleetfed.shared.wire.messages import Command
 
 pytestmark = pytest.mark.slow
@@ -79,7 +80,10 @@ class Rendered(MosquittoBroker):
 @pytest.fixture(params=["embedded", "mosquitto"])
 async def fleet(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[LocalFleet]:
     engine = Rendered() if request.param == "mosquitto" else None
-    async with running(tmp_path / "fleet", devices=1, engine=engine, without=("d-01", "g-north")) as local:
+    any_model = {"other_cards": OtherCards.ANY, "largest_step": 0.0}
+    async with running(
+        tmp_path / "fleet", devices=1, policy=any_model, engine=engine, without=("d-01", "g-north")
+    ) as local:
         await local.ask(Command.ROUND_STATUS)
         yield local
 

@@ -21,6 +21,7 @@ from fleetfed.sdk.fleet import _follow
 from fleetfed.sdk.local import layout
 from fleetfed.shared.control.errors import NoAnswerError, RejectedError
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.trust.policy import OtherCards
 from fleetfed.shared.wire.messages import Command
 
 SERVER = "fleetfed_testing.trainers:HeavyBall"
@@ -30,7 +31,9 @@ SERVER = "fleetfed_testing.trainers:HeavyBall"
 @pytest.mark.smoke
 async def test_a_fleet_and_a_simulation_make_the_same_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     parts = partition(X, Y, devices=3)
-    async with prepared(tmp_path, devices=3, cohort=2, plain=True, trainer="Hurried", seed=1) as local:
+    async with prepared(
+        tmp_path, devices=3, cohort=2, plain=True, policy={"other_cards": OtherCards.ANY}, trainer="Hurried", seed=1
+    ) as local:
         for name, (x, y) in parts.items():
             np.savez(tmp_path / f"{name}.npz", x=x, y=y)
         local.settings = replace(
