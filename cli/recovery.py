@@ -164,7 +164,8 @@ def _await_status(path: Path, wait: float) -> tuple[CatchUpStatus, int, int]:
 
 @click.command(epilog=output.example("fleetfed coordinator claim-store"))
 @config_option
-def claim_store(config_path: Path) -> None:
+@output.json_option
+def claim_store(config_path: Path, as_json: bool) -> None:
     """Let this database delete old model files.
 
     Only the database that owns the stored files deletes any. Run this command after you have replaced that database for
@@ -173,4 +174,7 @@ def claim_store(config_path: Path) -> None:
     from fleetfed.cloud_coordinator.coordinator.recovery import backup
 
     backup.claim_store(_load(config_path))
-    print("This database owns the stored objects. The next start deletes those that it does not know.")
+    if as_json:
+        output.print_json({"claimed": True})
+    else:
+        print("This database owns the stored objects. The next start deletes those that it does not know.")

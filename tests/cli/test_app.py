@@ -60,7 +60,7 @@ def test_the_commands_are_those_of_the_manual() -> None:
             "publish",
             "status",
         },
-        "coordinator": {"init", "run", "status", "backup", "restore", "catch-up"},
+        "coordinator": {"init", "run", "status", "backup", "restore", "catch-up", "claim-store"},
         "broker": {"run", "check", "render"},
     }
     assert {group: {path[1] for path in LEAVES if path[0] == group} for group in wanted} == wanted

@@ -78,3 +78,17 @@ def test_a_catch_up_that_did_not_happen_fails(
     with running(config, waiting_for="g-north"):
         found, answer = call(capsys, "coordinator", "catch-up", "-c", config, *options)
     assert (found, words in answer["detail"]) == (code, True)
+
+
+async def test_claim_store_replaces_another_owner_only_while_the_coordinator_is_stopped(
+    world: World, config: Path
+) -> None:
+    await world.close()
+    owner, command = world.config.state / "blobs" / "owner", ["coordinator", "claim-store", "-c", str(config)]
+    own = owner.read_text()
+    owner.write_text(f"{0:032} 9\n")
+    with running(config):
+        assert run(command) == 2
+    assert owner.read_text() != own
+    assert run(command) == 0
+    assert owner.read_text() == own
