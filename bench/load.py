@@ -204,7 +204,8 @@ async def measure(options: argparse.Namespace, root: Path) -> dict[str, Any]:
     directory.prepare()
     try:
         began = time.monotonic()
-        keyring = layout.make_keys(directory, tree, now=unix_ms(), policy=first_policy(allow_plain=mode == "plain"))
+        policy = dataclasses.replace(first_policy(allow_plain=mode == "plain"), weight_cap=devices)
+        keyring = layout.make_keys(directory, tree, now=unix_ms(), policy=policy)
         issued = time.monotonic() - began
         layout.write_broker(directory, keyring)
         brokers = Brokers(

@@ -27,6 +27,7 @@ mmdebstrap --mode=auto --variant=minbase --include=python3,python3-venv,make --f
     --customize-hook="tar-in $work/source.tar /home/user/fleetfed" \
     --customize-hook="upload $work/run /home/user/run" \
     --customize-hook='chroot "$1" chown --recursive user: /home/user' \
+    --customize-hook='test -w "$1/proc/self/comm" || mount -o remount,rw "$1/proc"' \
     --customize-hook='chroot "$1" runuser --login user --command "sh run"' \
     --customize-hook='download /tmp/report.xml runs/test-all/test-fresh.xml' \
     bookworm /dev/null http://deb.debian.org/debian

@@ -38,7 +38,7 @@ async def test_devices_evaluate_and_report_drift(tmp_path: Path, capsys: pytest.
         "drift": {"rounds": 1, "interval": 0},
     }
     async with prepared(
-        tmp_path, devices=2, cohort=2, policy={"exact_statistics": True}, helper=True, rounds=rounds
+        tmp_path, devices=2, cohort=2, policy={"exact_statistics": True, "same_work": False}, helper=True, rounds=rounds
     ) as fleet:
         digits(fleet)
         source = DataConfig(path=tmp_path / "data.npz")

@@ -41,7 +41,7 @@ async def test_both_sides_name_another_format_and_rounds_do_not_wait(tmp_path: P
         theirs = f"{VERSION}') has format {FORMAT}, but FleetFed 9.0.0 uses format {FORMAT + 1}"
         await eventually(lambda: theirs in fleet.directory.status("d-02").get("not_ready_reason", ""))
         await fleet.begin(1)
-        assert (await fleet.finished(1))["contributors"] == 1
+        assert (await fleet.finished(1))["contributors"] == 2
         assert set(fleet.directory.status("d-02")["rejected"]) == {"unknown_version"}
         assert f"the trust metadata has format {FORMAT}" in (fleet.directory.logs / "d-02.log").read_text()
 

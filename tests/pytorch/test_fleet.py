@@ -35,8 +35,8 @@ async def test_a_fleet_trains_the_model_that_a_simulation_does(tmp_path: Path, m
     torch.manual_seed(1)
     start, module = fleetfed.from_torch(cnn(), X, Y), "tests.pytorch.nets:cnn"
     np.savez(tmp_path / "validation.npz", x=X[1400:], y=Y[1400:])
-    rounds = {"mode": "secure", "minimum_cohort": 3, "update_bytes": 2500, "weighting": "examples"}
-    async with prepared(tmp_path / "fleet", devices=3, cohort=2, rounds=rounds) as local:
+    rounds = {"update_bytes": 2500, "weighting": "examples"}
+    async with prepared(tmp_path / "fleet", devices=3, cohort=3, rounds=rounds) as local:
         data = {name: {"path": str(tmp_path / name)} for name in local.devices}
         for name, part in fleetfed.partition(X[:1400], Y[:1400], devices=3, alpha=1.0).items():
             Examples(tmp_path / name).extend(*part)

@@ -34,9 +34,7 @@ def test_nothing_is_left_behind_or_changed(command: Command, mosquitto_broker: C
 
 
 async def test_a_live_fleet_is_not_disturbed(tmp_path: Path, command: Command) -> None:
-    async with running(
-        tmp_path / "fleet", devices=3, cohort=2, gateways=2, without=["d-03"], rounds={"start_when": 2}
-    ) as fleet:
+    async with running(tmp_path / "fleet", devices=3, cohort=2, without=["d-03"], rounds={"start_when": 2}) as fleet:
         fleet.hold()
         await fleet.begin()
         await fleet.training("d-01")

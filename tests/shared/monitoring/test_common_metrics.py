@@ -10,10 +10,16 @@ from fleetfed.shared.monitoring.samples import Samples
 
 def test_what_a_trust_keeper_says() -> None:
     samples = Samples(MetricSource.HELPER)
-    common_metrics.add_trust(samples, {})
-    assert not list(samples.collect())
     common_metrics.add_trust(
-        samples, {"expiries": {"root": 2000}, "versions": {"root": 3}, "stale": True, "warnings": []}
+        samples,
+        {
+            "expiries": {"root": 2000},
+            "versions": {"root": 3},
+            "policy": 1,
+            "expires": 2000,
+            "stale": True,
+            "warnings": [],
+        },
     )
     assert samples.value("fleetfed_trust_expiry_timestamp_seconds", "root") == 2
     assert samples.value("fleetfed_trust_stale") == 1

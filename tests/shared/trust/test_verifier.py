@@ -296,7 +296,7 @@ def test_a_follower_gets_earlier_and_later_trust_metadata_and_revocations() -> N
     leader.install(Trust())
     leader.revoke(Revocations(version=2, serials=(7,)))
     follower.follow(leader)
-    assert follower.has_metadata
+    assert not follower.is_coordinator(identity().certificate.key_id)
     assert follower.is_revoked(7)
     leader.install(Trust(coordinators=frozenset({identity().certificate.key_id})))
     assert follower.is_coordinator(identity().certificate.key_id)

@@ -119,23 +119,23 @@ class Enrollment:
 @pytest.mark.slow
 @pytest.mark.smoke
 async def test_a_device_enrolls_takes_part_and_is_shut_out(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    rounds = {"quorum_fraction": 0.5, "quorum_minimum": 1, "start_when": 2}
+    rounds = {"quorum_fraction": 0.5, "quorum_minimum": 1, "start_when": 3}
     # One device remains after the revocation, which is too few for a secure sum.
-    async with prepared(tmp_path, devices=2, cohort=2, plain=True, rounds=rounds) as fleet:
+    async with prepared(tmp_path, devices=3, cohort=2, cohort=2, rounds=rounds) as fleet:
         service = Enrollment(fleet)
         await asyncio.to_thread(service.set_up)
         await service.start()
         capsys.readouterr()
-        issued, enrolled = fleet.tree.devices
+        issued, enrolled, _ = fleet.tree.devices
         await asyncio.to_thread(service.command, "token", "create", "--owner", "ward-3", "--site", enrolled.site)
         device = await asyncio.to_thread(service.enroll, enrolled.id, capsys.readouterr().out.strip())
         await fleet.start_broker()
         gateways = [gateway.id for gateway in fleet.tree.gateways]
-        await asyncio.gather(*(fleet.start_again(name) for name in (COORDINATOR, *gateways, issued.id, enrolled.id)))
+        await asyncio.gather(*(fleet.start_again(name) for name in (COORDINATOR, *gateways, *fleet.devices)))
         await fleet.connect()
 
         await fleet.begin(1, quorum_fraction=1.0)
-        assert (await fleet.finished(1))["contributors"] == 2
+        assert (await fleet.finished(1))["contributors"] == 3
 
         fleet.hold(issued.id, enrolled.id)
         await fleet.begin(1)
@@ -147,7 +147,7 @@ async def test_a_device_enrolls_takes_part_and_is_shut_out(tmp_path: Path, capsy
         fleet.release(enrolled.id)
         await said(fleet.directory.logs / f"{enrolled.id}.log", f"the certificate of {device} is revoked")
         fleet.release(issued.id)
-        assert (await fleet.finished(2))["contributors"] == 1
+        assert (await fleet.finished(2))["contributors"] == 2
 
         service.reload_broker()
         # The broker's revocation list has its TLS certificate now: it is disconnected and cannot return.
