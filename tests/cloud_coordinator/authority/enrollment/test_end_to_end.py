@@ -120,8 +120,7 @@ class Enrollment:
 @pytest.mark.smoke
 async def test_a_device_enrolls_takes_part_and_is_shut_out(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     rounds = {"quorum_fraction": 0.5, "quorum_minimum": 1, "start_when": 3}
-    # One device remains after the revocation, which is too few for a secure sum.
-    async with prepared(tmp_path, devices=3, cohort=2, cohort=2, rounds=rounds) as fleet:
+    async with prepared(tmp_path, devices=3, cohort=2, rounds=rounds) as fleet:
         service = Enrollment(fleet)
         await asyncio.to_thread(service.set_up)
         await service.start()
