@@ -14,7 +14,6 @@ from fleetfed_testing.enrollment import NOW, EnrollmentHarness
 from fleetfed.cli.enroll.commands import cli, run_command
 from fleetfed.cloud_coordinator.authority.keys.keyring import NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
-from fleetfed.cloud_coordinator.authority.keys.provision import make_trust
 from fleetfed.device.enrollment.enroll import accept_answer
 
 ALL = dict(commands(cli))
@@ -127,8 +126,6 @@ def test_a_file_is_written_although_the_environment_names_an_operator(
     enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FLEETFED_CONFIG", str(enrollment.path / "operator.toml"))
-    make_trust(enrollment.keyring, now=NOW, root=(1, 1), targets=(1, 1))
-    assert call(enrollment, capsys, "import", "--keys", enrollment.keyring.directory)[0] == 0
     code, _ = call(enrollment, capsys, "publish", "--file", enrollment.path / "bundle.bin")
     assert code == 0
     assert (enrollment.path / "bundle.bin").exists()
