@@ -15,11 +15,17 @@ identity. It has that gateway's permissions there and no others.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
+from typing import Final
 
 from fleetfed.broker.acl import Access, AclRule
 from fleetfed.broker.inventory import Inventory
 from fleetfed.shared.mqtt.slots import slot_names
-from fleetfed.shared.wire.topics import CLOUD_SITE, Direction, MemberKind, Verb, verbs
+from fleetfed.shared.wire.topics import CLOUD_SITE, CONTROL_BROADCASTS, Broadcast, Direction, MemberKind, Verb, verbs
+
+_PER_TASK: Final = (Broadcast.STATUS, Broadcast.MODEL, Broadcast.MICRO, f"{Broadcast.MICRO}/#")
+_VIEWER_BROADCASTS: Final = (*CONTROL_BROADCASTS, *_PER_TASK, *(f"+/{each}" for each in _PER_TASK), "blob/#")
+"""Plans are not among them, because the range of a histogram reveals the mean and the variance of the devices' data."""
 
 
 def permissions(inventory: Inventory) -> dict[str, list[AclRule]]:
@@ -37,9 +43,12 @@ def permissions(inventory: Inventory) -> dict[str, list[AclRule]]:
         rules.append(AclRule(Access.READ, "$SYS/broker/#"))
     for name, member in inventory.members.items():
         users[name] += member_rules(inventory.root(member.site), member.kind, name)
+    limited: dict[str, Iterable[str]] = dict.fromkeys(inventory.viewers, _VIEWER_BROADCASTS)
+    limited |= dict.fromkeys(inventory.key_publishers, CONTROL_BROADCASTS)
     for name in inventory.operators:
+        reads = limited.get(name, ("#",))
         for user in (name, *slot_names(name)):
-            users[user] += member_rules(inventory.root(CLOUD_SITE), MemberKind.OPERATOR, name)
+            users[user] += member_rules(inventory.root(CLOUD_SITE), MemberKind.OPERATOR, name, reads)
     for name, gateway in inventory.bridges.items():
         users[name] += member_rules(inventory.root(inventory.members[gateway].site), MemberKind.GATEWAY, gateway)
     for uplink in inventory.uplinks.values():
@@ -47,11 +56,12 @@ def permissions(inventory: Inventory) -> dict[str, list[AclRule]]:
     return dict(users)
 
 
-def member_rules(root: str, kind: MemberKind, name: str) -> list[AclRule]:
+def member_rules(root: str, kind: MemberKind, name: str, broadcasts: Iterable[str] = ("#",)) -> list[AclRule]:
     """Return the rules of one member of the site at ``root``; ``name`` is its id, or a broker's variable for it."""
     own = f"{root}/{kind}/{name}"
     rules = [AclRule(Access.WRITE, f"{own}/{Direction.UP}/{verb}") for verb in verbs(kind, Direction.UP)]
-    rules += [AclRule(Access.READ, f"{own}/{Direction.DOWN}/+"), AclRule(Access.READ, f"{root}/b/#")]
+    rules.append(AclRule(Access.READ, f"{own}/{Direction.DOWN}/+"))
+    rules += [AclRule(Access.READ, f"{root}/b/{each}") for each in broadcasts]
     if kind is MemberKind.GATEWAY:
         # A bridged node always subscribes to its own broker's bridge state, and a stricter broker than Mosquitto
         # disconnects clients that subscribe without the right to read.

@@ -40,6 +40,7 @@ from fleetfed.shared.wire.messages import Command, MemberState, Presence, Reques
 from fleetfed.shared.wire.presence import format_mismatch, read_presence
 from fleetfed.shared.wire.topics import (
     CLOUD_SITE,
+    CONTROL_BROADCASTS,
     Broadcast,
     BroadcastTopic,
     MemberKind,
@@ -127,11 +128,12 @@ class ControlClient:
         self._verifier = self.identity.verifier()
         # The coordinator recognizes a repeated request by its random id, so processes need not agree on numbers.
         self._signer = self.identity.signer(sequence=time.time_ns, randomness=os.urandom)
+        status = () if self.identity.certificate.role is Role.KEY_PUBLISHER else (Broadcast.STATUS,)
         self._session = OperatorSession(
             self.connection,
             subscriptions=[
                 self.topics.down(MemberKind.OPERATOR, self.id, Verb.RESPONSE),
-                *(self.topics.broadcast(what) for what in (Broadcast.REVOKED, Broadcast.STATUS, Broadcast.NODE)),
+                *map(self.topics.broadcast, (*CONTROL_BROADCASTS, *status)),
             ],
             on_connect=self._repeat_pending,
             on_message=self._on_message,

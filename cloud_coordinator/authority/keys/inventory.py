@@ -49,7 +49,7 @@ def inventory_of(keyring: Keyring, *, sites: Collection[str] | None = None, list
             members[member.id] = BrokerMember(MemberKind.DEVICE, member.site)
         elif member.role is MemberRole.HELPER and CLOUD_SITE in nodes:
             members[member.id] = BrokerMember(MemberKind.HELPER, CLOUD_SITE)
-    operators = tuple(m.id for m in live if m.role.is_operator) if CLOUD_SITE in nodes else ()
+    operators = {m.id: m for m in live if m.role.is_operator and CLOUD_SITE in nodes}
     admitted = {*nodes.values(), *operators, *members, *bridges}
     if not any(member.kind is MemberKind.DEVICE for member in members.values()):
         admitted |= {member.id for member in live if member.role is MemberRole.DEVICE}
@@ -58,7 +58,9 @@ def inventory_of(keyring: Keyring, *, sites: Collection[str] | None = None, list
     return Inventory(
         fleet=keyring.fleet,
         sites=nodes,
-        operators=operators,
+        operators=tuple(operators),
+        viewers=tuple(m.id for m in operators.values() if m.role is MemberRole.VIEWER or m.site != CLOUD_SITE),
+        key_publishers=tuple(m.id for m in operators.values() if m.role is MemberRole.KEY_PUBLISHER),
         members=members,
         denied=tuple(sorted({*slots, *(member.id for member in denied)})),
         bridges=bridges,

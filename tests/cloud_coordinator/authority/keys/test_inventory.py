@@ -8,7 +8,7 @@ import pytest
 from fleetfed_testing.key_directory import bridged, device
 
 from fleetfed.broker.acl import Access, parse_acl
-from fleetfed.broker.inventory import Uplink
+from fleetfed.broker.inventory import Uplink, load_inventory, render_inventory
 from fleetfed.broker.render import render_acl
 from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
@@ -81,3 +81,26 @@ def test_a_broker_cannot_serve_two_coordinators(keyring: Keyring) -> None:
     keyring.revoke(["c-1"], now=unix_ms())
     inventory = inventory_of(keyring)
     assert (inventory.sites, inventory.denied) == ({"_": "c-2"}, ("c-1",))
+
+
+def test_access_list_keeps_plans_from_limited_roles_and_models_from_a_key_publisher(keyring: Keyring) -> None:
+    people = [
+        NewMember(id="fleet", role=MemberRole.OPERATOR),
+        NewMember(id="site", role=MemberRole.OPERATOR, site="north"),
+        NewMember(id="viewer", role=MemberRole.VIEWER),
+        NewMember(id="publisher", role=MemberRole.KEY_PUBLISHER),
+    ]
+    keyring.issue([NewMember(id="c", role=MemberRole.COORDINATOR), *people], now=unix_ms())
+    file = keyring.directory / "inventory.toml"
+    file.write_text(render_inventory(inventory_of(keyring)))
+    acl = parse_acl(render_acl(load_inventory(file)))
+
+    def readers(what: str) -> list[str]:
+        topic = f"ff1/demo/_/b/{what}"
+        return [each.id for each in people if acl.allows(Access.READ, topic, username=each.id, client_id=each.id)]
+
+    for what in ("plan", "camera/plan", "bulletin"):
+        assert readers(what) == ["fleet"]
+    for what in ("status", "camera/status", "model", "micro", "micro/ab/0", "camera/micro/ab/0", "blob/ab/0"):
+        assert readers(what) == ["fleet", "site", "viewer"]
+    assert readers("node") == readers("revoked") == [each.id for each in people]
