@@ -262,11 +262,13 @@ def set_passphrase(file: Path, new_passphrase_file: str | None, as_json: bool) -
 )
 @dir_option
 @output.json_option
-def publish(operator: Path | None, out: Path | None, directory: Path, as_json: bool) -> None:
+def publish(operator: Path | None, out: Path | None, directory: Path, as_json: bool) -> int:
     """Send the active trust metadata to the running coordinator.
 
     The coordinator timestamps the metadata and publishes it to the fleet. If the coordinator is unreachable, copy the
     file to trust/bundle.bin in its identity directory and restart it.
+
+    The exit code is 1 if a staged change could not be sent because it lacks signatures.
     """
     _, owners = open_owners(directory)
     bundle = owners.bundle()
@@ -275,7 +277,7 @@ def publish(operator: Path | None, out: Path | None, directory: Path, as_json: b
         output.print_json({"file": out}) if as_json else print(
             f"Wrote {out}. Copy it to the coordinator's identity directory."
         )
-        return
+        return 0
     if operator is None:
         raise ConfigError("specify --config operator.toml or --file FILE")
     status = _ask(operator, bundle)
@@ -283,6 +285,9 @@ def publish(operator: Path | None, out: Path | None, directory: Path, as_json: b
         output.print_json(status)
     else:
         output.pairs(_plain(status))
+    if missing := owners.missing():
+        click.echo(f"The staged {missing[0].role} metadata lacks signatures. Next: fleetfed keys sign", err=True)
+    return output.EXIT_FAILED if missing else 0
 
 
 @click.command(epilog=output.example("fleetfed keys status", "fleetfed keys status --config operator.toml --json"))

@@ -11,6 +11,7 @@ import pytest
 from fleetfed_testing.local_fleet import LocalFleet, running
 from fleetfed_testing.waiting import PATIENCE
 
+from fleetfed.cli.app import run
 from fleetfed.cloud_coordinator.authority.keys.owners import Owners
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.errors import RejectedError
@@ -58,3 +59,15 @@ async def test_a_policy_reaches_every_tier_and_outlives_whoever_is_killed(tmp_pa
         await under(fleet, 3, fleet.devices)
         with pytest.raises(RejectedError, match="policy"):
             await fleet.begin()
+
+
+@pytest.mark.slow
+async def test_keys_publish_fails_while_a_change_lacks_signatures(tmp_path: Path) -> None:
+    async with running(tmp_path, devices=1, without=("g-north", "d-01")) as fleet:
+        await fleet.ask(Command.ROUND_STATUS)
+        command = ["keys", "publish", "--dir", str(fleet.directory.keys), "--config", str(fleet.directory.operator)]
+        owners = Owners(fleet.directory.keys / "trust")
+        owners.stage_targets(now=unix_ms(), policy=replace(fleet.policy, minimum_cohort=9))
+        assert await asyncio.to_thread(run, command) == 1
+        owners.sign()
+        assert await asyncio.to_thread(run, command) == 0
