@@ -155,7 +155,9 @@ _COLLUDES: Final = "a gateway and the coordinator together can read updates"
 _QUANTUM: Final = "a quantum computer could decrypt recorded traffic"
 _DOMINATES: Final = "one device can dominate or overflow a sum"
 _WEAKER_DP: Final = "the model can reveal more about each device"
-_NO_NOISE: Final = "the coordinator can omit the noise, which mechanism secure_central prevents"
+_NO_NOISE: Final = (
+    "the coordinator can omit the noise, which `round start --set privacy.mechanism=secure_central` prevents"
+)
 _SUBTRACTS: Final = "an operator can subtract two sums to get one device's exact values"
 _EXAMPLES: Final = "the coordinator can learn how many examples each device has"
 
@@ -294,7 +296,8 @@ def policy_gaps(policy: Policy, secure: SecureAggregation | None, privacy: Priva
         ]
     if privacy is not None:
         floor, what = policy.privacy or PrivacyFloor(), "weaker differential privacy"
-        weaker = policy.privacy is None or floor.max_epsilon > privacy.epsilon or floor.max_delta > privacy.delta
+        # Calibrating the noise ends slightly below the epsilon that was asked for.
+        weaker = policy.privacy is None or floor.max_epsilon > 1.01 * privacy.epsilon or floor.max_delta > privacy.delta
         if privacy.mechanism not in floor.mechanisms:
             what += f" (a floor requires rounds with mechanism {' or '.join(floor.mechanisms)})"
         trusts = privacy.mechanism in _BINDING and not set(floor.mechanisms) <= set(_BINDING)

@@ -267,6 +267,10 @@ def test_a_floor_that_is_weaker_than_the_rounds_is_a_gap(setting: str) -> None:
     assert policy_gaps(closed, None, PRIVACY) == []
 
 
+def test_rounds_calibrated_just_below_the_floor_leave_no_gap() -> None:
+    assert policy_gaps(Policy(privacy=PrivacyFloor()), None, replace(PRIVACY, epsilon=7.998)) == []
+
+
 def test_the_gap_of_central_rounds_names_the_mechanisms_that_a_floor_needs() -> None:
     (gap,) = policy_gaps(Policy(), None, replace(PRIVACY, mechanism=Mechanism.CENTRAL))
     assert "requires rounds with mechanism secure_central or skellam" in gap
