@@ -269,6 +269,8 @@ def test_chunks_that_the_broker_lost_are_asked_for(site: Site) -> None:
 def test_bad_input_is_counted_and_changes_nothing(site: Site) -> None:
     """Attacks, one after the other, on a device that holds version 1; then an honest round."""
     gateway = site.gateway
+    # The device would fetch the metadata after a bad certificate, and then reject that message a second time.
+    gateway.publish(gateway.topics.broadcast(Broadcast.TRUST), b"")
     site.thread()
     site.publish_model()
     site.wait_status(lambda s: s["model_version"] == 1)
