@@ -343,7 +343,7 @@ def _withdrawal_lines(result: Withdrawal, task: str = "") -> Iterator[str]:
         if result.kept:
             command = f"fleetfed model rollback {version}{f' --task {task}' if task else ''}"
             yield f"That version's file is still kept. To return to it, run `{command}`."
-            yield "Applications keep their release until you pass the new version to `fleetfed release promote`."
+            yield "That does not change the applications' release. Pass the new version to `fleetfed release promote`."
         else:
             yield "That version's file is no longer kept (storage.keep_versions). Publish it from a backup."
     else:

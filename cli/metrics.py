@@ -41,7 +41,10 @@ def metrics(site: str, matrix: bool, config: Path, timeout: float, as_json: bool
     if report.sites:
         _table("site", {name: {"devices": each.devices, **each.values} for name, each in report.sites.items()})
     if report.main is None:
-        console.print_lines("no metrics per class yet. For a classifier, run `fleetfed round evaluate --metric recall`")
+        console.print_lines(
+            "no metrics per class yet, or your role may not read them. For a classifier, an operator of the whole "
+            "fleet can run `fleetfed round evaluate --metric recall`"
+        )
 
 
 def _show(found: Measurement, source: str, names: Sequence[str], *, matrix: bool) -> None:
