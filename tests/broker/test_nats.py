@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import json
 import re
+from pathlib import Path
 from typing import Any
 
 import pytest
+from cryptography import x509
 
 from fleetfed.broker.acl import Access
 from fleetfed.broker.embedded.topictree import topic_matches
 from fleetfed.broker.nats import render_users
+from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole, Pki
+from fleetfed.shared.clock import unix_ms
 from tests.broker.small_fleet import FLEET, NAMES, TOPICS, granted
 
 
@@ -38,3 +42,10 @@ def test_nats_knows_everybody_by_the_subject_of_the_certificate() -> None:
     text = render_users(FLEET)
     for subject in ("CN=c-main,OU=coordinator", "CN=g-north,OU=gateway", "CN=d-1,OU=device", "CN=o-alice,OU=operator"):
         assert f'"{subject},O=demo"' in text
+
+
+@pytest.mark.parametrize("role", [role for role in MemberRole if role.is_operator])
+def test_users_file_has_the_issued_subject_of_every_kind_of_operator(tmp_path: Path, role: MemberRole) -> None:
+    files = Pki.create(tmp_path / "ca", "demo", now=unix_ms()).issue("o-alice", role, tmp_path / "tls", now=unix_ms())
+    assert files.cert is not None
+    assert x509.load_pem_x509_certificate(files.cert.read_bytes()).subject.rfc4514_string() in render_users(FLEET)

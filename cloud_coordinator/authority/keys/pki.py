@@ -202,7 +202,8 @@ class Pki:
             raise LocalProtocolError("a server certificate needs the hostnames or addresses that clients connect to")
         key = new_key()
         authority = _DEVICES if role is MemberRole.DEVICE else _INFRA
-        unit = "server" if role.is_server else role.value
+        # NATS knows a user by the whole subject, and its users file has one unit for all kinds of operators.
+        unit = "server" if role.is_server else "operator" if role.is_operator else role.value
         files = TlsFiles(ca=directory / "ca.pem", cert=directory / "cert.pem", key=directory / "key.pem")
         slots = slot_names(name) if role.is_operator else []
         paths = {each: slot_certificate(files.cert, each) for each in slots} | {name: files.cert}
