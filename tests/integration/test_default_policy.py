@@ -36,9 +36,9 @@ async def fleet(tmp_path: Path) -> AsyncIterator[LocalFleet]:
         yield made
 
 
-async def sign(fleet: LocalFleet, *words: object) -> str:
+async def sign(fleet: LocalFleet, *words: object, code: int = 0) -> str:
     return await run_module(
-        "cli", "keys", "policy", *words, "--dir", fleet.directory.keys, "-c", fleet.directory.operator
+        "cli", "keys", "policy", *words, "--dir", fleet.directory.keys, "-c", fleet.directory.operator, code=code
     )
 
 
@@ -107,7 +107,7 @@ async def test_the_owners_allow_a_new_architecture_with_one_command(fleet: Local
 
     away = (fleet.directory.keys / "trust" / "offline").rename(tmp_path / "away")
     assert "1 more of these keys to sign: targets-2, targets-3" in await sign(
-        fleet, "allow-model", file, "--key", away / "targets-1.key"
+        fleet, "allow-model", file, "--key", away / "targets-1.key", code=1
     )
     signed = json.loads(await sign(fleet, "allow-model", file, "--key", away / "targets-3.key", "--json"))
     assert (signed["published"], signed["policy"]) == (True, 2)

@@ -43,12 +43,12 @@ def commands(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tup
             yield from commands(child, (*path, name))
 
 
-async def run_module(module: str, *words: object) -> str:
-    """Run ``fleetfed.MODULE`` as a process that must succeed, and return its output."""
+async def run_module(module: str, *words: object, code: int = 0) -> str:
+    """Run ``fleetfed.MODULE`` as a process that must exit with ``code``, and return its output."""
     command = (sys.executable, "-P", "-m", f"fleetfed.{module}", *map(str, words))
     process = await asyncio.create_subprocess_exec(
         *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
     )
     printed = (await process.communicate())[0].decode()
-    assert process.returncode == 0, printed
+    assert process.returncode == code, printed
     return printed
