@@ -46,6 +46,8 @@ def test_nats_knows_everybody_by_the_subject_of_the_certificate() -> None:
 
 @pytest.mark.parametrize("role", [role for role in MemberRole if role.is_operator])
 def test_users_file_has_the_issued_subject_of_every_kind_of_operator(tmp_path: Path, role: MemberRole) -> None:
-    files = Pki.create(tmp_path / "ca", "demo", now=unix_ms()).issue("o-alice", role, tmp_path / "tls", now=unix_ms())
+    files = Pki.create(tmp_path / "ca", "demo", now=unix_ms()).issue(
+        "o-alice", role, tmp_path / "tls", now=unix_ms(), days=1
+    )
     assert files.cert is not None
     assert x509.load_pem_x509_certificate(files.cert.read_bytes()).subject.rfc4514_string() in render_users(FLEET)

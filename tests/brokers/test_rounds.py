@@ -26,7 +26,7 @@ pytestmark = pytest.mark.slow
 DEVICES = 4
 WIDTH = 60_000
 LEARNING: dict[str, Any] = {"weighting": "examples", "weight_cap": 500}
-SECURE: dict[str, Any] = {**LEARNING, "mode": "secure", "minimum_cohort": 2, "minimum_owners": 1}
+SECURE: dict[str, Any] = {**LEARNING, "mode": "secure", "minimum_cohort": 2, "update_bytes": 0}
 
 
 async def models(path: Path, rounds: dict[str, Any], engine: Engine | None, **shape: Any) -> list[str]:
@@ -152,7 +152,7 @@ async def test_a_coordinator_and_gateways_that_start_anew_find_each_other(tmp_pa
 async def test_a_helper_that_was_there_first_is_found(tmp_path: Path, engine: Engine) -> None:
     rounds = {**SECURE, "seed_holders": 2}
     async with running(
-        tmp_path, devices=DEVICES, helper=True, rounds=rounds, engine=engine, without=[COORDINATOR]
+        tmp_path, devices=DEVICES, cohort=2, helper=True, rounds=rounds, engine=engine, without=[COORDINATOR]
     ) as fleet:
         await fleet.start_again(COORDINATOR)
         await fleet.begin()

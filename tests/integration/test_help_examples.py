@@ -133,7 +133,7 @@ def outcome(line: str, directory: Path) -> str:
 
 async def test_no_example_is_rejected_for_what_it_says(tmp_path: Path) -> None:
     failed = {}
-    async with prepared(tmp_path / "fleet", devices=1) as fleet:
+    async with prepared(tmp_path / "fleet", devices=1, plain=True, policy={"exact_statistics": True}) as fleet:
         fleet.learn_digits()
         await fleet.start()
         furnish(tmp_path / "files", fleet)

@@ -31,7 +31,10 @@ async def test_a_masked_fleet_makes_versions_with_everybodys_noise(
 ) -> None:
     privacy = {"noise_multiplier": Z, "participations": 2, "clip": 1.0, "epsilon": 8.0, **mechanism}
     rounds = {"mode": "secure", "minimum_cohort": 3, "cohort_cap": 20, "quorum_minimum": DEVICES, "privacy": privacy}
-    async with running(tmp_path, devices=DEVICES, cohort=3, gateways=2, rounds=rounds) as fleet:
+    # The default bound on a step would scale the noise down.
+    async with running(
+        tmp_path, devices=DEVICES, cohort=3, policy={"largest_step": 0.0}, gateways=2, rounds=rounds
+    ) as fleet:
         await fleet.begin(2)
         fact = await fleet.finished(2)
         assert fact["outcome"] == "committed"

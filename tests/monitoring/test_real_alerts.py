@@ -203,7 +203,7 @@ async def test_rounds_and_models_that_go_wrong(tmp_path: Path) -> None:
 
 
 async def test_data_that_drift(tmp_path: Path) -> None:
-    rounds = {"start_when": 2, "drift": {"rounds": 1, "interval": 0}}
+    rounds = {"start_when": 2, "minimum_sums": 1, "drift": {"rounds": 1, "interval": 0}}
     async with prepared(
         tmp_path / "fleet",
         metrics=True,
