@@ -141,6 +141,7 @@ class World:
         self.ledger = Ledger(setting)
         self.network = Network(self.ledger.heard, self.loop.clock)
         self.sums: dict[int, Sum] = {}
+        self.members: dict[str, Any] = {}
         self.revoked: list[str] = []
         self._revocations = self._revocation_request = b""
         self._random = itertools.count(1)
@@ -156,8 +157,8 @@ class World:
                 self.members[name].start()
                 self.settle()
             return self
-        except BaseException:
-            self._stack.close()
+        except BaseException as error:
+            self.__exit__(type(error))
             raise
 
     def __exit__(self, kind: object, *_: object) -> None:
@@ -217,7 +218,7 @@ class World:
             )
             identity = fleet.identity(name, Role.DEVICE, site)
             self.devices[name] = DeviceProcess(name, loop, self.network, settings, identity)
-        self.members: dict[str, Any] = {"c-main": self.coordinator, **self.gateways, **self.devices}
+        self.members = {"c-main": self.coordinator, **self.gateways, **self.devices}
         self.helper: HelperProcess | None = None
         if self.setting.helper:
             directory = HelperConfig(identity=root / "h-main", state=root / "h-main" / "state", broker=cloud)
