@@ -30,7 +30,6 @@ import numpy as np
 
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
 
-from dataclasses import replace
 
 from fleetfed_testing.brokers import Embedded, FleetPki, Mosquitto
 from fleetfed_testing.lone_gateway import LoneGateway, write_settings
@@ -146,7 +145,6 @@ def _wait(directory: Path, *, keepalive: int, pings: int, telemetry: bool) -> di
     try:
         gateway.publish_model(manifest, blobs)
         plan = plan_for(loaded.card, manifest, secure=fleet.secure(minimum_cohort=5))
-        plan = replace(plan, quantization=replace(plan.quantization, error_feedback=False))
         plan_hash = gateway.publish_plan(plan)
         gateway.publish_cosign(plan, plan_hash)
         gateway.wait(lambda: gateway.updates)

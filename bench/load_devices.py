@@ -207,8 +207,6 @@ class SimulatedDevice:
             body=body,
             dimension=scheme.grid.dimension,
             meta_words=ring.meta.words,
-            lost=None,
-            layout=bytes(32),
             weight=self.weight,
             clipped=0.0,
             training=Trained(delta=_NO_DELTA, examples=self.weight, seen=self.weight, steps=1, training_loss=1.0),

@@ -27,7 +27,6 @@ from fleetfed.shared.privacy.noise import discrete_gaussian, skellam
 DEVICES: Final = 2000
 COHORT: Final = 200
 ROUNDS: Final = 60
-BAND: Final = 8
 SETTINGS: Final[dict[str, Any]] = {
     "learning_rate": 0.3,
     "weighting": "uniform",
@@ -38,12 +37,8 @@ SETTINGS: Final[dict[str, Any]] = {
 }
 ARMS: Final[dict[str, tuple[tuple[float, ...], dict[str, Any]]]] = {
     "central": ((0.7, 1, 1.4, 2, 4, 8), {"participations": 11}),
-    "adaptive": ((2,), {"participations": 11, "quantile": 0.5, "flag_noise": COHORT / 10}),
-    "matrix": ((2,), {"participations": 8, "mechanism": "matrix", "band": BAND, "separation": BAND}),
 }
 """The epsilons and the `[rounds.privacy]` table of each arm."""
-SEPARATED: Final[dict[str, Any]] = {"fraction": 0.4, "cohort_cap": COHORT}
-"""With a separation, most selected devices must decline. These settings still fill the cohort."""
 
 
 def time_samplers() -> None:
@@ -83,7 +78,7 @@ def main() -> None:
         epsilons, table = ARMS[name]
         for epsilon in epsilons:
             privacy = table | {"epsilon": epsilon, "delta": 1e-6, "clip": clip}
-            history = train(privacy=privacy, **(SEPARATED if "separation" in privacy else {})).history
+            history = train(privacy=privacy).history
             assert len(history) == ROUNDS
             ratio = planner.plan(config.build(PrivacyConfig, privacy, where=name), fleet)["noise_to_signal_run"]
             cohort, accuracy = fmean(row["contributors"] for row in history), history[-1]["accuracy"]

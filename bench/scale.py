@@ -195,7 +195,7 @@ class Updates:
     def _prepare(self, signed: SignedPlan) -> PreparedUpdate:
         delta = self._rng.normal(0, 1e-3, self._card.parameters).astype(np.float32)
         trained = Trained(delta=delta, examples=100, seen=100, steps=1, training_loss=1.0)
-        return update.prepare(trained, signed, self._card, rng=self._rng, residual=None)
+        return update.prepare(trained, signed, self._card, rng=self._rng)
 
 
 class Site:

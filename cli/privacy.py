@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from fleetfed.cloud_coordinator.coordinator.privacy.planner import BudgetRow, Prediction
 
 _FIRST = ("mechanism", "epsilon", "delta", "noise_multiplier")
-_APART = frozenset({"adversaries", "warnings", "accuracy"})
+_APART = frozenset({"adversaries", "warnings"})
 _PARAMETERS = 6_090
 
 
@@ -32,7 +32,7 @@ def privacy() -> None:
 @privacy.command(
     epilog=output.example(
         "fleetfed privacy plan --epsilon 8 --delta 1e-6 --rounds 200 --devices 2000 --cohort 200",
-        "fleetfed privacy plan --epsilon 4 --rounds 256 --mechanism matrix --band 16 --participations 16",
+        "fleetfed privacy plan --epsilon 4 --rounds 256 --mechanism skellam --honest 80 --participations 16",
     )
 )
 @click.option("--epsilon", type=click.FloatRange(0.001, 1000), default=8.0, show_default=True, help="Privacy budget.")
@@ -70,12 +70,9 @@ def privacy() -> None:
 @click.option(
     "--separation",
     type=click.IntRange(1, 1_000_000),
-    help="Minimum number of rounds between a device's participations.  [default: the value of --band]",
-)
-@click.option(
-    "--band",
-    type=click.IntRange(1, 100_000),
-    help="Matrix mechanism: number of rounds with correlated noise.  [default: 8]",
+    default=1,
+    show_default=True,
+    help="Minimum number of rounds between a device's participations.",
 )
 @click.option(
     "--honest",
@@ -113,8 +110,7 @@ def plan(
     cohort: int,
     sites: int,
     participations: int | None,
-    separation: int | None,
-    band: int | None,
+    separation: int,
     honest: int | None,
     model: Path | None,
     parameters: int | None,
@@ -135,16 +131,13 @@ def plan(
         devices=devices, cohort=cohort, rounds=rounds, parameters=size, tensors=tensors, sites=sites
     )
     chosen = Mechanism(mechanism)
-    width = (band or 8) if chosen is Mechanism.MATRIX else (band or 1)
-    apart = separation or width
-    most = participations or min(fleet.usual_participations(), -(-rounds // apart))
+    most = participations or min(fleet.usual_participations(), -(-rounds // separation))
     config = PrivacyConfig(
         mechanism=chosen,
         epsilon=epsilon,
         delta=delta,
         participations=most,
-        separation=apart,
-        band=width,
+        separation=separation,
         honest=(honest or max(cohort * 4 // 5, 2)) if chosen is Mechanism.SKELLAM else 0,
         sums=sites,
         clip=clip,
@@ -168,9 +161,7 @@ def _size(model: Path | None, parameters: int | None) -> tuple[int, int]:
 
 def _show(found: Prediction, budgets: list[BudgetRow]) -> None:
     output.pairs({name: value for name, value in found.items() if name not in _APART}, first=_FIRST)
-    known = found["accuracy"]
-    lost = known["points_lost_at_most"]
-    print(f"\naccuracy: {'unknown' if lost is None else f'about {lost:g} points lost'}, {known['basis']}\n")
+    print()
     output.table(("who", "learns"), [(row["who"], row["learns"]) for row in found["adversaries"]])
     output.table([f"{name}>" for name in budgets[0]], [list(row.values()) for row in budgets])
     for text in found["warnings"]:

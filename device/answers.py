@@ -44,8 +44,8 @@ class Answers:
         message = update.sign(
             order, signer=self._signer, now=self._clock(), hedge=self._store.hedge, usage=usage, allowed=allowed
         )
-        answer, made = update.pending_answer(message, AnswerKind.UPDATE, order.plan), order.update
-        self._store.store_answer(answer, message.header.encode(), message.body, lost=made.lost, layout=made.layout)
+        answer = update.pending_answer(message, AnswerKind.UPDATE, order.plan)
+        self._store.store_answer(answer, message.header.encode(), message.body)
         return answer
 
     def sign_decline(self, order: SignDecline, *, allowed: Disclosure) -> Answer:

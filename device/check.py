@@ -172,7 +172,6 @@ def _describe_update(trained: Trained, card: ModelCard) -> str:
             lane_bits=choose_lane_bits(_BITS, 1000),
             clips=tuple(clips),
             weight_cap=max(trained.examples, 1),
-            error_feedback=False,
         ),
         opened=0,
         deadline=0,
@@ -180,7 +179,7 @@ def _describe_update(trained: Trained, card: ModelCard) -> str:
         nonce=bytes(16),
     )
     signed = SignedPlan(plan, Digest(bytes(32)))
-    prepared = update.prepare(trained, signed, card, rng=np.random.default_rng(), residual=None)
+    prepared = update.prepare(trained, signed, card, rng=np.random.default_rng())
     norm = math.sqrt(float(np.dot(trained.delta, trained.delta)))
     return (
         f"update     {len(prepared.body)} bytes in plain mode at {_BITS} bits ({4 * card.parameters} as float32), "

@@ -34,7 +34,6 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import Annotated, Final
 
-from fleetfed.device.modes.base import Residual
 from fleetfed.device.modes.ledger import Ledger, PrivacySpending
 from fleetfed.device.outbox import RESTART_REMEDY, Outbox
 from fleetfed.device.stored_records import Answer, AnswerOutcome, DurableState, HeldModel
@@ -379,16 +378,12 @@ class DeviceStore:
 
     # --- Answers ------------------------------------------------------------------------------------------------------
 
-    def store_answer(
-        self, answer: Answer, header: bytes, body: bytes, *, lost: Residual | None = None, layout: bytes = b""
-    ) -> None:
-        """Make the one answer to a plan durable, together with its quantization error.
+    def store_answer(self, answer: Answer, header: bytes, body: bytes) -> None:
+        """Make the one answer to a plan durable.
 
         Args:
             answer: the record of the answer; pending.
             header, body: the signed message.
-            lost: quantization error, float32 of shape (parameters,); None for a decline or without error feedback.
-            layout: the layout hash of the card that ``lost`` belongs to.
 
         Raises:
             LocalProtocolError: this plan, or a later round, was answered already.
@@ -398,7 +393,7 @@ class DeviceStore:
         latest = max((a.round for a in self._all_answers()), default=0)
         if answer.round <= latest:
             raise LocalProtocolError(f"cannot answer round {answer.round}, because round {latest} was already answered")
-        self._outbox.put(answer, header, body, lost=lost, layout=layout)
+        self._outbox.put(answer, header, body)
         self._compact_outbox()
 
     def message(self, answer: Answer) -> bytes:
@@ -426,18 +421,6 @@ class DeviceStore:
     def outcomes(self) -> tuple[Answer, ...]:
         """Return the last answers whose outcome is known, oldest first."""
         return self._record.outcomes
-
-    def residual(self, layout: bytes) -> Residual | None:
-        """Return the quantization error to add to the next update.
-
-        Args:
-            layout: layout hash of the model card; errors of other models do not count.
-
-        Returns:
-            float32 of shape (parameters,): the sum over all updates that are counted, as far as is known; None for
-            none.
-        """
-        return self._outbox.residual(layout, self._record.outcomes)
 
     # --- Privacy ------------------------------------------------------------------------------------------------------
 

@@ -66,8 +66,6 @@ def make_report(
     found |= metrics
     if meta is not None and meta.clipped:
         found |= {"examples": meta.examples, "clipped": max(meta.clipped)}
-    if meta is not None and meta.beyond is not None:
-        found["beyond_clip"] = meta.beyond
     return found
 
 

@@ -25,9 +25,10 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.device.modes.base import NoPrivacy, QuantizedUpdate, Residual
+from fleetfed.device.modes.base import NoPrivacy, QuantizedUpdate
 from fleetfed.device.modes.ledger import MOST_SIGNERS, NO_SPENDING, PrivacySpending
 from fleetfed.device.training.trainer import Trained
+from fleetfed.shared.aggregate.meta import private_meta
 from fleetfed.shared.aggregate.scheme import Scheme
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.privacy.clipping import clip_and_round, unrounded_norm
@@ -116,9 +117,7 @@ class DifferentialPrivacy(NoPrivacy):
             cost=self._cost_after(spending),
         )
 
-    def quantize(
-        self, trained: Trained, scheme: Scheme, *, rng: np.random.Generator, residual: Residual | None
-    ) -> QuantizedUpdate:
+    def quantize(self, trained: Trained, scheme: Scheme, *, rng: np.random.Generator) -> QuantizedUpdate:
         """Bound the norm of the update, add the device's share of the noise, and omit all reports but the counts."""
         ring, grid, vector, beyond = scheme.ring, scheme.grid, scheme.sketch(trained.delta), False
         if (query := self._plan.counts) is not None:
@@ -127,8 +126,7 @@ class DifferentialPrivacy(NoPrivacy):
         clipped = clip_and_round(vector, grid, clip=self._privacy.clip, rng=rng)
         beyond |= clipped.beyond
         # The key comes from the operating system and not from ``rng``: anyone who guessed it could remove the noise.
-        meta = ring.meta.encode_private(beyond=beyond)
-        values, meta = add_device_noise(clipped.values, meta, ring, self._privacy, os.urandom(_NOISE_KEY))
+        values = add_device_noise(clipped.values, self._privacy, os.urandom(_NOISE_KEY))
         return QuantizedUpdate(
-            values=values, meta=meta, limit=ring.own_limit, lost=None, weight=1, clipped=float(beyond)
+            values=values, meta=private_meta(), limit=ring.own_limit, weight=1, clipped=float(beyond)
         )

@@ -117,7 +117,7 @@ class PlainSum(Summation):
     def length(self, opened: tuple[Values, Words]) -> UpdateLength | None:
         """Measure an update; None in DP rounds, whose noise does not hide who is left out after a comparison."""
         meta = self.ring.meta
-        if meta.private is not None:
+        if meta.private:
             return None
         values, words = opened
         return measure(
@@ -163,7 +163,7 @@ class PlainSum(Summation):
                 values = robust.combine(matrix, defense)
             assert values is not None
             words = self.ring.layout.pack(values, words[first_meta_word:])
-        if self.ring.meta.private is None:
+        if not self.ring.meta.private:
             meta = self.ring.meta.level_holdout(
                 words[first_meta_word:], [self._meta_words[member] for member in members]
             )

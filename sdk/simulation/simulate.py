@@ -209,7 +209,7 @@ def simulate(
             executor = executor or stack.enter_context(ThreadPoolExecutor(workers))
             executor = dict.fromkeys((device.id for device in devices), executor)
         simulated = SimulatedRounds(
-            server=SimulatedServer(run, configured, store, blobs, strategy, limits),
+            server=SimulatedServer(run, configured, store, strategy, limits),
             config=configured.rounds,
             devices=devices,
             executors=executor,
@@ -250,9 +250,8 @@ def _check_possible(config: RoundConfig, start: Run, *, combines: bool) -> None:
     """Reject what a simulation would otherwise ignore, although it changes the model or its guarantee."""
     privacy = config.privacy
     for given, what in (
-        (config.error_feedback, "error_feedback"),
         (config.training.keep_state, "keep_state"),
-        (privacy and privacy.mechanism not in (Mechanism.CENTRAL, Mechanism.MATRIX), "gateway or device noise"),
+        (privacy and privacy.mechanism is not Mechanism.CENTRAL, "gateway or device noise"),
     ):
         if given:
             raise ConfigError(f"{what} cannot be simulated. Use `fleetfed quickstart` to run a real fleet locally")
@@ -350,10 +349,8 @@ def _new(simulated: SimulatedRounds, checkpoint: Checkpoint | None) -> _Plans:
 def _replayed(simulated: SimulatedRounds, state: Path) -> _Plans:
     for signed, members in recorded_rounds(state):
         plan = signed.plan
-        if plan.quantization.error_feedback or plan.training.keep_state:
-            raise ConfigError(
-                f"replay: round {plan.round} uses error_feedback or keep_state, which cannot be simulated"
-            )
+        if plan.training.keep_state:
+            raise ConfigError(f"replay: round {plan.round} uses keep_state, which cannot be simulated")
         if unknown := members - {device.id for device in simulated.devices}:
             raise ConfigError(f"replay: there is no data for {min(unknown)}, which took part in round {plan.round}")
         if plan.model_sha256.hex() != simulated.server.run.sha256:

@@ -171,7 +171,6 @@ class _Workspace:
             plan=self._plan,
             card=work.card,
             model=self._file,
-            residual=lambda: None,
             seed=seed_of(work.seed, work.plan.round, device.id),
             labels=device.labels,
         )

@@ -22,7 +22,7 @@ import numpy as np
 
 from fleetfed.shared.aggregate.body import decode_body, encode_body, max_body
 from fleetfed.shared.aggregate.lanes import WORD_BITS, LaneLayout, Values, Words, levels
-from fleetfed.shared.aggregate.meta import MetaLayout, MetaSum, PrivateMeta
+from fleetfed.shared.aggregate.meta import MetaLayout, MetaSum
 from fleetfed.shared.errors import LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.wire.analytics import AnalyticsQuery, StatisticsQuery
@@ -45,27 +45,15 @@ class RingNoise:
         each: standard deviation of the noise in each contribution.
         released: standard deviation of the noise that a leaf gateway adds to each revealed sum.
         sums: maximum number of such sums in a round.
-        adaptive: whether contributions report whether they exceeded the clip.
-        each_flag, released_flag: the same deviations for the sum of these flags.
     """
 
     each: float = 0.0
     released: float = 0.0
     sums: int = 1
-    adaptive: bool = False
-    each_flag: float = 0.0
-    released_flag: float = 0.0
 
     def slack(self, count: int) -> int:
         """Return how far noise may move a lane in a sum of ``count`` contributions."""
-        return self._room(self.each, self.released, count)
-
-    def meta(self, count: int) -> PrivateMeta:
-        """Return the meta words of up to ``count`` contributions."""
-        return PrivateMeta(adaptive=self.adaptive, slack=self._room(self.each_flag, self.released_flag, count))
-
-    def _room(self, each: float, released: float, count: int) -> int:
-        return math.ceil(_HEADROOM * math.sqrt(each**2 * count + released**2 * self.sums))
+        return math.ceil(_HEADROOM * math.sqrt(self.each**2 * count + self.released**2 * self.sums))
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,14 +86,13 @@ class Ring:
         lane_bits: int,
         weight_cap: int,
         noise: RingNoise | None = None,
-        most: int = 1,
         metric: Metric = Metric.ACCURACY,
         analytics: AnalyticsQuery | None = None,
         statistics: StatisticsQuery | None = None,
         checksum: bool = False,
     ) -> Ring:
-        """Return the ring of a plan; ``sizes`` come from the model card, ``most`` is its cohort's limit."""
-        meta = MetaLayout(sizes, weight_cap, None if noise is None else noise.meta(most), metric, analytics, statistics)
+        """Return the ring of a plan; ``sizes`` come from the model card."""
+        meta = MetaLayout(sizes, weight_cap, noise is not None, metric, analytics, statistics)
         return cls(LaneLayout(sum(sizes), lane_bits, meta.words, checksum), meta, bits, noise)
 
     @property
@@ -127,8 +114,7 @@ class Ring:
 
     def widened(self) -> Ring:
         """Return the same arithmetic with a word for each value, in which the sums of any fleet can be added."""
-        private = None if self.noise is None else self.noise.meta(_LARGEST_FLEET)
-        return replace(self, layout=replace(self.layout, lane_bits=WORD_BITS), meta=replace(self.meta, private=private))
+        return replace(self, layout=replace(self.layout, lane_bits=WORD_BITS))
 
     @property
     def own_limit(self) -> int:

@@ -21,11 +21,8 @@ counts                the counts of predictions, if the query asks for them (`fl
 
 One contribution's word is below 2**46, so that the sum over the largest cohort (100,000, below 2**17) stays below
 2**63; a loss or an error beyond it is clamped, and an accuracy above 1 rejected. Under differential privacy every
-number that leaves a device would have to be clipped, noised and charged to the budget, so only two words are left
-(`MetaLayout.private`)::
-
-    count     1: who takes part is public, only what they say is protected
-    beyond    +1 if the delta was longer than the clip, -1 if not, 0 where the clip is fixed; noised like the values
+number that leaves a device would have to be clipped, noised and charged to the budget, so only the count is left
+(`private_meta`). Who takes part is public.
 
 Every statistic is a ratio of two sums, so no tier ever averages averages. The mean of log2_rms is the log of the
 geometric mean, which one outlier moves little and the range of 32 bounds.
@@ -64,9 +61,8 @@ _WORD_CAP: Final = (1 << 46) - 1
 _HOLDOUT: Final = slice(4, 7)
 _SCALARS: Final = 8
 _WORK_SPAN: Final = 64
-PRIVATE_WORDS: Final = 2
+PRIVATE_WORDS: Final = 1
 """The number of meta words under differential privacy."""
-_MODULUS: Final = 1 << 64
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,15 +115,13 @@ class MetaSum:
         weight: summed weights.
         examples: training examples seen in all.
         training_loss: weighted mean of the devices' training losses; None under differential privacy, like all later
-            fields except ``beyond`` and ``counts``.
+            fields except ``counts``.
         holdout_examples: held-out examples in all.
         holdout_score: mean metric over all held-out examples; None if there are none.
         holdout_loss: mean over all held-out examples; None if there are none.
         clipped: per tensor, the fraction of the coordinates of all contributions that were clipped.
         log2_rms: per tensor, mean over the contributions.
         work: geometric mean of ``examples * weight / weight_cap``.
-        beyond: the noisy fraction of contributions that exceeded an adaptive DP clip. It may be below 0 or above 1.
-            None without an adaptive DP clip.
         comparison, profile, counts: answers to the plan's analytics query; None if no device gave one.
         statistics: the summed words of a statistics round.
         unconfirmed: the parts that come from so few masked sums that one device may have forged them.
@@ -143,25 +137,11 @@ class MetaSum:
     clipped: tuple[float, ...]
     log2_rms: tuple[float, ...]
     work: float = 0.0
-    beyond: float | None = None
     comparison: Comparison | None = None
     profile: ProfileSum | None = None
     statistics: tuple[int, ...] = ()
     counts: Counts | None = None
     unconfirmed: frozenset[Report] = frozenset()
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PrivateMeta:
-    """The meta words of a round under differential privacy.
-
-    Attributes:
-        adaptive: whether devices report whether they exceeded the clip.
-        slack: how far noise may move the sum of these flags.
-    """
-
-    adaptive: bool = False
-    slack: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +151,7 @@ class MetaLayout:
     Attributes:
         sizes: coordinates of each tensor.
         weight_cap: largest weight that the plan allows.
-        private: the reduced words of a round under differential privacy; None for all of them.
+        private: whether the round is differentially private, so that the count is the only word.
         metric: the model's metric.
         analytics: the plan's analytics query, or None.
         statistics: the query of a statistics round, which has no analytics query; or None.
@@ -179,7 +159,7 @@ class MetaLayout:
 
     sizes: tuple[int, ...]
     weight_cap: int = 1
-    private: PrivateMeta | None = None
+    private: bool = False
     metric: Metric = Metric.ACCURACY
     analytics: AnalyticsQuery | None = None
     statistics: StatisticsQuery | None = None
@@ -191,7 +171,7 @@ class MetaLayout:
     @property
     def words(self) -> int:
         """M, meta words."""
-        if self.private is not None:
+        if self.private:
             return PRIVATE_WORDS
         return meta_words(len(self.sizes), self.analytics) + (
             statistics_words(self.statistics) if self.statistics else 0
@@ -201,17 +181,6 @@ class MetaLayout:
     def _counts(self) -> CountQuery | None:
         return None if self.analytics is None else self.analytics.counts
 
-    def encode_private(self, *, beyond: bool) -> Words:
-        """Return one contribution's meta words under differential privacy: uint64 of shape (words,)."""
-        assert self.private is not None
-        said = (1 if beyond else -1) if self.private.adaptive else 0
-        return self.shift(1, said)
-
-    @staticmethod
-    def shift(count: int, said: int) -> Words:
-        """Return the words of ``count`` contributions with this content, or of noise (of no contribution)."""
-        return np.array([count, said % _MODULUS], dtype=np.uint64)
-
     def encode(self, contribution: Contribution) -> Words:
         """Return one contribution's meta words: uint64 of shape (words,).
 
@@ -220,7 +189,7 @@ class MetaLayout:
         Raises:
             ValueError: a number is out of range or NaN, or a tuple has the wrong length.
         """
-        assert self.private is None
+        assert not self.private
         c, t = contribution, len(self.sizes)
         if not 1 <= c.weight <= self.weight_cap or c.examples < 0:
             raise ValueError(f"the weight ({c.weight}) or the example count ({c.examples}) is out of range")
@@ -266,8 +235,8 @@ class MetaLayout:
         if words.shape != (self.words,) or words.dtype != np.uint64:
             detail = f"expected {self.words} uint64 metadata words, got {words.dtype} of shape {words.shape}"
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
-        if self.private is not None:
-            return self._decode_private(int(words[0]), int(words[1]), count, self.private)
+        if self.private:
+            return self._decode_private(int(words[0]), count)
         values, end = [int(word) for word in words], self.words - count_words(self._counts)
         values, counted = values[:end], values[end:]
         n, weight, examples, training, held, score, loss, work = values[:_SCALARS]
@@ -334,15 +303,8 @@ class MetaLayout:
         levelled[_HOLDOUT] = np.array(sums, dtype=np.uint64)
         return levelled
 
-    def _decode_private(self, n: int, word: int, count: int | None, private: PrivateMeta) -> MetaSum:
+    def _decode_private(self, n: int, count: int | None) -> MetaSum:
         _check_count(n, count)
-        said = word - _MODULUS if word >= _MODULUS // 2 else word
-        most = (n if private.adaptive else 0) + private.slack
-        if not -most <= said <= most:
-            # The message omits the value, because it has no noise yet and errors reach logs and messages.
-            raise RemoteProtocolError(
-                RejectReason.OUT_OF_RANGE, f"the count of clipped updates is outside the allowed range of ±{most}"
-            )
         return MetaSum(
             count=n,
             weight=n,
@@ -353,8 +315,12 @@ class MetaLayout:
             holdout_loss=None,
             clipped=(),
             log2_rms=(),
-            beyond=(said / n + 1) / 2 if private.adaptive else None,
         )
+
+
+def private_meta(count: int = 1) -> Words:
+    """Return the meta words of ``count`` contributions under differential privacy: uint64 of shape (1,)."""
+    return np.array([count], dtype=np.uint64)
 
 
 def meta_words(tensors: int, analytics: AnalyticsQuery | None = None) -> int:

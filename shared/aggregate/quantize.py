@@ -6,14 +6,6 @@ model, the bits ``b``; the scale is ``s = (2**(b-1) - 1) / v_max``. A device wit
 sends ``v = floor(x * s + U)`` with ``U`` uniform in [0, 1) from its private generator: unbiased, and never outside
 ``±(2**(b-1) - 1)``. The mean of the fleet is ``sum(v) / s / (sum(w) / weight_cap)``: both sums come out of the same
 addition, so no tier ever needs one device's values or weight.
-
-What rounding and clipping lost may be carried to the device's next update (error feedback)::
-
-    q = quantize(delta, grid, weight=w, rng=rng, residual=residual)
-    # send q.values with q.clipped and q.log2_rms in the meta words; once the update counts: residual += q.lost
-
-The sent values and the residual then always add up to the counted deltas, in whatever order the results arrive.
-``lost`` is the delta minus what was sent, regardless of the residual.
 """
 
 from __future__ import annotations
@@ -44,7 +36,7 @@ Floats = NDArray[np.floating[Any]]
 
 
 class NonFiniteDeltaError(LocalProtocolError):
-    """The delta or residual holds NaN or infinity: the device skips the round and sends nothing."""
+    """The delta holds NaN or infinity: the device skips the round and sends nothing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,27 +96,16 @@ class Quantized:
         values: int8 (up to 8 bits) or int16, shape (dimension,), within ``±grid.limit``.
         clipped: per tensor, coordinates whose magnitude exceeded the clip.
         log2_rms: per tensor, log2 of the root mean square of the weighted delta ``delta * w / weight_cap``, which is
-            what the clip has to fit; without the residual, whose size follows from the clip itself. At least that of an
-            eighth of a level, so that half a fleet whose tensor does not move cannot shrink it for the others.
-        lost: float32, shape (dimension,): the weighted delta minus the dequantized ``values``, which may include part
-            of the residual; None if no residual was given.
+            what the clip has to fit. At least that of an eighth of a level, so that half a fleet whose tensor does not
+            move cannot shrink it for the others.
     """
 
     values: Values
     clipped: tuple[int, ...]
     log2_rms: tuple[float, ...]
-    lost: NDArray[np.float32] | None
 
 
-def quantize(
-    delta: Floats,
-    grid: Grid,
-    *,
-    weight: int,
-    rng: np.random.Generator,
-    residual: NDArray[np.float32] | None = None,
-    stochastic: bool = True,
-) -> Quantized:
+def quantize(delta: Floats, grid: Grid, *, weight: int, rng: np.random.Generator) -> Quantized:
     """Round a delta to the plan's grid.
 
     Works through the tensors in steps of 32,768 coordinates; beyond its results it needs under 1 MB. Up to 8 bits it
@@ -136,27 +117,20 @@ def quantize(
         grid: the plan's grid.
         weight: w, 1..weight_cap; a device with more examples counts as weight_cap.
         rng: the device's private generator.
-        residual: the counted updates' total error, float32 of shape (dimension,); zeros to start error feedback.
-        stochastic: whether to round without bias. False rounds to nearest, which may be better with error feedback.
 
     Raises:
-        NonFiniteDeltaError: NaN or infinity in the delta or the residual.
+        NonFiniteDeltaError: NaN or infinity in the delta.
         ValueError: wrong shape or weight.
     """
     if delta.shape != (grid.dimension,) or delta.dtype.kind != "f":
         raise ValueError(
             f"the delta must be a vector of {grid.dimension} floats, got {delta.dtype} of shape {delta.shape}"
         )
-    if residual is not None and (residual.shape != delta.shape or residual.dtype != np.float32):
-        raise ValueError(
-            f"the residual must have {grid.dimension} float32 values, got {residual.dtype} of shape {residual.shape}"
-        )
     if not 1 <= weight <= grid.weight_cap:
         raise ValueError(f"weight must be between 1 and {grid.weight_cap}, not {weight}")
     limit, share = grid.limit, weight / grid.weight_cap
     work: Any = np.float32 if grid.bits <= 8 else np.float64
     values: Values = np.empty(grid.dimension, dtype=np.int8 if grid.bits <= 8 else np.int16)
-    lost = None if residual is None else np.empty(grid.dimension, dtype=np.float32)
     scratch, noise = np.empty(_CHUNK, dtype=work), np.empty(_CHUNK, dtype=work)
     clipped, log2_rms = [], []
     for start, stop, clip in grid.spans():
@@ -169,32 +143,22 @@ def quantize(
             with np.errstate(over="ignore", invalid="ignore"):
                 np.multiply(delta[at:to], share * scale, out=x, casting="same_kind")
                 square += float(np.dot(x, x))
-                if residual is not None and lost is not None:
-                    lost[at:to] = x
-                    np.multiply(residual[at:to], work(scale), out=u)
-                    x += u
             if not np.isfinite(x).all():
                 raise NonFiniteDeltaError("the delta contains NaN or infinity")
             np.abs(x, out=u)
             beyond += int(np.count_nonzero(u > limit))
-            if stochastic:
-                rng.random(out=u, dtype=work)
-            else:
-                u.fill(0.5)
+            rng.random(out=u, dtype=work)
             np.clip(x, -limit, limit, out=x)
             x += u
             np.floor(x, out=x)
             # limit + U may round up to limit + 1.
             np.minimum(x, work(limit), out=x)
             values[at:to] = x
-            if lost is not None:
-                lost[at:to] -= x
-                lost[at:to] *= np.float32(clip / limit)
         clipped.append(beyond)
         # In grid steps. The floor keeps a tensor that did not move from dragging the fleet's mean to nothing.
         rms = max(math.sqrt(square / (stop - start)), _LEAST_RMS)
         log2_rms.append(math.log2(rms) - math.log2(scale))
-    return Quantized(values=values, clipped=tuple(clipped), log2_rms=tuple(log2_rms), lost=lost)
+    return Quantized(values=values, clipped=tuple(clipped), log2_rms=tuple(log2_rms))
 
 
 def mean_delta(total: Values, grid: Grid, *, weight: int) -> NDArray[np.float64]:

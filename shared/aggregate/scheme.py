@@ -80,8 +80,8 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
         if (plan.mode is Mode.SECURE) != (plan.secure is not None):
             raise ValueError(f"a plan in {plan.mode} mode {'must' if plan.secure is None else 'must not'} use masking")
         noise = _checked_noise(plan)
-        if plan.evaluation and (plan.sketch or quantization.error_feedback):
-            raise ValueError("an evaluation cannot be combined with a sketch or with error feedback")
+        if plan.evaluation and plan.sketch:
+            raise ValueError("an evaluation cannot be combined with a sketch")
         if (plan.statistics is None) != bool(plan.model_version):
             raise ValueError("a plan must have either a model or a statistics query")
         if plan.statistics and (plan.analytics or not plan.evaluation):
@@ -99,7 +99,6 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
             lane_bits=quantization.lane_bits,
             weight_cap=quantization.weight_cap,
             noise=noise,
-            most=plan.quorum.cohort_cap,
             metric=plan.metric,
             analytics=plan.analytics,
             statistics=plan.statistics,
@@ -125,8 +124,6 @@ def _sketches(plan: Plan, sizes: tuple[int, ...]) -> tuple[CountSketch, ...]:
         return ()
     if len(plan.sketch) != len(sizes):
         raise ValueError(f"the plan has sketches for {len(plan.sketch)} tensors, but the model has {len(sizes)}")
-    if plan.quantization.error_feedback:
-        raise ValueError("a sketch cannot be combined with error feedback")
     return tuple(
         CountSketch(seed=plan.model_sha256, tensor=i, size=size, slots=slots)
         for i, (size, slots) in enumerate(zip(sizes, plan.sketch, strict=True))

@@ -9,24 +9,14 @@ from __future__ import annotations
 
 import bisect
 import math
-from functools import lru_cache
 from typing import Final, Protocol
 
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
-FLAG_SENSITIVITY: Final = 1.0
-"""Vote of one device on the clip: +1 or -1; without a vote, 0."""
 ORDERS: Final = (*range(2, 513), 1024, 2048, 4096)
 """Orders of the Renyi divergence: whole ones, since the theorem on Skellam noise is stated for no others."""
 _ROUNDING: Final = 2.5
 """Deviation of the rounding that makes a discrete Gaussian of a continuous one, in levels."""
-COEFFICIENT: Final = 1 << 16
-"""Units of the matrix' coefficients: integers of them, so that correlated noise is exact."""
-_FINEST: Final = 16
-_WIDTH: Final = 27
-"""Bits of a deviation of correlated noise: sixteen deviations fit 32 bits."""
-MOST_CORRELATED: Final = float(1 << _WIDTH)
-"""Widest correlated noise, in levels."""
 _SLACK: Final = 1e-4
 """Part by which a promise may be off: accountants stop their root finding somewhere."""
 _FAR: Final = 30.0
@@ -42,10 +32,6 @@ class Parameters(Protocol):
     def clip(self) -> float: ...  # noqa: D102
     @property
     def noise_multiplier(self) -> float: ...  # noqa: D102
-    @property
-    def band(self) -> int: ...  # noqa: D102
-    @property
-    def flag_noise(self) -> float: ...  # noqa: D102
 
 
 def continuous(sigma: float) -> float:
@@ -54,47 +40,11 @@ def continuous(sigma: float) -> float:
     return max(sigma * sigma - _ROUNDING * _ROUNDING, 1e-9)
 
 
-@lru_cache(maxsize=8)
-def coefficients(band: int) -> tuple[float, ...]:
-    """Return the first column of the banded square-root matrix: ``band`` numbers in units of 2**-16, the first is 1."""
-    exact, found = 1.0, [1.0]
-    for j in range(1, band):
-        exact *= (2 * j - 1) / (2 * j)
-        found.append(round(exact * COEFFICIENT) / COEFFICIENT)
-    return tuple(found)
-
-
-@lru_cache(maxsize=8)
-def column_square(band: int, slack: float = 0.0) -> float:
-    """Squared norm of a column: what one participation adds to the squared sensitivity, for a clip of 1.
-
-    Args:
-        band: the bandwidth of the matrix.
-        slack: what rounding adds to the norm of every element but the first.
-    """
-    return 1.0 + math.fsum((c + slack) ** 2 for c in coefficients(band)[1:])
-
-
-def noise_granularity(sigma: float) -> int:
-    """Return into how many parts correlated noise of ``sigma`` levels divides a level: a power of two."""
-    return 1 << max(0, min(_FINEST, _WIDTH - math.ceil(math.log2(sigma))))
-
-
-def gaussian_precision(given: Parameters, dimension: int) -> float:
+def gaussian_precision(given: Parameters) -> float:
     """Squared sensitivity over variance of all Gaussian noise in one participation; 0 for none."""
     if given.mechanism is Mechanism.SKELLAM:
         return 0.0
-    sigma = given.noise_multiplier * given.clip
-    if given.mechanism is Mechanism.MATRIX:
-        # The canceled noise is rounded to the noise's grid. Between two fleets that differ by a device, that changes
-        # each coordinate by at most one step.
-        fine = noise_granularity(sigma)
-        slack = math.sqrt(dimension) / (fine * given.clip)
-        return (given.clip * fine) ** 2 * column_square(given.band, slack) / continuous(sigma * fine)
-    each = given.clip**2 / continuous(sigma)
-    if given.flag_noise:
-        each += FLAG_SENSITIVITY**2 / continuous(2 * given.flag_noise)
-    return each
+    return given.clip**2 / continuous(given.noise_multiplier * given.clip)
 
 
 def skellam_bounds(l2: float, dimension: int, variance: float) -> tuple[tuple[float, float], tuple[float, float]]:
@@ -133,11 +83,9 @@ def participation_cost(privacy: Privacy, dimension: int) -> Cost:
         dimension: coordinates of a contribution.
     """
     if privacy.mechanism is not Mechanism.SKELLAM:
-        return gaussian_precision(privacy, dimension), 0.0, 0.0, 0.0, 0.0
-    values = skellam_bounds(privacy.clip, dimension, (privacy.noise_multiplier * privacy.clip) ** 2)
-    flags = skellam_bounds(FLAG_SENSITIVITY, 1, (2 * privacy.flag_noise) ** 2) if privacy.flag_noise else ((0, 0),) * 2
-    bounds = [value + flag for both in zip(values, flags, strict=True) for value, flag in zip(*both, strict=True)]
-    return 0.0, *bounds
+        return gaussian_precision(privacy), 0.0, 0.0, 0.0, 0.0
+    first, second = skellam_bounds(privacy.clip, dimension, (privacy.noise_multiplier * privacy.clip) ** 2)
+    return 0.0, *first, *second
 
 
 def add_costs(*costs: Cost) -> Cost:

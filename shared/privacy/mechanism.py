@@ -5,7 +5,6 @@ mechanism        a device                a leaf gateway, per sum     the coordin
 ===============  ======================  ==========================  ======================================
 central          -                       -                           discrete Gaussian
 secure_central    -                       discrete Gaussian           discrete Gaussian
-matrix           -                       -                           Gaussian, correlated over rounds
 skellam          a share, Skellam        -                           -
 ===============  ======================  ==========================  ======================================
 
@@ -22,12 +21,13 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, RingNoise
-from fleetfed.shared.aggregate.lanes import Values, Words
+from fleetfed.shared.aggregate.accumulator import PartialSum, RingNoise
+from fleetfed.shared.aggregate.lanes import Values
+from fleetfed.shared.aggregate.meta import private_meta
 from fleetfed.shared.errors import LocalProtocolError
 from fleetfed.shared.privacy import noise
 from fleetfed.shared.privacy.clipping import unrounded_norm
-from fleetfed.shared.privacy.cost import MOST_CORRELATED, check_promise
+from fleetfed.shared.privacy.cost import check_promise
 from fleetfed.shared.privacy.noise import Integers
 from fleetfed.shared.secure.kdf import KEY_SIZE, Label, derive
 from fleetfed.shared.wire.defense import Rule
@@ -38,56 +38,34 @@ LEAST_SIGMA: Final = 4.0
 """In levels: below it a discrete Gaussian, or a Skellam share, is not close enough to what the accounting assumes."""
 
 
-def flag_sigma(privacy: Privacy) -> float:
-    """Deviation of the noise on the sum of the devices' clip flags. Flags are +-1, so it is twice that on a count."""
-    return 2 * privacy.flag_noise
-
-
-def device_sigma(privacy: Privacy) -> tuple[float, float]:
-    """Deviations of a device's share of the noise, on its values and on its clip flag; zeros for none."""
+def device_sigma(privacy: Privacy) -> float:
+    """Return the deviation of a device's share of the noise, in levels; 0 for none."""
     if privacy.mechanism is not Mechanism.SKELLAM:
-        return 0.0, 0.0
-    share = 1 / math.sqrt(privacy.honest)
-    return privacy.noise_multiplier * privacy.clip * share, flag_sigma(privacy) * share
+        return 0.0
+    return privacy.noise_multiplier * privacy.clip / math.sqrt(privacy.honest)
 
 
-def gateway_sigma(privacy: Privacy) -> tuple[float, float]:
-    """Deviations of the noise that a leaf gateway adds to each sum that it reveals; zeros for none."""
-    if privacy.mechanism is not Mechanism.SECURE_CENTRAL:
-        return 0.0, 0.0
-    return privacy.noise_multiplier * privacy.clip, flag_sigma(privacy)
+def gateway_sigma(privacy: Privacy) -> float:
+    """Return the deviation of the noise that a leaf gateway adds to the sum that it reveals, in levels; 0 for none."""
+    return privacy.noise_multiplier * privacy.clip if privacy.mechanism is Mechanism.SECURE_CENTRAL else 0.0
 
 
-def coordinator_sigma(privacy: Privacy) -> tuple[float, float]:
-    """Deviations of the noise that the coordinator adds to the total; zeros if devices add all of it.
-
-    For `Mechanism.MATRIX` it is that of the noise before it is correlated.
-    """
-    if privacy.mechanism is Mechanism.SKELLAM:
-        return 0.0, 0.0
-    return privacy.noise_multiplier * privacy.clip, flag_sigma(privacy)
+def coordinator_sigma(privacy: Privacy) -> float:
+    """Return the deviation of the noise that the coordinator adds to the total, in levels; 0 for none."""
+    return 0.0 if privacy.mechanism is Mechanism.SKELLAM else privacy.noise_multiplier * privacy.clip
 
 
 def total_sigma(privacy: Privacy, count: int) -> float:
     """Estimate the deviation of all noise on a value in the total of ``count`` contributions, for reports."""
-    devices, gateways = math.sqrt(count) * device_sigma(privacy)[0], math.sqrt(privacy.sums) * gateway_sigma(privacy)[0]
-    return math.hypot(devices, gateways, coordinator_sigma(privacy)[0])
+    devices, gateways = math.sqrt(count) * device_sigma(privacy), math.sqrt(privacy.sums) * gateway_sigma(privacy)
+    return math.hypot(devices, gateways, coordinator_sigma(privacy))
 
 
 def ring_noise(privacy: Privacy | None) -> RingNoise | None:
-    """Return the noise that a plan's lanes and meta words have room for; None without differential privacy."""
+    """Return the noise that a plan's lanes have room for; None without differential privacy."""
     if privacy is None:
         return None
-    each, each_flag = device_sigma(privacy)
-    released, released_flag = gateway_sigma(privacy)
-    return RingNoise(
-        each=each,
-        released=released,
-        sums=privacy.sums,
-        adaptive=privacy.flag_noise > 0,
-        each_flag=each_flag,
-        released_flag=released_flag,
-    )
+    return RingNoise(each=device_sigma(privacy), released=gateway_sigma(privacy), sums=privacy.sums)
 
 
 def check_privacy(plan: Plan) -> None:
@@ -102,10 +80,6 @@ def check_privacy(plan: Plan) -> None:
     if plan.weighting is not Weighting.UNIFORM or plan.quantization.weight_cap != 1:
         raise ValueError(
             "differential privacy needs uniform weights, because a weight reveals how much data a device has"
-        )
-    if plan.quantization.error_feedback:
-        raise ValueError(
-            "differential privacy cannot be combined with error feedback, which would reintroduce what was clipped"
         )
     if plan.defense is not None and (plan.defense.rule is not Rule.SUM or plan.defense.outlier_score):
         raise ValueError(
@@ -130,30 +104,13 @@ def check_privacy(plan: Plan) -> None:
         raise ValueError(
             f"`honest` must be between 2 and minimum_cohort ({secure.minimum_cohort}), not {privacy.honest}"
         )
-    if privacy.mechanism is Mechanism.MATRIX:
-        if privacy.band > privacy.min_separation:
-            raise ValueError(f"`band` ({privacy.band}) must not exceed min_separation ({privacy.min_separation})")
-        if privacy.flag_noise:
-            raise ValueError(
-                "the matrix mechanism needs a fixed clipping norm, so that the noise of different rounds cancels out"
-            )
-    elif privacy.band != 1:
-        raise ValueError(f"the {privacy.mechanism} mechanism requires `band` to be 1, not {privacy.band}")
-    least = device_sigma(privacy)[0] or coordinator_sigma(privacy)[0]
-    most = {Mechanism.SKELLAM: noise.MOST_SKELLAM, Mechanism.MATRIX: MOST_CORRELATED}.get(
-        privacy.mechanism, noise.MOST_SIGMA
-    )
+    least = device_sigma(privacy) or coordinator_sigma(privacy)
+    most = noise.MOST_SKELLAM if privacy.mechanism is Mechanism.SKELLAM else noise.MOST_SIGMA
     if not LEAST_SIGMA <= least <= most:
         raise ValueError(
             f"the noise scale ({least:g} quantization levels) is outside the supported range of "
             f"{LEAST_SIGMA:g} to {most:g}"
         )
-    if 0 < flag_sigma(privacy) < LEAST_SIGMA:
-        raise ValueError(
-            f"flag_noise {privacy.flag_noise:g} is too small; privacy accounting needs at least {LEAST_SIGMA / 2:g}"
-        )
-    if 0 < device_sigma(privacy)[1] < noise.LEAST_SIGMA:
-        raise ValueError(f"flag_noise {privacy.flag_noise:g} is too small to split into {privacy.honest} shares")
     check_promise(privacy, plan.noised_coordinates)
 
 
@@ -192,39 +149,27 @@ def add_gateway_noise(partial: PartialSum, secret: bytes) -> PartialSum:
     values = gaussian(ring.layout.dimension, ring.noise.released, key)
     # Add the noise as drawn. Truncating it to its lane first would lose the carry into the next lane. The output would
     # then depend on sum and noise separately, not only on their sum.
-    words = ring.layout.pack(values, ring.meta.shift(0, gaussian_flag(ring.noise.released_flag, key)), wrap=True)
+    words = ring.layout.pack(values, private_meta(0), wrap=True)
     words += partial.words
     return PartialSum(ring, words, partial.count)
 
 
-def add_device_noise(values: Values, meta: Words, ring: Ring, privacy: Privacy, key: bytes) -> tuple[Integers, Words]:
+def add_device_noise(values: Values, privacy: Privacy, key: bytes) -> Integers:
     """Return a contribution with the device's share of the noise added; unchanged if it adds none.
 
     With noise it is packed as it is (``wrap=True``): a value that exceeds its lane costs accuracy, never privacy.
 
     Args:
         values: the clipped and rounded values, shape (dimension,).
-        meta: the result of `MetaLayout.encode_private`.
-        ring: the plan's ring.
         privacy: the plan's DP parameters.
         key: 32 unpredictable bytes, used once and then forgotten.
     """
-    sigma, said = device_sigma(privacy)
     total = values.astype(np.int64)
-    if not sigma:
-        return total, meta
-    total += noise.skellam(total.size, sigma, derive(key, Label.NOISE, b"values"))
-    if said:
-        shift = int(noise.skellam(1, said, derive(key, Label.NOISE, b"flag"))[0])
-        meta = meta + ring.meta.shift(0, shift)
-    return total, meta
+    if sigma := device_sigma(privacy):
+        total += noise.skellam(total.size, sigma, derive(key, Label.NOISE, b"values"))
+    return total
 
 
 def gaussian(count: int, sigma: float, key: bytes) -> Integers:
     """Return the discrete Gaussian noise of a vector's values, from a party's key."""
     return noise.discrete_gaussian(count, sigma, derive(key, Label.NOISE, b"values"))
-
-
-def gaussian_flag(sigma: float, key: bytes) -> int:
-    """Return the noise on the sum of the devices' clip flags; 0 for sigma 0."""
-    return int(noise.discrete_gaussian(1, sigma, derive(key, Label.NOISE, b"flag"))[0]) if sigma else 0

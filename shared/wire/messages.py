@@ -301,7 +301,6 @@ class Quantization:
         lane_bits: bits of a lane of a uint64 word.
         clips: per tensor of the card, the largest magnitude a coordinate may have before it is clipped.
         weight_cap: weights are limited to this, and contributions scaled by weight / weight_cap.
-        error_feedback: devices keep what quantization lost and add it next time they take part.
         statistics: tensors of the card that hold moving statistics. They are averaged, and no update is judged by them:
             an odd but honest sensor has odd ones.
         usual_work: the work that the clips fit: a typical device's examples over all epochs, times its
@@ -314,7 +313,6 @@ class Quantization:
     lane_bits: Annotated[int, Range(4, 64)]
     clips: Annotated[tuple[Annotated[float, Range(1e-30, 1e30)], ...], Length(1, limits.MAX_TENSORS)]
     weight_cap: Annotated[int, Range(1, 2**31 - 1)]
-    error_feedback: bool = False
     statistics: Annotated[
         tuple[Annotated[int, Range(0, limits.MAX_TENSORS - 1)], ...], Length(0, limits.MAX_TENSORS)
     ] = ()

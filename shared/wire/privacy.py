@@ -18,8 +18,6 @@ class Mechanism(StrEnum):
     """The coordinator, to the decoded sum: protects against everybody who sees models."""
     SECURE_CENTRAL = "secure_central"
     """Every leaf gateway to its sum, and the coordinator again: protects against either of them."""
-    MATRIX = "matrix"
-    """The coordinator, correlated over rounds by a banded matrix; needs devices that keep their separation."""
     SKELLAM = "skellam"
     """Every device a part of it, so that no single party can leave it out."""
 
@@ -42,9 +40,6 @@ class Privacy:
             it sizes the lanes, and has no part in the guarantee.
         honest: for `SKELLAM`, devices whose noise is certain to be in the sum; the noise of each is
             ``noise_multiplier * clip / sqrt(honest)``.
-        band: for `MATRIX`, bands of the matrix, at most ``min_separation``; 1 elsewhere.
-        flag_noise: standard deviation of the noise on the count of clipped contributions, which steers the clip
-            (Andrew et al. 2021, "Differentially Private Learning with Adaptive Clipping"); 0 where the clip is fixed.
         epsilon, delta: the guarantee over ``max_participations`` rounds, as the coordinator's accountant says.
     """
 
@@ -55,7 +50,5 @@ class Privacy:
     min_separation: Annotated[int, Range(1, 1_000_000)] = 1
     sums: Annotated[int, Range(1, limits.MAX_COHORT)] = 1
     honest: Count = 0
-    band: Annotated[int, Range(1, 100_000)] = 1
-    flag_noise: Annotated[float, Range(0.0, 1e6)] = 0.0
     epsilon: Annotated[float, Range(0.0, 1e9)]
     delta: Annotated[float, Range(0.0, 1.0)]

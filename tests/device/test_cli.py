@@ -200,7 +200,7 @@ delta = np.full(card.parameters, 0.01, dtype=np.float32)
 trained = Trained(delta=delta, examples=10, seen=10, steps=1, training_loss=0.5)
 update.check_plan(plan, card)
 signed = SignedPlan(plan, Digest(bytes(32)))
-prepared = update.prepare(trained, signed, card, rng=np.random.default_rng(1), residual=None)
+prepared = update.prepare(trained, signed, card, rng=np.random.default_rng(1))
 assert prepared.body
 """
     whole_run(directory, "run", forbidden=NOT_IN_PLAIN_ROUNDS, work=work)

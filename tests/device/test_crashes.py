@@ -261,7 +261,6 @@ def live(directory: Path, cut: int, *, lossy: bool, masked: bool) -> Incarnation
     held = incarnation._store.models[0]
     assert held.version == 2
     assert hashlib.sha256(incarnation._store.model_path(held).read_bytes()).digest() == two.sha256
-    assert masked or incarnation._store.residual(CARD.layout) is not None
     for round_, seen in world.updates.items():
         assert len(set(seen)) == 1, f"{len(set(seen))} different updates in round {round_}"
     assert set(world.updates) == {1, 2}

@@ -1,4 +1,4 @@
-"""What the device's instructions do to its trainer, its privacy ledger and its residual, on a real broker."""
+"""What the device's instructions do to its trainer and its privacy ledger, on a real broker."""
 
 from __future__ import annotations
 
@@ -10,10 +10,7 @@ from typing import Any
 import numpy as np
 from fleetfed_testing.device_site import CARD, Site
 
-from fleetfed.device.store import DeviceStore
 from fleetfed.device.training.trainer import Trained
-from fleetfed.shared.aggregate.body import decode_body
-from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.messages import (
@@ -105,47 +102,6 @@ def test_the_budget_of_noisy_rounds_ends(site: Site) -> None:
     site.next_plan()
     assert site.update(2)[0].fields.round == 3
     assert site.gateway.presence["d-1"].work_time == 0, "it tells how many examples there are"
-
-
-def test_error_feedback_of_an_accepted_update_reaches_the_next(site: Site) -> None:
-    """A trainer that never moves: what the first round lost is all that the second can send."""
-
-    class Tiny:
-        rounds = 0
-
-        def prepare(self, card: ModelCard) -> str:
-            return ""
-
-        def train(self, task: Any) -> Trained:
-            self.rounds += 1
-            delta = np.full(task.card.parameters, 1e-3 if self.rounds == 1 else 0.0, dtype=np.float32)
-            return Trained(delta=delta, examples=1000, seen=1000, steps=1, training_loss=0.0)
-
-    site.thread(trainer=Tiny())
-    site.publish_model()
-    sums = []
-    for number in (1, 2):
-        plan, _ = site.next_plan(clip=0.07)
-        _, body = site.update(number)
-        values, _ = decode_body(body, dimension=plan.dimension, limit=7, meta_words=8 + 2 * len(CARD.tensors))
-        sums.append(values.astype(int))
-        site.wait_status(lambda s: s["rounds"][number - 1]["outcome"] == "accepted")  # noqa: B023
-    # Grid steps are 0.01: a tenth of them rounds up, nothing else; the lost tenths add up to nearly nothing.
-    assert 0.05 < sums[0].mean() < 0.15
-    assert abs(sums[1].mean()) < 0.05
-    assert np.count_nonzero(sums[1]) > 0
-
-
-def test_a_rejected_update_brings_the_old_residual_back(site: Site) -> None:
-    site.gateway.receipts = RejectReason.OUT_OF_RANGE
-    stop = site.thread()
-    site.publish_model()
-    site.next_plan()
-    site.wait_status(lambda s: s["rounds"][0]["outcome"] == "rejected:out_of_range")
-    stop()
-    store = DeviceStore(site.directory / "state")
-    assert store.residual(CARD.layout) is None
-    store.close()
 
 
 def test_the_end_of_the_round_stops_training(site: Site) -> None:

@@ -30,7 +30,6 @@ publishable = functools.cache(blobs.make_publishable)
 MODEL = zoo.load("digits", seed=1)
 CARD = publishable(MODEL.card.encode())
 DIMENSION = MODEL.card.parameters
-LAYOUT = MODEL.card.layout
 
 
 def answer(round_: int = 1, kind: AnswerKind = AnswerKind.UPDATE, **changes: Any) -> Answer:
@@ -53,13 +52,9 @@ def body(round_: int) -> bytes:
     return bytes([round_]) * 5000
 
 
-def lost(round_: int) -> np.ndarray:
-    return np.full(DIMENSION, round_, dtype=np.float32)
-
-
 def put(store: DeviceStore, round_: int) -> Answer:
     made = answer(round_)
-    store.store_answer(made, HEADER, body(round_), lost=lost(round_), layout=LAYOUT)
+    store.store_answer(made, HEADER, body(round_))
     return made
 
 
@@ -358,36 +353,6 @@ def test_one_answer_per_plan_ever(tmp_path: Path) -> None:
     again.close()
 
 
-def test_what_accepted_updates_lost_is_carried_until_they_turn_out_not_to_count(tmp_path: Path) -> None:
-    store = DeviceStore(tmp_path)
-
-    def carried() -> float | None:
-        found = store.residual(LAYOUT)
-        return None if found is None else float(found[0])
-
-    assert carried() is None
-    one = put(store, 1)
-    assert carried() is None
-    settle(store, one, AnswerOutcome.ACCEPTED)
-    assert carried() == 1.0
-    two = put(store, 2)
-    settle(store, two, AnswerOutcome.REJECTED)
-    assert carried() == 1.0
-    three = put(store, 3)
-    settle(store, three, AnswerOutcome.ACCEPTED)
-    assert carried() == 4.0
-    four = answer(4, AnswerKind.DECLINE)
-    store.store_answer(four, HEADER, body(4))
-    settle(store, four, AnswerOutcome.ACCEPTED)
-    assert carried() == 4.0
-    settle(store, one, AnswerOutcome.VOID)
-    assert carried() == 3.0
-    settle(store, three, AnswerOutcome.VOID)
-    assert carried() is None
-    assert store.residual(b"x" * 32) is None
-    store.close()
-
-
 def test_old_answers_do_not_pile_up(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     for round_ in range(1, 30):
@@ -437,13 +402,11 @@ def snapshot(directory: Path) -> dict[str, Any]:
     """All that a restart would know."""
     store = DeviceStore(directory)
     durable = store.durable_state()
-    found = store.residual(LAYOUT)
     seen = {
         "models": tuple((m.version, store.model_path(m).read_bytes()) for m in durable.models),
         "floor": store.floor,
         "answer": durable.answer,
-        "message": store.message(durable.answer) if durable.answer is not None else b"",
-        "residual": None if found is None else float(found[0]),
+        "message": store.message(durable.answer) if durable.answer and store.has_message(durable.answer) else b"",
         "revoked": store.revocations(),
     }
     for model in durable.models:

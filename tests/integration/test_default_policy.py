@@ -46,7 +46,6 @@ async def test_an_operator_cannot_read_one_device(fleet: LocalFleet) -> None:
     for settings, named in (
         ({"mode": "plain"}, "modes=plain,secure"),
         ({"minimum_cohort": 2}, "minimum_cohort=2"),
-        ({"error_feedback": True}, "same_work=false"),
         ({"training": {"keep_state": True}}, "same_work=false"),
         ({"training_for": [{"labels": {"a": "b"}, "learning_rate": 1e-9}]}, "same_work=false"),
         ({"minimum_examples": 50}, "minimum_examples=50"),

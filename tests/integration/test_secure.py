@@ -58,7 +58,7 @@ async def test_masked_rounds_make_the_same_files_as_plain_ones(tmp_path: Path, p
 
 @pytest.mark.slow
 async def test_updates_within_a_budget_make_one_file_whatever_the_tree(tmp_path: Path) -> None:
-    small = {**SECURE, "error_feedback": False, "update_bytes": 3000}
+    small = {**SECURE, "update_bytes": 3000}
     made = await models(tmp_path / "two", small, gateways=2, tiers=2)
     assert await models(tmp_path / "flat", small) == made
     for status in (tmp_path / "flat").rglob("status.json"):

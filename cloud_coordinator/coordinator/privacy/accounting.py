@@ -26,7 +26,7 @@ import numpy as np
 
 from fleetfed.shared.control.replies import PrivacyStatement
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.privacy.cost import FLAG_SENSITIVITY, ORDERS, gaussian_precision, skellam_bounds
+from fleetfed.shared.privacy.cost import ORDERS, gaussian_precision, skellam_bounds
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import digest
@@ -41,10 +41,6 @@ _HOPELESS: Final = 100.0
 TRUSTED: Final = {
     Mechanism.CENTRAL: "the coordinator; in plain mode, also the device's gateway and the brokers in between",
     Mechanism.SECURE_CENTRAL: "the device's gateway or the coordinator: each protects against the other and outsiders",
-    Mechanism.MATRIX: (
-        "the coordinator and anyone who can read its noise state; in plain mode, also the device's gateway and the "
-        "brokers in between"
-    ),
     Mechanism.SKELLAM: "the gateway or the coordinator (no collusion), and the assumed number of devices adding noise",
 }
 """The parties that must be honest for the guarantee to hold, by mechanism."""
@@ -55,8 +51,7 @@ class Segment:
     """Rounds that share one set of DP parameters.
 
     Attributes:
-        mechanism, clip, noise_multiplier, max_participations, min_separation, honest, band, flag_noise: As in
-            `wire.privacy.Privacy`.
+        mechanism, clip, noise_multiplier, max_participations, min_separation, honest: As in `wire.privacy.Privacy`.
         dimension: Coordinates of a contribution.
         rounds: Number of rounds opened so far.
         first, last: Numbers of the first and the last of them that ``signer`` planned; others may lie in between.
@@ -70,8 +65,6 @@ class Segment:
     max_participations: Positive
     min_separation: Positive
     honest: Count
-    band: Positive
-    flag_noise: float
     dimension: Positive
     rounds: Count = 0
     first: Count = 0
@@ -89,8 +82,6 @@ class Segment:
             max_participations=privacy.max_participations,
             min_separation=privacy.min_separation,
             honest=privacy.honest,
-            band=privacy.band,
-            flag_noise=privacy.flag_noise,
             dimension=dimension,
             signer=signer,
         )
@@ -167,7 +158,7 @@ def calibrate(segment: Segment, budget: float, delta: float) -> float:
         delta: The delta of the guarantee.
 
     Raises:
-        ConfigError: The budget cannot be met because the flag alone costs more, or dp-accounting is not installed.
+        ConfigError: The budget cannot be met, or dp-accounting is not installed.
     """
 
     def cost(multiplier: float) -> float:
@@ -178,8 +169,7 @@ def calibrate(segment: Segment, budget: float, delta: float) -> float:
         low, high = high, high * 2
         if high > 1e6:
             raise ConfigError(
-                f"no amount of noise achieves epsilon {budget:g}. Raise `epsilon` or `flag_noise`, or lower "
-                "`participations`."
+                f"no amount of noise achieves epsilon {budget:g}. Raise `epsilon`, or lower `participations`."
             )
     while high / low > 1 + 1e-9:
         middle = math.sqrt(low * high)
@@ -198,8 +188,6 @@ def costing(epsilon: float, delta: float) -> Segment:
         max_participations=1,
         min_separation=1,
         honest=0,
-        band=1,
-        flag_noise=0.0,
         dimension=1,
     ).over(1)
     # `calibrate` rounds the noise up, by a thousandth at most.
@@ -250,7 +238,7 @@ def _gaussian(ratio: float, delta: float) -> float:
 
 def _precision(segment: Segment) -> float:
     """Return the summed squares of sensitivity over deviation of a segment's Gaussian noise."""
-    return segment.participations * gaussian_precision(segment, segment.dimension)
+    return segment.participations * gaussian_precision(segment)
 
 
 def _renyi(segments: list[Segment], precision: float, which: int, delta: float) -> float:
@@ -259,10 +247,8 @@ def _renyi(segments: list[Segment], precision: float, which: int, delta: float) 
     events = [dpa.GaussianDpEvent(1 / math.sqrt(precision))] if precision else []
     for segment in segments:
         variance = (segment.noise_multiplier * segment.clip) ** 2
-        once = [_skellam(segment.clip, segment.dimension, variance)[which]]
-        if segment.flag_noise:
-            once.append(_skellam(FLAG_SENSITIVITY, 1, (2 * segment.flag_noise) ** 2)[which])
-        events += [dpa.SelfComposedDpEvent(event, segment.participations) for event in once]
+        once = _skellam(segment.clip, segment.dimension, variance)[which]
+        events.append(dpa.SelfComposedDpEvent(once, segment.participations))
     for event in events:
         if not accountant.supports(event):
             raise ConfigError(f"dp-accounting does not support {event}. Install the version that FleetFed requires.")

@@ -2,7 +2,7 @@
 
 The clip is an L2 norm in weight units. The grid is chosen so that a delta with that norm has coordinates of
 ``resolution`` levels (root mean square). So the clip in *levels*, and with it the noise, depends only on the number of
-parameters. When the clip adapts, only the size of a level changes.
+parameters.
 """
 
 from __future__ import annotations
@@ -14,21 +14,18 @@ from typing import Annotated, Final
 from fleetfed.cloud_coordinator.coordinator.privacy import accounting
 from fleetfed.cloud_coordinator.coordinator.privacy.accounting import Segment
 from fleetfed.shared.aggregate.lanes import MAX_BITS, choose_lane_bits, levels
-from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.privacy.clipping import rounded_norm, unrounded_norm
+from fleetfed.shared.privacy.clipping import rounded_norm
 from fleetfed.shared.privacy.counts import COUNTS_NORM
 from fleetfed.shared.privacy.mechanism import ring_noise
 from fleetfed.shared.schema import Range
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.fields import Count
-from fleetfed.shared.wire.messages import Plan, Quantization
+from fleetfed.shared.wire.messages import Quantization
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 _PEAK: Final = 60.0
 """Largest coordinate, in units of the rms of a delta at the clip, that is not clipped separately."""
-_LEAST_NORM: Final = 1e-6
-_MOST_NORM: Final = 1e6
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,7 +34,7 @@ class PrivacyConfig:
 
     Attributes:
         mechanism: Who adds the noise. With ``central``, the coordinator adds it. With ``secure_central``, leaf gateways
-            add it too. With ``matrix``, the coordinator adds noise that is correlated across rounds. With ``skellam``,
+            add it too. With ``skellam``,
             each device adds a share.
         epsilon: The privacy budget. If a round would take any device over the budget, it is rejected and the rounds
             pause.
@@ -47,20 +44,12 @@ class PrivacyConfig:
         separation: The minimum interval between a device's participations, in rounds.
         noise_multiplier: The standard deviation of the noise, divided by ``clip``. 0 selects the smallest value that
             stays within the budget if every device takes part as often as it may.
-        clip: The maximum L2 norm of a delta, in the units of the weights. With adaptive clipping, this is the initial
-            value.
-        quantile: The target quantile for adaptive clipping: the fraction of devices whose deltas should not be clipped.
-            About 0.5 is typical (Andrew et al. 2021). 0 keeps ``clip`` fixed.
-        flag_noise: With adaptive clipping, the standard deviation of the noise on the count of clipped devices. One
-            twentieth of the number of devices in a round is typical.
-        clip_rate: With adaptive clipping, how fast ``clip`` adapts. It changes by a factor of at most
-            ``exp(clip_rate)`` per round.
+        clip: The maximum L2 norm of a delta, in the units of the weights.
         resolution: The number of quantization levels for a typical coordinate. Fewer levels give narrower lanes but
             more rounding noise.
         sums: With ``secure_central``, the maximum number of sums that gateways reveal in one round.
         honest: With ``skellam``, the number of devices in every sum that are assumed to add their noise. It must not
             exceed the plan's minimum cohort.
-        band: With ``matrix``, the number of rounds over which noise is correlated. It must not exceed ``separation``.
     """
 
     mechanism: Mechanism = Mechanism.CENTRAL
@@ -69,37 +58,12 @@ class PrivacyConfig:
     participations: Annotated[int, Range(1, 1_000_000)] = 100
     separation: Annotated[int, Range(1, 1_000_000)] = 1
     noise_multiplier: Annotated[float, Range(0.0, 1e6)] = 0.0
-    clip: Annotated[float, Range(_LEAST_NORM, _MOST_NORM)] = 1.0
-    quantile: Annotated[float, Range(0.0, 0.999)] = 0.0
-    flag_noise: Annotated[float, Range(0.0, 1e6)] = 0.0
-    clip_rate: Annotated[float, Range(0.0, 2.0)] = 0.2
+    clip: Annotated[float, Range(1e-6, 1e6)] = 1.0
     resolution: Annotated[float, Range(0.75, 1000.0)] = 8.0
     sums: Annotated[int, Range(1, limits.MAX_COHORT)] = 16
     honest: Count = 0
-    band: Annotated[int, Range(1, 100_000)] = 1
 
     def __post_init__(self) -> None:
-        if self.quantile and not self.flag_noise >= 2:
-            raise ConfigError(
-                "adaptive clipping (`quantile`) requires `flag_noise` to be at least 2. Set it to about 5 % of the "
-                "number of devices per round."
-            )
-        if self.flag_noise and not self.quantile:
-            raise ConfigError(
-                "`flag_noise` has no effect without `quantile`. Set both, or remove `flag_noise` to use a fixed norm."
-            )
-        if self.mechanism is Mechanism.MATRIX:
-            if not 2 <= self.band <= self.separation:
-                raise ConfigError(
-                    f"with the matrix mechanism, `band` must be between 2 and `separation` ({self.separation}), "
-                    f"not {self.band}"
-                )
-            if self.quantile:
-                raise ConfigError("the matrix mechanism needs a fixed clipping norm. Remove `quantile`.")
-        elif self.band != 1:
-            raise ConfigError(
-                "`band` applies only to the matrix mechanism. Remove `band`, or set mechanism = 'matrix'."
-            )
         if self.mechanism is Mechanism.SKELLAM and self.honest < 2:
             raise ConfigError(
                 "the skellam mechanism requires `honest` to be at least 2. Set it to the number of devices in each "
@@ -130,8 +94,6 @@ def privacy_of(config: PrivacyConfig, dimension: int) -> Privacy:
         min_separation=config.separation,
         sums=config.sums if config.mechanism is Mechanism.SECURE_CENTRAL else 1,
         honest=config.honest,
-        band=config.band,
-        flag_noise=config.flag_noise,
         epsilon=0.0,
         delta=config.delta,
     )
@@ -150,17 +112,15 @@ def quantization_of(
     dimension: int,
     tensors: int,
     cohort_cap: int,
-    norm: float,
     counts: bool = False,
 ) -> Quantization:
     """Return the grid of a round: one scale for all tensors, from public numbers only.
 
     Args:
-        config: The privacy configuration, which sets the resolution.
+        config: The privacy configuration, which sets the clip and the resolution.
         privacy: The result of `privacy_of`.
         dimension, tensors: The model's number of parameters and of tensors.
         cohort_cap: The maximum number of contributors.
-        norm: The clip, in weight units.
         counts: Whether updates end with counts, of which a single one may have their whole norm.
     """
     long = norm_levels(config, dimension)
@@ -169,22 +129,5 @@ def quantization_of(
     noise = ring_noise(privacy)
     assert noise is not None
     lane_bits = choose_lane_bits(bits, cohort_cap, noise=noise.slack(cohort_cap))
-    v_max = min(max(levels(bits) * norm / long, 1e-30), 1e30)
+    v_max = min(max(levels(bits) * config.clip / long, 1e-30), 1e30)
     return Quantization(bits=bits, lane_bits=lane_bits, clips=(v_max,) * tensors, weight_cap=1)
-
-
-def norm_of(plan: Plan) -> float:
-    """Return the clip of a DP plan in units of the weights."""
-    assert plan.privacy is not None
-    limit = levels(plan.quantization.bits)
-    return plan.quantization.clips[0] / limit * unrounded_norm(plan.privacy.clip, plan.noised_coordinates)
-
-
-def next_norm(plan: Plan, meta: MetaSum, config: PrivacyConfig) -> float:
-    """Return the clip of the next round, from the noisy share of clipped deltas (Andrew et al. 2021, algorithm 1)."""
-    norm = norm_of(plan)
-    if meta.beyond is None or not config.quantile:
-        return norm
-    within = min(max(1.0 - meta.beyond, 0.0), 1.0)
-    norm *= math.exp(-config.clip_rate * (within - config.quantile))
-    return min(max(norm, _LEAST_NORM), _MOST_NORM)

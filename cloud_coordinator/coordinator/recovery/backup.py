@@ -7,8 +7,8 @@ A backup is a tar file. Its database is always SQLite, and can be restored into 
     blobs/HASH       the objects that the snapshot names
     audit.head  audit.jsonl  trust.bin
 
-It holds no key, and nothing that the coordinator must destroy: no secret or partial sum of the open round, and no noise
-state. So the open round cannot continue from it.
+It holds no key, and nothing that the coordinator must destroy: no secret or partial sum of the open round.
+So the open round cannot continue from it.
 """
 
 from __future__ import annotations
@@ -29,13 +29,12 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.control.tasks import task_names
 from fleetfed.cloud_coordinator.coordinator.events import DesiredState, RunRequest
-from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
 from fleetfed.cloud_coordinator.coordinator.releases import RELEASES, ReleaseLog
 from fleetfed.cloud_coordinator.coordinator.retained import PLAN
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import ObjectStore, open_blobs
 from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
 from fleetfed.cloud_coordinator.coordinator.storage.shared_log import TRUST, fetch_files, open_audit_log
-from fleetfed.cloud_coordinator.coordinator.storage.store import NOISE, RUN, CoordinatorStore, has_tables
+from fleetfed.cloud_coordinator.coordinator.storage.store import RUN, CoordinatorStore, has_tables
 from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST
 from fleetfed.cloud_coordinator.coordinator.storage.url import database_file, sqlite_url
 from fleetfed.shared import schema
@@ -141,7 +140,7 @@ def _write(
         # A standby's own files may be out of date.
         files = store.files() or _local_files(config.state)
         store.drop_files()
-        last = _make_restorable(store, blobs, now)
+        last = _make_restorable(store, now)
         latest, names = store.latest_version(), store.references()
         # Parts of the manifest before the latest may be gone since a repair; the coordinator runs without them.
         optional = set[bytes](store.published())
@@ -182,7 +181,7 @@ def _local_files(state: Path) -> dict[str, bytes]:
     return {path.name: content for path, content in found.items()}
 
 
-def _make_restorable(store: CoordinatorStore, blobs: BlobStore, now: int) -> int:
+def _make_restorable(store: CoordinatorStore, now: int) -> int:
     """End the open round of a snapshot, remove its secrets and pause its rounds; return the last round's number."""
     last = next(iter(store.rounds(limit=1)), None)
     with store.transaction():
@@ -191,8 +190,6 @@ def _make_restorable(store: CoordinatorStore, blobs: BlobStore, now: int) -> int
             store.update_round(replace(last, report=last.report | {"expected": 0}, **ended))  # type: ignore[arg-type]
             store.forget_words(last.number)
             store.delete_document(PLAN)
-        if store.document(NOISE) is not None:
-            PrivacyBudget(store, blobs, signer=b"").lose_noise()
         run = store.decoded_document(RUN, RunRequest, what="run request")
         if run is not None and run.desired_state is DesiredState.ROUNDS:
             problem = f"the backup of {format_time(now)} was restored; `fleetfed round start` continues"

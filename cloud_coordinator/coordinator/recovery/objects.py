@@ -7,10 +7,9 @@ import logging
 from contextlib import suppress
 from dataclasses import replace
 
-from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
 from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.retained import MANIFEST, refs_of
-from fleetfed.cloud_coordinator.coordinator.storage.store import NOISE, own_message
+from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
 from fleetfed.cloud_coordinator.coordinator.training.versions import REACH, SourceModel
 from fleetfed.shared.errors import ConfigError, CorruptStateError, RejectReason, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
@@ -37,7 +36,7 @@ def assemble(manifest: Manifest, blobs: BlobStore) -> SourceModel:
     return SourceModel(file=file, card=card, encoded_card=encoded_card)
 
 
-def repair(registry: ModelRegistry, privacy: PrivacyBudget) -> None:
+def repair(registry: ModelRegistry) -> None:
     """Delete corrupt objects, and rebuild those that the latest version needs; call it before anything is published.
 
     An old version whose file is corrupt is no longer kept. A corrupt optimizer state starts again from zero.
@@ -63,8 +62,6 @@ def repair(registry: ModelRegistry, privacy: PrivacyBudget) -> None:
         if lost := [name for name in (*corrupt, latest.state) if name and not blobs.has(name)]:
             store.forget_objects(lost)
             versions.recent = store.versions(limit=REACH)
-        if (noise := store.document(NOISE)) and not blobs.has(noise):
-            privacy.lose_noise()
         if not all(blobs.has(ref.digest) for ref in refs_of(manifest)):
             _publish_whole(registry)
 

@@ -48,8 +48,6 @@ T = TypeVar("T")
 
 RUN: Final = "run"
 """Name of the stored document with the operator's request (`events.RunRequest`)."""
-NOISE: Final = "noise"
-"""Name of the stored document that names the object with the noise state for the next round."""
 SCHEMA_KEY: Final = "schema"
 """Name of the stored document with the version of the schema."""
 _INLINE: Final = 4 * limits.MIB
@@ -733,5 +731,4 @@ class CoordinatorStore:
             names |= {bytes(value) for value in row.values() if value is not None}
         for row in self._read(sa.select(e.c.reveal_blob).where(e.c.reveal_blob.is_not(None))):
             names.add(bytes(row["reveal_blob"]))
-        noise = self.document(NOISE)
-        return names | set(self.published()) | (set() if noise is None else {noise})
+        return names | set(self.published())

@@ -44,9 +44,6 @@ class ClipState:
         bits: The bit width of the next plan.
         clips: The clip of each tensor, as float32.
         multipliers: The multiplier of each tensor.
-        norm: Under differential privacy, the largest L2 norm of a delta in units of the weights, if it adapts. It
-            replaces the clips, which would reveal more about the devices than the budget covers. 0 if nothing is known
-            yet.
         work: The typical work in the last round (`MetaSum.work`). Before the first round it is a low guess, so that a
             device with much data is not an outlier there either.
     """
@@ -54,7 +51,6 @@ class ClipState:
     bits: Annotated[int, Range(2, 16)]
     clips: Annotated[tuple[_Positive, ...], Length(1, limits.MAX_TENSORS)]
     multipliers: Annotated[tuple[_Positive, ...], Length(1, limits.MAX_TENSORS)]
-    norm: Annotated[float, Range(0.0, sys.float_info.max)] = 0.0
     work: Annotated[float, Range(0.0, 1e30)] = 100.0
 
 

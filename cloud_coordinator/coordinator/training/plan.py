@@ -220,7 +220,6 @@ def _quantization(config: RoundConfig, base: PlanBase, card: ModelCard, *, live:
         lane_bits=choose_lane_bits(bits, config.cohort_cap),
         clips=base.clips.clips,
         weight_cap=1 if config.weighting is Weighting.UNIFORM else config.weight_cap,
-        error_feedback=config.error_feedback,
         statistics=card.statistics,
         usual_work=base.clips.work,
         compared=config.mode is Mode.PLAIN or config.robust is not Robust.NONE,

@@ -20,7 +20,6 @@ import msgpack
 import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.config import ClipConfig, CoordinatorConfig, OptimizerConfig
-from fleetfed.cloud_coordinator.coordinator.privacy.matrix import MatrixState
 from fleetfed.cloud_coordinator.coordinator.training.clips import (
     ClipState,
     default_bits,
@@ -91,12 +90,10 @@ class UsableSum:
     Attributes:
         values: The lanes' sums, with all noise in a DP round.
         meta: The devices' summed reports, likewise with noise.
-        state: Noise state for the next round, as secret as the data, or None unless its noise is correlated.
     """
 
     values: Values
     meta: MetaSum
-    state: MatrixState | None = None
 
 
 class ExactSums:
@@ -150,7 +147,6 @@ class Step:
         moved: Root mean square of the change of the weights (`step_rms`).
         scale: Factor by which the step was scaled down to the policy's ``largest_step``; 1 if it was not.
         warnings: What the operator should know about this step.
-        noise: The noise state for the next round, or None unless its noise is correlated.
     """
 
     patched: PatchResult
@@ -160,7 +156,6 @@ class Step:
     moved: float
     scale: float
     warnings: tuple[str, ...]
-    noise: MatrixState | None = None
 
 
 class MeanRule(Protocol):
@@ -268,7 +263,6 @@ def take_step(
         moved=moved,
         scale=scale,
         warnings=tuple(warnings),
-        noise=usable.state,
     )
 
 

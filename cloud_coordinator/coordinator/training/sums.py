@@ -33,7 +33,7 @@ class RoundSum:
                 before = self._total.report().in_ring(wide)
                 self._total = Accumulator(wide, capacity=wide.capacity, words=before.words, count=before.count)
             self._total.merge(part.in_ring(self._total.ring))
-        self._metas[gateway] = [part.meta() for part in parts if part.ring.meta.private is None]
+        self._metas[gateway] = [part.meta() for part in parts if not part.ring.meta.private]
         if self._metas[gateway]:
             words = np.sum([part.words[part.ring.layout.value_words :] for part in parts], axis=0)
             self._gateways[gateway] = parts[0].ring.meta.decode(words)

@@ -74,13 +74,11 @@ class RoundVersion:
     Attributes:
         record: The record of the version, without the fields about the round.
         meta: The devices' summed reports.
-        noise: Name of the object with the noise state for the next round, or None unless its noise is correlated.
         validation: Its metrics on the validation set, or None.
     """
 
     record: VersionRecord
     meta: MetaSum
-    noise: bytes | None = None
     validation: Measurement | None = None
 
 
@@ -386,8 +384,7 @@ class Versions:
             state=state,
             clips=step.clips,
         )
-        noise = None if step.noise is None else blobs.put(step.noise.encode())[0]
-        return RoundVersion(record=record, meta=step.meta, noise=noise, validation=validation)
+        return RoundVersion(record=record, meta=step.meta, validation=validation)
 
     def _whole_is_due(self, patch: BlobRef) -> bool:
         """Return whether to publish a version whole too: new devices fetch every patch since the last whole file."""

@@ -26,7 +26,7 @@ async def status(world: World) -> dict[str, Any]:
 async def test_an_evaluation_changes_neither_model_nor_run(tmp_path: Path, before: State, end: str) -> None:
     world, north = await started(tmp_path)
     if before is not State.IDLE:
-        await rounds(world, north, 1, error_feedback=True)
+        await rounds(world, north, 1)
     if before is State.PAUSED:
         await world.ask(Command.ROUND_PAUSE)
     run, manifest, north.correct = world.coordinator.machine.run, world.manifest(), 8

@@ -11,4 +11,4 @@ from fleetfed.shared.wire.defense import Defense
 def test_an_evaluation_selects_its_own_devices_and_drops_the_settings_for_deltas() -> None:
     training = plain_rounds(quorum_minimum=4, fraction=0.1, labels={"ward": "1"}, defense=Defense())
     evaluation = EvaluationRequested(fraction=0.5, labels={"ward": "2"}).apply(training)
-    assert evaluation == plain_rounds(quorum_minimum=4, fraction=0.5, labels={"ward": "2"}, error_feedback=False)
+    assert evaluation == plain_rounds(quorum_minimum=4, fraction=0.5, labels={"ward": "2"})

@@ -209,26 +209,24 @@ def test_an_account_never_goes_beyond_what_any_plan_and_the_policy_allow(
             st.floats(0.5, 30),
             st.integers(1, 60),
             st.sampled_from(Mechanism),
-            st.sampled_from([0.0, 5.0]),
             st.booleans(),
         ),
         max_size=30,
     )
 )
 def test_what_all_plans_cost_together_stays_within_the_policy(
-    asks: list[tuple[float, int, Mechanism, float, bool]],
+    asks: list[tuple[float, int, Mechanism, bool]],
 ) -> None:
     """A coordinator may change noise and mechanism from plan to plan, each of which is honest about itself alone."""
     floor = PrivacyFloor(max_epsilon=4.0, max_delta=1e-6)
     spending = PrivacySpending()
     costs: list[Any] = []
-    for round_, (noise, most, mechanism, flags, wide) in enumerate(asks, 1):
+    for round_, (noise, most, mechanism, wide) in enumerate(asks, 1):
         privacy = Privacy(
             mechanism=mechanism,
             clip=5000.0 if wide else 100.0,
             noise_multiplier=noise,
             max_participations=most,
-            flag_noise=flags,
             epsilon=4.0,
             delta=1e-6,
         )

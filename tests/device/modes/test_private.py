@@ -78,14 +78,14 @@ def trained(delta: np.ndarray[Any, np.dtype[np.float32]]) -> Trained:
     return Trained(delta=delta, examples=77, seen=154, steps=9, training_loss=0.25, holdout_examples=5)
 
 
-def prepared(made: Trained, plan: Plan, rng: np.random.Generator, residual: Any = None) -> PreparedUpdate:
-    return prepare(made, SignedPlan(plan, Digest(bytes(32))), CARD, rng=rng, residual=residual)
+def prepared(made: Trained, plan: Plan, rng: np.random.Generator) -> PreparedUpdate:
+    return prepare(made, SignedPlan(plan, Digest(bytes(32))), CARD, rng=rng)
 
 
 @given(seed=st.integers(0, 2**32), length=st.floats(1e-3, 1e3))
 @settings(max_examples=40, deadline=None)
 def test_what_leaves_is_never_longer_than_the_clip(seed: int, length: float) -> None:
-    plan = plan_of(Mechanism.CENTRAL, flag_noise=3.0)
+    plan = plan_of(Mechanism.CENTRAL)
     ring = derive_scheme(plan, SIZES).ring
     rng = np.random.default_rng(seed)
     delta = rng.normal(size=sum(SIZES))
@@ -93,9 +93,9 @@ def test_what_leaves_is_never_longer_than_the_clip(seed: int, length: float) -> 
     assert isinstance(made.body, bytes)
     values, meta = decode_body(made.body, dimension=sum(SIZES), limit=ring.own_limit, meta_words=ring.meta.words)
     assert squared_norm(values) <= 65**2
-    # Nothing but the count, and whether it was beyond the clip: no losses, no examples, no weight.
-    assert meta.tolist() == [1, 1 if made.clipped else 2**64 - 1]
-    assert (made.weight, made.lost) == (1, None)
+    # Nothing but the count: no losses, no examples, no weight.
+    assert meta.tolist() == [1]
+    assert made.weight == 1
 
 
 def test_a_share_of_the_noise_is_in_it_and_is_not_drawn_from_the_rounding() -> None:
@@ -108,7 +108,7 @@ def test_a_share_of_the_noise_is_in_it_and_is_not_drawn_from_the_rounding() -> N
         made = prepared(zero, plan, np.random.default_rng(1))
         assert not isinstance(made.body, bytes)
         sent.append(layout.unpack(made.body)[0])
-    assert np.stack(sent).std() == pytest.approx(device_sigma(plan.privacy)[0], rel=0.1)
+    assert np.stack(sent).std() == pytest.approx(device_sigma(plan.privacy), rel=0.1)
     assert len({values.tobytes() for values in sent}) == 60
 
 
@@ -116,15 +116,6 @@ def test_a_delta_that_is_not_finite_is_rejected_as_ever() -> None:
     delta = np.full(sum(SIZES), np.nan, dtype=np.float32)
     with pytest.raises(NonFiniteDeltaError):
         prepared(trained(delta), plan_of(Mechanism.CENTRAL), np.random.default_rng(1))
-
-
-def test_what_was_carried_over_is_not_added() -> None:
-    plan = plan_of(Mechanism.CENTRAL)
-    residual = np.full(sum(SIZES), 5.0, dtype=np.float32)
-    zero = trained(np.zeros(sum(SIZES), dtype=np.float32))
-    made = prepared(zero, plan, np.random.default_rng(1), residual)
-    bare = prepared(zero, replace(plan), np.random.default_rng(1))
-    assert made.body == bare.body
 
 
 @pytest.mark.parametrize("result", [TrainingDeclinedError(DeclineReason.DIVERGED, "loss nan"), "not finite"])

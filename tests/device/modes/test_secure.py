@@ -116,7 +116,6 @@ def test_the_default_policy_holds_against_a_stolen_coordinator_key() -> None:
     good = replace(
         good,
         secure=replace(good.secure, minimum_cohort=5),
-        quantization=replace(good.quantization, error_feedback=False),
     )
     assert judged(good, Policy()) == PlanVerdict()
     assert good.secure is not None
@@ -288,7 +287,7 @@ def trained(seed: int, scale: float = 0.02) -> Trained:
 
 def prepared(asked: Plan, seed: int = 1, scale: float = 0.02) -> PreparedUpdate:
     signed = SignedPlan(asked, PLAN_HASH)
-    return update.prepare(trained(seed, scale), signed, CARD, rng=np.random.default_rng(7), residual=None)
+    return update.prepare(trained(seed, scale), signed, CARD, rng=np.random.default_rng(7))
 
 
 def order(site: SignedFleet, asked: Plan, made: PreparedUpdate | None = None) -> SignUpdate:

@@ -19,7 +19,7 @@ from fleetfed.shared.wire.masking import SecureAggregation
 from fleetfed.shared.wire.messages import DeclineReason, Mode, Weighting
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
-PLAIN: dict[str, Any] = {"quantization": replace(plan().quantization, error_feedback=False, weight_cap=1)}
+PLAIN: dict[str, Any] = {"quantization": replace(plan().quantization, weight_cap=1)}
 SECURE = PLAIN | {"mode": Mode.SECURE, "secure": SecureAggregation(seal_key=bytes(32), minimum_cohort=5)}
 
 

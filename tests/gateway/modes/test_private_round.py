@@ -15,6 +15,7 @@ from fleetfed_testing.gateway_harness import GatewayHarness
 from fleetfed_testing.masked_gateway_round import MaskedGatewayRound
 from fleetfed_testing.signed_fleet import SignedFleet
 
+from fleetfed.shared.aggregate.meta import private_meta
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.privacy.mechanism import LEAST_SIGMA
 from fleetfed.shared.wire.messages import Quantization, Weighting
@@ -37,7 +38,7 @@ class PrivateRound(MaskedGatewayRound):
         if name not in self.updates:
             ring = derive_scheme(self.plan, self.fleet.sizes).ring
             values = np.full(sum(self.fleet.sizes), self.names.index(name) + 1, dtype=np.int64)
-            words = ring.layout.pack(values, ring.meta.encode_private(beyond=False))
+            words = ring.layout.pack(values, private_meta())
             self.updates[name] = self.gateway.masked(
                 name, self.plan, self.hash, words=words, meta_words=ring.meta.words, bits=ring.bits
             )

@@ -67,7 +67,6 @@ def test_tables_are_read_by_their_column_names_and_raw_units_are_named(tmp_path:
         ({"epoch": 2}, "Did you mean epochs"),
         ({"epsilon": 1.0}, "privacy="),
         ({"server": "adam"}, "needs a learning rate"),
-        ({"error_feedback": True}, "cannot be simulated"),
         ({"scaffold": True}, "momentum=0"),
         ({"defense": "krum"}, "defense={'rule': 'krum'}"),
         ({"mode": "plain", "defense": {"rule": "krum", "minimum": 7}}, "defense.minimum is 7, but .* is only 6"),

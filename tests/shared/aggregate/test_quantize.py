@@ -95,7 +95,6 @@ def test_clip_counts_and_rms_are_reported_per_tensor() -> None:
     assert q.clipped == (2, 0, 0)
     assert q.log2_rms[:2] == pytest.approx((0.5, 0.0))
     assert q.log2_rms[2] == pytest.approx(math.log2(1 / 7 / 8))
-    assert q.lost is None
 
 
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
@@ -107,48 +106,17 @@ def test_nan_and_infinity_are_rejected_wherever_they_are(bad: float, at: int, bi
     delta[at] = bad
     with pytest.raises(NonFiniteDeltaError):
         quantize(delta, grid, weight=1, rng=rng())
-    residual = np.zeros(grid.dimension, dtype=np.float32)
-    residual[at] = bad
-    with pytest.raises(NonFiniteDeltaError):
-        quantize(deltas(grid, 0), grid, weight=1, rng=rng(), residual=residual)
-
-
-@pytest.mark.parametrize("stochastic", [True, False])
-@pytest.mark.parametrize("bits", [2, 4, 8, 16])
-def test_what_is_sent_and_what_is_carried_add_up_to_the_delta(bits: int, stochastic: bool) -> None:
-    grid = Grid(GRID.sizes, GRID.clips, bits)
-    step = np.repeat(np.array(grid.clips) / grid.limit, grid.sizes)
-    residual = np.zeros(grid.dimension, dtype=np.float32)
-    sent, wanted = np.zeros(grid.dimension), np.zeros(grid.dimension)
-    for i in range(5):
-        delta = deltas(grid, i)
-        q = quantize(delta, grid, weight=1, rng=rng(i), residual=residual, stochastic=stochastic)
-        assert q.lost is not None
-        residual += q.lost
-        sent += q.values * step
-        wanted += delta
-    clips = np.repeat(grid.clips, grid.sizes)
-    assert np.abs(sent + residual - wanted).max() < 1e-5 * clips.max()
-    assert (np.abs(sent + residual - wanted) < 1e-5 * clips).all()
 
 
 def test_inputs_are_left_alone_and_the_generator_alone_decides() -> None:
-    delta, residual = deltas(GRID, 0), deltas(GRID, 1, 0.05)
-    before = delta.copy(), residual.copy()
-    first = quantize(delta, GRID, weight=1, rng=rng(7), residual=residual)
-    again = quantize(delta, GRID, weight=1, rng=rng(7), residual=residual)
-    other = quantize(delta, GRID, weight=1, rng=rng(8), residual=residual)
-    assert np.array_equal(delta, before[0])
-    assert np.array_equal(residual, before[1])
+    delta = deltas(GRID, 0)
+    before = delta.copy()
+    first = quantize(delta, GRID, weight=1, rng=rng(7))
+    again = quantize(delta, GRID, weight=1, rng=rng(7))
+    other = quantize(delta, GRID, weight=1, rng=rng(8))
+    assert np.array_equal(delta, before)
     assert np.array_equal(first.values, again.values)
     assert not np.array_equal(first.values, other.values)
-
-
-def test_nearest_rounding_is_within_half_a_level() -> None:
-    grid = Grid((1000,), (1.0,), bits=5)
-    delta = rng(3).uniform(-1, 1, 1000)
-    q = quantize(delta, grid, weight=1, rng=rng(), stochastic=False)
-    assert np.abs(q.values - delta * grid.limit).max() <= 0.5 + 1e-5
 
 
 @given(st.integers(2, 16), st.floats(1e-8, 1e8), st.integers(0, 2**32))
@@ -164,13 +132,12 @@ def test_scale_does_not_matter(bits: int, clip: float, seed: int) -> None:
 
 def test_memory_stays_near_the_results() -> None:
     grid = Grid((500_000,), (0.01,), bits=4)
-    delta, residual = deltas(grid, 0), np.zeros(500_000, dtype=np.float32)
+    delta = deltas(grid, 0)
     tracemalloc.start()
-    q = quantize(delta, grid, weight=1, rng=rng(), residual=residual)
+    q = quantize(delta, grid, weight=1, rng=rng())
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
-    assert q.lost is not None
-    assert peak < q.values.nbytes + q.lost.nbytes + 1_000_000
+    assert peak < q.values.nbytes + 1_000_000
 
 
 @pytest.mark.parametrize(
@@ -198,7 +165,5 @@ def test_wrong_shapes_are_rejected() -> None:
         quantize(np.zeros(4), grid, weight=1, rng=rng())
     with pytest.raises(ValueError, match="delta"):
         quantize(np.zeros(3, dtype=np.int64), grid, weight=1, rng=rng())
-    with pytest.raises(ValueError, match="residual"):
-        quantize(np.zeros(3), grid, weight=1, rng=rng(), residual=np.zeros(3))  # type: ignore[arg-type]  # What is rejected.
     with pytest.raises(ValueError, match="averaging"):
         mean_delta(np.zeros(3, dtype=np.int64), grid, weight=0)

@@ -35,13 +35,6 @@ def test_a_sketch_keeps_each_tensors_rms_and_its_lift_is_unbiased() -> None:
     assert np.mean(lifted, axis=0) == pytest.approx(delta, abs=0.3)
 
 
-def test_error_feedback_does_not_go_with_it() -> None:
-    made = plan(sketch=SKETCH)
-    feedback = replace(made, quantization=replace(made.quantization, error_feedback=True))
-    with pytest.raises(RemoteProtocolError, match="error feedback"):
-        derive_scheme(feedback, SIZES)
-
-
 QUANTIZATION = plan().quantization
 
 

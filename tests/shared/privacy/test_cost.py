@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from fleetfed.shared.privacy.cost import check_promise, coefficients, gaussian_delta, noise_granularity
+from fleetfed.shared.privacy.cost import check_promise, gaussian_delta
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 
@@ -41,16 +41,13 @@ def test_the_published_numbers() -> None:
         {"delta": 9e-7},
         {"delta": 0.0},
         {"clip": 20.0},
-        {"flag_noise": 10.0},
         {"epsilon": 0.0},
     ],
 )
 @pytest.mark.parametrize("mechanism", list(Mechanism))
 def test_what_the_noise_does_not_earn_may_not_be_promised(mechanism: Mechanism, change: dict[str, Any]) -> None:
     """A coordinator that noise is to protect from could write any number into its plan."""
-    if mechanism is Mechanism.MATRIX and "flag_noise" in change:
-        pytest.skip("the plan is rejected for having one")
-    if mechanism in (Mechanism.MATRIX, Mechanism.SKELLAM) and "clip" in change:
+    if mechanism is Mechanism.SKELLAM and "clip" in change:
         pytest.skip("its noise does not get coarser with fewer levels, or hardly")
     honest = privacy(mechanism)
     low, high = 1.0, 100.0
@@ -74,15 +71,3 @@ def test_no_promise_is_beyond_its_arithmetic(ratio: float, epsilon: float) -> No
     assert -1e-12 <= delta <= 1
     assert gaussian_delta(ratio, epsilon * 1.1) <= delta + 1e-12
     assert gaussian_delta(ratio * 1.1, epsilon) >= delta - 1e-12
-
-
-def test_correlated_noise_is_as_fine_as_thirty_two_bits_hold() -> None:
-    assert [noise_granularity(sigma) for sigma in (4.0, 2000.0, 4096.0, 5000.0, 2.0**27)] == [
-        65536,
-        65536,
-        32768,
-        16384,
-        1,
-    ]
-    assert all(2.0**31 / (sigma * noise_granularity(sigma)) >= 16 for sigma in (4.0, 777.0, 123_456.0, 2.0**27))
-    assert list(coefficients(100)) == sorted(coefficients(100), reverse=True)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -22,6 +21,7 @@ from fleetfed.shared.aggregate.accumulator import (
     encode_words,
 )
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
+from fleetfed.shared.aggregate.meta import private_meta
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.errors import LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.privacy.mechanism import (
@@ -94,7 +94,7 @@ def test_lanes_have_room_for_the_cohort_and_its_noise(mechanism: Mechanism, coho
     ring = ring_of(privacy(mechanism, sums=4), cohort)
     assert ring.capacity >= cohort
     assert ring.limit(ring.capacity) <= ring.layout.lane_max < ring.limit(ring.capacity + 1)
-    if mechanism in (Mechanism.CENTRAL, Mechanism.MATRIX):
+    if mechanism is Mechanism.CENTRAL:
         # The coordinator adds its noise to decoded integers: nothing that travels is wider.
         assert ring.limit(cohort) == cohort * 127
         assert ring.own_limit == 127
@@ -110,7 +110,7 @@ def test_a_gateway_lets_no_device_use_the_room_for_its_own_noise() -> None:
 @given(seed=st.integers(0, 2**32), devices=st.integers(1, 20), sites=st.integers(1, 4))
 @settings(max_examples=25, deadline=None)
 def test_noised_sums_pass_every_check_and_hold_sum_plus_noise(seed: int, devices: int, sites: int) -> None:
-    private = privacy(Mechanism.SECURE_CENTRAL, sums=4, flag_noise=3.0)
+    private = privacy(Mechanism.SECURE_CENTRAL, sums=4)
     ring = ring_of(private, cohort=80)
     rng = np.random.default_rng(seed)
     top = Accumulator(ring, capacity=80)
@@ -120,13 +120,12 @@ def test_noised_sums_pass_every_check_and_hold_sum_plus_noise(seed: int, devices
         for _ in range(devices):
             values = rng.integers(-127, 128, 1000)
             exact += values
-            leaf.accumulate(values, ring.meta.encode_private(beyond=bool(rng.random() < 0.5)))
+            leaf.accumulate(values, private_meta())
         noised = add_gateway_noise(leaf.report(), rng.bytes(32))
         top.merge(decode_words(encode_words(noised), ring, count=devices))
     total = top.report()
     meta = check_partial(total)
     assert meta.count == meta.weight == devices * sites
-    assert meta.beyond is not None
     assert meta.training_loss is None
     difference = total.values() - exact
     sigma = 300.0 * math.sqrt(sites)
@@ -138,7 +137,7 @@ def test_noise_goes_into_masked_words_as_into_plain_ones() -> None:
     private = privacy(Mechanism.SECURE_CENTRAL)
     ring = ring_of(private)
     mask = np.random.default_rng(1).integers(0, 2**64, ring.layout.n_words, dtype=np.uint64)
-    words = ring.layout.pack(np.full(1000, 5, dtype=np.int64), ring.meta.encode_private(beyond=False))
+    words = ring.layout.pack(np.full(1000, 5, dtype=np.int64), private_meta())
     plain = add_gateway_noise(PartialSum(ring, words, 1), SECRET)
     masked = add_gateway_noise(PartialSum(ring, words + mask, 1), SECRET)
     for noised in (plain.words, masked.words - mask):
@@ -149,7 +148,7 @@ def test_noise_goes_into_masked_words_as_into_plain_ones() -> None:
 
 def test_one_sum_has_one_noise_and_another_sum_or_secret_another() -> None:
     ring = ring_of(privacy(Mechanism.SECURE_CENTRAL))
-    words = ring.layout.pack(np.full(1000, 5, dtype=np.int64), ring.meta.encode_private(beyond=False))
+    words = ring.layout.pack(np.full(1000, 5, dtype=np.int64), private_meta())
 
     def noise_on(words: Any, count: int, secret: bytes) -> Any:
         noised = add_gateway_noise(PartialSum(ring, words, count), secret).words
@@ -171,7 +170,7 @@ def test_what_a_gateway_lets_out_is_a_function_of_sum_plus_noise_and_of_nothing_
     released = 300.0
     ring = Ring.of(SIZES, bits=6, lane_bits=lane_bits, weight_cap=1, noise=RingNoise(released=released))
     sums = np.random.default_rng(2).integers(-100, 100, sum(SIZES))
-    meta = ring.meta.shift(7, 0)
+    meta = private_meta(7)
     exact = PartialSum(ring, ring.layout.pack(sums, meta), 7)
     noised = add_gateway_noise(exact, SECRET)
     drawn = gaussian(sum(SIZES), released, key_for(SECRET, (7).to_bytes(8, "little"), exact.words.tobytes()))
@@ -179,8 +178,7 @@ def test_what_a_gateway_lets_out_is_a_function_of_sum_plus_noise_and_of_nothing_
     # The same noised sum made of another sum and other noise has the same words.
     shift = np.random.default_rng(3).integers(-(2**20), 2**20, sum(SIZES))
     assert np.array_equal(
-        ring.layout.pack(sums - shift, meta, wrap=True)
-        + ring.layout.pack(drawn + shift, ring.meta.shift(0, 0), wrap=True),
+        ring.layout.pack(sums - shift, meta, wrap=True) + ring.layout.pack(drawn + shift, private_meta(0), wrap=True),
         noised.words,
     )
 
@@ -190,55 +188,33 @@ def test_shares_that_exceed_their_lanes_add_up_in_the_ring() -> None:
     ring = Ring.of(SIZES, bits=6, lane_bits=8, weight_cap=1, noise=ring_noise(private))
     words, total = ring.layout.zeros(), np.zeros(sum(SIZES), dtype=np.int64)
     for i in range(8):
-        values, meta = add_device_noise(
-            np.full(sum(SIZES), i, dtype=np.int16),
-            ring.meta.encode_private(beyond=False),
-            ring,
-            private,
-            bytes([i] * 32),
-        )
+        values = add_device_noise(np.full(sum(SIZES), i, dtype=np.int16), private, bytes([i] * 32))
         total += values
-        words += ring.layout.pack(values, meta, wrap=True)
+        words += ring.layout.pack(values, private_meta(), wrap=True)
     assert np.abs(total).max() > ring.layout.lane_max
-    assert np.array_equal(words, ring.layout.pack(total, ring.meta.shift(8, 0), wrap=True))
+    assert np.array_equal(words, ring.layout.pack(total, private_meta(8), wrap=True))
 
 
 def test_shares_of_devices_add_up_to_the_noise() -> None:
-    private = privacy(Mechanism.SKELLAM, flag_noise=5.0)
-    assert device_sigma(private)[0] == pytest.approx(300 / math.sqrt(8))
+    private = privacy(Mechanism.SKELLAM)
+    assert device_sigma(private) == pytest.approx(300 / math.sqrt(8))
     ring = ring_of(private)
     total = Accumulator(ring, capacity=50)
-    said = []
     for i in range(8):
-        values, meta = add_device_noise(
-            np.zeros(1000, dtype=np.int16), ring.meta.encode_private(beyond=i < 4), ring, private, bytes([i] * 32)
-        )
+        values = add_device_noise(np.zeros(1000, dtype=np.int16), private, bytes([i] * 32))
         check_range(values, ring.own_limit)
-        words = ring.layout.pack(values, meta)
+        words = ring.layout.pack(values, private_meta())
         total.merge(PartialSum(ring, words, 1))
-        said.append(int(meta[1].astype(np.int64)))
     summed = total.report()
     assert summed.values().std() == pytest.approx(300, rel=0.1)
-    beyond = check_partial(summed).beyond
-    assert beyond == pytest.approx((sum(said) / 8 + 1) / 2)
-    assert len(set(said)) > 2
+    assert check_partial(summed).count == 8
 
 
-def test_without_an_adapting_clip_devices_say_nothing_of_theirs() -> None:
-    ring = ring_of(privacy())
-    assert ring.meta.encode_private(beyond=True).tolist() == [1, 0]
-    assert ring.meta.decode(ring.meta.encode_private(beyond=True), count=1).beyond is None
-    with pytest.raises(RemoteProtocolError, match="allowed range of ±"):
-        ring.meta.decode(ring.meta.shift(1, 1), count=1)
+def test_a_dp_sum_with_a_wrong_count_is_rejected() -> None:
+    meta = ring_of(privacy()).meta
+    assert meta.decode(private_meta(), count=1).count == 1
     with pytest.raises(RemoteProtocolError, match="the contribution count in the sum"):
-        ring.meta.decode(ring.meta.shift(2, 0), count=1)
-
-
-def test_a_claim_beyond_what_the_noise_explains_is_rejected() -> None:
-    ring = ring_of(privacy(flag_noise=3.0))
-    with pytest.raises(RemoteProtocolError, match="allowed range of ±"):
-        ring.meta.decode(ring.meta.shift(5, 6), count=5)
-    assert ring.meta.decode(ring.meta.shift(5, -5), count=5).beyond == 0.0
+        meta.decode(private_meta(2), count=1)
 
 
 @pytest.mark.parametrize(
@@ -252,18 +228,6 @@ def test_a_claim_beyond_what_the_noise_explains_is_rejected() -> None:
         ({"privacy": privacy(clip=1e12, noise_multiplier=1e4)}, "supported range"),
         ({"defense": Defense(norm_bound=299.0)}, "based on their data"),
         ({"privacy": privacy(epsilon=8.0)}, "does not achieve"),
-        ({"privacy": privacy(flag_noise=0.5)}, "flag_noise"),
-        (
-            {
-                "privacy": privacy(Mechanism.SKELLAM, flag_noise=2.0, honest=9000, clip=1000.0),
-                "mode": Mode.SECURE,
-                "secure": replace(SECURE, minimum_cohort=9000),
-            },
-            "9000 shares",
-        ),
-        ({"privacy": privacy(band=4, min_separation=4)}, "requires `band` to be 1"),
-        ({"privacy": privacy(Mechanism.MATRIX, band=4)}, "min_separation"),
-        ({"privacy": privacy(Mechanism.MATRIX, flag_noise=5.0)}, "fixed clip"),
         ({"privacy": privacy(Mechanism.SKELLAM)}, "only in secure mode"),
         ({"privacy": privacy(Mechanism.SECURE_CENTRAL)}, "only in secure mode"),
         ({"privacy": privacy(Mechanism.SKELLAM, honest=11), "mode": Mode.SECURE, "secure": SECURE}, "honest"),
@@ -278,9 +242,3 @@ def test_a_plan_that_cannot_keep_its_word_is_rejected(change: dict[str, Any], sa
     with pytest.raises(RemoteProtocolError, match=says) as caught:
         derive_scheme(plan_of(privacy(), **change), SIZES)
     assert caught.value.reason is RejectReason.WRONG_SHAPE
-
-
-def test_error_feedback_does_not_go_with_it() -> None:
-    plan = plan_of(privacy())
-    with pytest.raises(RemoteProtocolError, match="error feedback"):
-        derive_scheme(replace(plan, quantization=replace(plan.quantization, error_feedback=True)), SIZES)

@@ -183,7 +183,7 @@ def test_a_stronger_plan_is_good() -> None:
     check_plan(replace(PLAN, policy=4), POLICY)
 
 
-SAME = training_jobs.plan(quantization=replace(training_jobs.plan().quantization, error_feedback=False))
+SAME = training_jobs.plan()
 
 
 @pytest.mark.parametrize(
@@ -198,7 +198,6 @@ SAME = training_jobs.plan(quantization=replace(training_jobs.plan().quantization
         {"training": Training(momentum=0.995)},
         {"training": Training(learning_rate=0.5, momentum=0.0, proximal=4.0)},
         {"training": Training(learning_rate=0.1, momentum=0.9, weight_decay=1.1)},
-        {"quantization": replace(SAME.quantization, error_feedback=True)},
     ],
     ids=lambda changes: next(iter(changes)),
 )
@@ -247,7 +246,6 @@ def test_a_floor_with_one_setting_binds_the_coordinator(setting: str) -> None:
         (with_("privacy", delta=1.0), "max_delta"),
         (with_("privacy", epsilon=5000.0), "max_epsilon"),
         (with_("privacy", mechanism=Mechanism.CENTRAL), "can omit the noise"),
-        (with_("privacy", mechanism=Mechanism.MATRIX), "can omit the noise"),
     ):
         with pytest.raises(RemoteProtocolError, match=said):
             check_plan(plan, policy)

@@ -25,8 +25,6 @@ UPDATE = PreparedUpdate(
     body=b"body",
     dimension=10,
     meta_words=1,
-    lost=None,
-    layout=bytes(32),
     weight=1,
     clipped=0.0,
     training=Trained(delta=np.empty(0, np.float32), examples=1, seen=1, steps=1, training_loss=1.0),

@@ -80,7 +80,6 @@ def learn(
                 plan=SignedPlan(plan, Digest(bytes(32))),
                 card=card,
                 model=model,
-                residual=lambda: None,
                 seed=[number, device],
             )
             prepared = update.make_update(trainer, job, lambda: False)

@@ -12,7 +12,7 @@ import numpy as np
 from fleetfed.shared.aggregate.accumulator import Accumulator, Ring, encode_words
 from fleetfed.shared.aggregate.body import encode_body
 from fleetfed.shared.aggregate.lanes import Values, Words
-from fleetfed.shared.aggregate.meta import Contribution
+from fleetfed.shared.aggregate.meta import Contribution, private_meta
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.privacy.clipping import clip_and_round
 from fleetfed.shared.secure import masking as masked
@@ -73,7 +73,7 @@ def clipped_contribution(plan: Plan, ring: Ring, seed: tuple[int, int]) -> tuple
     delta = np.full(sum(sizes), 5.0 / np.sqrt(sum(sizes)))
     grid = derive_scheme(plan, sizes).grid
     clipped = clip_and_round(delta, grid, clip=plan.privacy.clip, rng=np.random.default_rng(seed))
-    return clipped.values, ring.meta.encode_private(beyond=clipped.beyond)
+    return clipped.values, private_meta()
 
 
 def members_of(commit: Commit) -> list[MessageId]:

@@ -23,9 +23,7 @@ def plan(**changes: Any) -> Plan:
         "model_version": 1,
         "model_sha256": bytes(32),
         "dimension": CARD.parameters,
-        "quantization": Quantization(
-            bits=4, lane_bits=16, clips=(0.05,) * len(CARD.tensors), weight_cap=50, error_feedback=True
-        ),
+        "quantization": Quantization(bits=4, lane_bits=16, clips=(0.05,) * len(CARD.tensors), weight_cap=50),
         "training": Training(learning_rate=0.05),
         "opened": 0,
         "deadline": 1,
@@ -61,4 +59,4 @@ def signed(asked: Plan) -> SignedPlan:
 
 
 def job(**changes: Any) -> TrainingJob:
-    return TrainingJob(plan=signed(plan(**changes)), card=CARD, model=Path("unused"), residual=lambda: None, seed=[1])
+    return TrainingJob(plan=signed(plan(**changes)), card=CARD, model=Path("unused"), seed=[1])

@@ -11,7 +11,7 @@ from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
-from fleetfed.cloud_coordinator.coordinator.privacy.noising import Noise, PrivateSums
+from fleetfed.cloud_coordinator.coordinator.privacy.noising import PrivateSums
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.messages import Weighting
 
@@ -30,7 +30,7 @@ async def world_of(
     return world, gateway
 
 
-def noise_of(world: World) -> Noise:
+def noise_key(world: World) -> bytes:
     sums = world.coordinator.active.sums()
     assert isinstance(sums, PrivateSums)
-    return sums.noise
+    return sums.key

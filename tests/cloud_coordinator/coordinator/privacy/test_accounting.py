@@ -14,11 +14,9 @@ from hypothesis import strategies as st
 
 from fleetfed.cloud_coordinator.coordinator.privacy import accounting
 from fleetfed.cloud_coordinator.coordinator.privacy.accounting import Account, Segment, calibrate, epsilon
-from fleetfed.cloud_coordinator.coordinator.privacy.matrix import prefix_rmse
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.privacy import cost as worth
 from fleetfed.shared.privacy.clipping import rounded_norm
-from fleetfed.shared.privacy.cost import column_square
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 dpa = pytest.importorskip("dp_accounting")
@@ -37,8 +35,6 @@ def segment(mechanism: Mechanism = Mechanism.CENTRAL, *, z: float = 5.0, times: 
         "clip": 1e6,
         "min_separation": 1,
         "honest": 0,
-        "band": 1,
-        "flag_noise": 0.0,
         "dimension": 2**20,
     }
     return Segment(
@@ -91,27 +87,6 @@ def test_skellam_against_the_table_of_lane_widths(
     noisy = segment(Mechanism.SKELLAM, z=z * norm / clip, times=times, clip=clip, honest=n)
     assert cost(noisy) == pytest.approx(skellam, rel=1e-3)
     assert published * (1 - 1e-3) <= cost(noisy) < published * 1.04
-
-
-@pytest.mark.parametrize(
-    ("rounds", "band", "times", "independent", "banded"),
-    [
-        (128, 8, 16, 32.1, 14.4),
-        (256, 16, 16, 45.3, 15.4),
-        (256, 32, 8, 32.1, 9.0),
-        (512, 32, 16, 64.1, 16.5),
-        (512, 64, 8, 45.3, 9.6),
-    ],
-)
-def test_the_matrix_beats_independent_noise_as_the_table_says(
-    rounds: int, band: int, times: int, independent: float, banded: float
-) -> None:
-    assert prefix_rmse(rounds, 1) * math.sqrt(times) == pytest.approx(independent, rel=2e-3)
-    assert prefix_rmse(rounds, band) * math.sqrt(times * column_square(band)) == pytest.approx(banded, rel=5e-3)
-    noisy = segment(Mechanism.MATRIX, z=40.0, times=times, band=band, min_separation=band)
-    alone = dpa.get_epsilon_gaussian(40.0 / math.sqrt(times * column_square(band)), DELTA)
-    # Rounding what is taken back to the grid of the noise costs half a percent, here where the noise is very wide.
-    assert alone <= cost(noisy.full()) == pytest.approx(alone, rel=5e-3)
 
 
 # --- Against the library ----------------------------------------------------------------------------------------------
@@ -196,16 +171,15 @@ def test_the_theorem_on_skellam_noise_bounds_the_exact_divergence(variance: int,
     z=st.floats(0.3, 50),
     times=st.integers(1, 300),
     clip=st.floats(20, 1e5),
-    flags=st.sampled_from([0.0, 4.0, 40.0]),
     delta=st.sampled_from([1e-5, 1e-6, 1e-10]),
     mechanism=st.sampled_from(Mechanism),
 )
 @settings(max_examples=60, deadline=None)
 def test_devices_believe_what_the_accountant_says_and_nothing_better(
-    z: float, times: int, clip: float, flags: float, delta: float, mechanism: Mechanism
+    z: float, times: int, clip: float, delta: float, mechanism: Mechanism
 ) -> None:
     """They have no accountant; `cost.check_promise` must come to the same numbers."""
-    found = segment(mechanism, z=z, times=times, clip=clip, dimension=1000, flag_noise=flags, band=3, min_separation=3)
+    found = segment(mechanism, z=z, times=times, clip=clip, dimension=1000, min_separation=3)
     said = epsilon((found.full(),), delta)
     private = Privacy(
         mechanism=mechanism,
@@ -214,8 +188,6 @@ def test_devices_believe_what_the_accountant_says_and_nothing_better(
         max_participations=times,
         min_separation=3,
         honest=8,
-        band=3,
-        flag_noise=flags,
         epsilon=said,
         delta=delta,
     )
@@ -227,9 +199,9 @@ def test_devices_believe_what_the_accountant_says_and_nothing_better(
 
 def test_devices_add_up_as_the_accountant_does() -> None:
     parts = [
-        segment(Mechanism.CENTRAL, z=9.0, times=7, clip=50.0, flag_noise=5.0, dimension=1000),
-        segment(Mechanism.SKELLAM, z=11.0, times=20, clip=80.0, flag_noise=9.0, dimension=1000),
-        segment(Mechanism.MATRIX, z=14.0, times=3, clip=80.0, band=4, min_separation=4, dimension=1000).full(),
+        segment(Mechanism.CENTRAL, z=9.0, times=7, clip=50.0, dimension=1000),
+        segment(Mechanism.SKELLAM, z=11.0, times=20, clip=80.0, dimension=1000),
+        segment(Mechanism.SECURE_CENTRAL, z=14.0, times=3, clip=80.0, min_separation=4, dimension=1000).full(),
     ]
     for some in (parts, parts[:1], parts[1:2], parts[::2]):
         spent: worth.Cost = ()
@@ -295,9 +267,8 @@ def test_more_noise_costs_less_and_more_rounds_cost_more(
     one = segment(mechanism, z=z, times=times, clip=clip, dimension=1000)
     assert cost(replace(one, noise_multiplier=1.2 * z)) < cost(one)
     assert cost(replace(one, max_participations=times + 1).over(times + 1)) > cost(one)
-    if mechanism is not Mechanism.MATRIX:
-        # No discrete noise is cheaper than the continuous noise of its deviation.
-        assert cost(one) >= dpa.get_epsilon_gaussian(z / math.sqrt(times), DELTA) * (1 - 1e-9)
+    # No discrete noise is cheaper than the continuous noise of its deviation.
+    assert cost(one) >= dpa.get_epsilon_gaussian(z / math.sqrt(times), DELTA) * (1 - 1e-9)
 
 
 @given(budget=st.floats(0.5, 20), times=st.integers(1, 100), mechanism=st.sampled_from(Mechanism))
@@ -307,19 +278,6 @@ def test_calibration_meets_the_budget_from_below(budget: float, times: int, mech
     z = calibrate(one, budget, DELTA)
     assert cost(replace(one, noise_multiplier=z)) <= budget
     assert cost(replace(one, noise_multiplier=z * 0.995)) > budget
-
-
-def test_what_devices_say_of_their_clips_is_paid_for() -> None:
-    plain, asking = segment(z=5.0), segment(z=5.0, flag_noise=10.0)
-    # Andrew et al. 2021, theorem 1: 1 / z**2 = 1 / z_values**2 + 1 / (2 flag_noise)**2.
-    together = 1 / math.sqrt(1 / 25 + 1 / (20**2 - 6.25))
-    assert cost(plain) < cost(asking) == pytest.approx(dpa.get_epsilon_gaussian(together / math.sqrt(50), DELTA))
-    z = calibrate(asking, 8.0, DELTA)
-    assert z > calibrate(plain, 8.0, DELTA)
-    with pytest.raises(ConfigError, match="flag_noise"):
-        calibrate(segment(flag_noise=2.0, times=500), 1.0, DELTA)
-    shared = segment(Mechanism.SKELLAM, z=5.0, flag_noise=10.0)
-    assert cost(shared) > cost(segment(Mechanism.SKELLAM, z=5.0))
 
 
 # --- The account of a run ---------------------------------------------------------------------------------------------

@@ -1,9 +1,7 @@
-"""Settings become a plan's grid and noise; a clip follows the noised count of those beyond it."""
+"""Settings become a plan's grid and noise."""
 
 from __future__ import annotations
 
-import math
-from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -11,12 +9,9 @@ import pytest
 
 from fleetfed.cloud_coordinator.coordinator.privacy.config import (
     PrivacyConfig,
-    next_norm,
-    norm_of,
     privacy_of,
     quantization_of,
 )
-from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.privacy.clipping import clip_and_round, squared_norm
@@ -29,7 +24,6 @@ pytest.importorskip("dp_accounting")
 EXTRA: dict[Mechanism, dict[str, Any]] = {
     Mechanism.CENTRAL: {},
     Mechanism.SECURE_CENTRAL: {},
-    Mechanism.MATRIX: {"band": 4, "separation": 4},
     Mechanism.SKELLAM: {"honest": 20},
 }
 
@@ -39,9 +33,7 @@ SECURE = (Mechanism.SKELLAM, Mechanism.SECURE_CENTRAL)
 
 def plan_of(settings: PrivacyConfig, *, sizes: tuple[int, ...] = (3000, 62), cohort: int = 100) -> Plan:
     privacy = privacy_of(settings, sum(sizes))
-    quantization = quantization_of(
-        settings, privacy, dimension=sum(sizes), tensors=len(sizes), cohort_cap=cohort, norm=settings.clip
-    )
+    quantization = quantization_of(settings, privacy, dimension=sum(sizes), tensors=len(sizes), cohort_cap=cohort)
     secure = SecureAggregation(seal_key=bytes(32), minimum_cohort=25) if settings.mechanism in SECURE else None
     return Plan(
         round=1,
@@ -68,7 +60,6 @@ def test_settings_make_a_plan_that_devices_accept(mechanism: Mechanism, dimensio
     plan = plan_of(settings, sizes=(dimension - 7, 7))
     scheme = derive_scheme(plan, (dimension - 7, 7))
     assert scheme.ring.capacity >= 100
-    assert norm_of(plan) == pytest.approx(0.7, rel=1e-6)
     assert plan.privacy is not None
     assert plan.privacy.epsilon <= settings.epsilon
     # A delta as long as the clip passes whole, and one of ten times its length as long as the clip.
@@ -97,15 +88,6 @@ def test_the_noise_covers_the_clip_after_rounding() -> None:
 @pytest.mark.parametrize(
     ("change", "says"),
     [
-        ({"quantile": 0.5}, "flag_noise"),
-        ({"flag_noise": 5.0}, "quantile"),
-        ({"mechanism": Mechanism.MATRIX}, "band"),
-        ({"mechanism": Mechanism.MATRIX, "band": 8, "separation": 4}, "band"),
-        (
-            {"mechanism": Mechanism.MATRIX, "band": 4, "separation": 4, "quantile": 0.5, "flag_noise": 5.0},
-            "fixed clip",
-        ),
-        ({"band": 4, "separation": 4}, "`band` applies only"),
         ({"mechanism": Mechanism.SKELLAM}, "honest"),
         ({"honest": 4}, "`honest` applies only"),
     ],
@@ -113,37 +95,3 @@ def test_the_noise_covers_the_clip_after_rounding() -> None:
 def test_settings_that_contradict_each_other_are_rejected(change: dict[str, Any], says: str) -> None:
     with pytest.raises(ConfigError, match=says):
         PrivacyConfig(**change)
-
-
-def meta(beyond: float | None) -> MetaSum:
-    return MetaSum(
-        count=100,
-        weight=100,
-        examples=0,
-        training_loss=None,
-        holdout_examples=0,
-        holdout_score=None,
-        holdout_loss=None,
-        clipped=(),
-        log2_rms=(),
-        beyond=beyond,
-    )
-
-
-def test_the_clip_finds_the_quantile() -> None:
-    settings = PrivacyConfig(noise_multiplier=5.0, quantile=0.5, flag_noise=5.0, clip=10.0)
-    lengths = np.random.default_rng(2).lognormal(mean=-1.0, sigma=0.5, size=400)
-    norm, rng = settings.clip, np.random.default_rng(3)
-    for _ in range(80):
-        plan = plan_of(replace(settings, clip=norm))
-        beyond = float((lengths > norm).mean()) + rng.normal() * 5 / 400
-        norm = next_norm(plan, meta(beyond), settings)
-    assert norm == pytest.approx(math.exp(-1.0), rel=0.15)
-
-
-def test_a_fixed_clip_stays_and_noise_cannot_throw_an_adapting_one_far() -> None:
-    fixed = PrivacyConfig(clip=0.3)
-    assert next_norm(plan_of(fixed), meta(None), fixed) == pytest.approx(0.3, rel=1e-6)
-    adapting = PrivacyConfig(clip=0.3, quantile=0.5, flag_noise=5.0, clip_rate=0.2)
-    for beyond in (-3.0, 7.0):
-        assert 0.3 * math.exp(-0.11) < next_norm(plan_of(adapting), meta(beyond), adapting) < 0.3 * math.exp(0.11)

@@ -13,20 +13,15 @@ from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.cloud_coordinator.coordinator.privacy import noising
 from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
-from fleetfed.cloud_coordinator.coordinator.privacy.matrix import MatrixState
-from fleetfed.cloud_coordinator.coordinator.storage.store import NOISE
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.messages import Weighting
-from fleetfed.shared.wire.privacy import Mechanism
 from fleetfed.shared.wire.topics import Verb
 
 pytest.importorskip("dp_accounting")
 
 ROUNDS = 2
-PRIVACY = PrivacyConfig(
-    mechanism=Mechanism.MATRIX, band=2, separation=2, participations=4, noise_multiplier=9.0, epsilon=8.0
-)
+PRIVACY = PrivacyConfig(participations=4, noise_multiplier=9.0, epsilon=8.0)
 
 
 async def drive(directory: Path, fuse: Fuse) -> int:
@@ -67,9 +62,6 @@ async def drive(directory: Path, fuse: Fuse) -> int:
     (segment,) = world.coordinator.privacy.account().segments
     assert (segment.rounds, segment.last) == (ROUNDS, ROUNDS)
     assert [world.store.seal(number) for number in range(1, ROUNDS + 1)] == [None] * ROUNDS
-    name = world.store.document(NOISE)
-    assert name is not None
-    assert MatrixState.decode(world.coordinator.blobs.get(name)).round == ROUNDS
     await world.close()
     return deaths
 
@@ -77,13 +69,13 @@ async def drive(directory: Path, fuse: Fuse) -> int:
 @pytest.mark.slow
 @pytest.mark.smoke
 async def test_whenever_it_dies_a_round_has_one_noise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    drawn: dict[tuple[int, int], set[bytes]] = {}
+    drawn: dict[tuple[int, bytes], set[bytes]] = {}
     real = noising.add_coordinator_noise
     run = 0
 
-    def watched(total: Any, privacy: Any, noise: Any) -> Any:
-        noised = real(total, privacy, noise)
-        drawn.setdefault((run, noise.round), set()).add(noised.values.tobytes())
+    def watched(total: Any, privacy: Any, key: bytes) -> Any:
+        noised = real(total, privacy, key)
+        drawn.setdefault((run, key), set()).add(noised.values.tobytes())
         return noised
 
     monkeypatch.setattr(noising, "add_coordinator_noise", watched)
@@ -93,5 +85,6 @@ async def test_whenever_it_dies_a_round_has_one_noise(tmp_path: Path, monkeypatc
     for at in range(1, counted.writes + 1, 2):
         run += 1
         assert await drive(tmp_path / str(run), Fuse(at, after=True)) == 1
+    assert len(drawn) == ROUNDS * (run + 1)
     assert all(len(values) == 1 for values in drawn.values())
     assert len({next(iter(values)) for values in drawn.values()}) == len(drawn)

@@ -1,4 +1,4 @@
-"""The planner: what it says follows from the budget, and it claims nothing that was not measured."""
+"""The planner: what it says follows from the budget."""
 
 from __future__ import annotations
 
@@ -31,7 +31,6 @@ def test_the_noise_is_what_the_library_says() -> None:
 def test_each_mechanism_says_whom_it_protects_against() -> None:
     for mechanism, extra, knows in (
         (Mechanism.CENTRAL, {}, "exact sums"),
-        (Mechanism.MATRIX, {"band": 8, "separation": 8}, "exact sums"),
         (Mechanism.SECURE_CENTRAL, {}, "gateway's noise"),
         (Mechanism.SKELLAM, {"honest": 160}, "devices' noise"),
     ):
@@ -52,31 +51,16 @@ def test_each_mechanism_says_whom_it_protects_against() -> None:
         # A gateway knows its own noise, and can take it out of what the coordinator has; devices' noise nobody can.
         together = rows["gateway and coordinator, with an honest helper"]
         assert ("exact sums" in together) == (mechanism is not Mechanism.SKELLAM)
-        # Both of these run in plain mode too, where nothing is encrypted to anybody.
-        plain = mechanism in (Mechanism.CENTRAL, Mechanism.MATRIX)
+        # This one runs in plain mode too, where nothing is encrypted to anybody.
+        plain = mechanism is Mechanism.CENTRAL
         assert ("plain mode" in rows["gateway"]) == ("plain mode" in rows["broker"]) == plain
         assert ("brokers" in found["honest"]) == plain
-
-
-def test_correlated_noise_leaves_the_model_less_of_it() -> None:
-    independent = planner.plan(PrivacyConfig(participations=12), FLEET)
-    matrix = planner.plan(PrivacyConfig(mechanism=Mechanism.MATRIX, participations=12, band=8, separation=8), FLEET)
-    assert matrix["noise_to_signal_run"] < independent["noise_to_signal_run"] / 2
 
 
 def test_more_budget_less_noise() -> None:
     rows = planner.compare(PrivacyConfig(participations=16), FLEET)
     ratios = [row["noise_to_signal_run"] for row in rows]
     assert ratios == sorted(ratios, reverse=True)
-
-
-def test_accuracy_is_only_what_was_measured() -> None:
-    known = [ratio for ratio, _ in planner.MEASURED]
-    assert known == sorted(known)
-    assert planner.accuracy(1e9)["points_lost_at_most"] is None
-    assert "digits" in planner.accuracy(1e9)["basis"]
-    for ratio, lost in planner.MEASURED:
-        assert planner.accuracy(ratio)["points_lost_at_most"] == lost
 
 
 def test_it_objects_to_what_a_careful_reader_would() -> None:

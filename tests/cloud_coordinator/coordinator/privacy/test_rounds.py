@@ -12,12 +12,12 @@ from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_models import small_model
 
-from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig, norm_of, privacy_of
+from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.messages import Command, Mode, Weighting
 from fleetfed.shared.wire.privacy import Mechanism
-from tests.cloud_coordinator.coordinator.privacy.rounds import noise_of, world_of
+from tests.cloud_coordinator.coordinator.privacy.rounds import noise_key, world_of
 
 pytest.importorskip("dp_accounting")
 
@@ -62,13 +62,10 @@ async def test_a_step_that_is_repeated_adds_the_same_noise_and_no_two_rounds_do(
     world, gateway = await world_of(tmp_path, PrivacyConfig(noise_multiplier=20.0))
     keys = []
     for _ in range(2):
-        noise = noise_of(world)
-        assert noise.key.hex() not in repr(noise)
-        keys.append(noise.key)
+        keys.append(noise_key(world))
         await world.restart()
         await world.join(gateway)
-        again = noise_of(world)
-        assert again.key == noise.key
+        assert noise_key(world) == keys[-1]
         number = world.coordinator.machine.last_round
         assert world.store.seal(number) is not None
         await world.run_round(gateway)
@@ -93,22 +90,6 @@ async def test_rounds_without_privacy_are_counted_beside_what_is_promised(tmp_pa
     await world.close()
 
 
-async def test_the_clip_adapts_to_the_noised_count(tmp_path: Path) -> None:
-    privacy = PrivacyConfig(
-        noise_multiplier=5.0, quantile=0.5, flag_noise=2.0, clip=1.0, clip_rate=1.0, participations=5, epsilon=100.0
-    )
-    world, gateway = await world_of(tmp_path, privacy, devices=20)
-    norms = []
-    for seed in range(3):
-        norms.append(norm_of(world.plan()[0]))
-        await world.run_round(gateway, seed=seed)
-    # All deltas are five long: every device is beyond a clip of one.
-    assert norms[0] == pytest.approx(1.0, rel=1e-6)
-    assert norms[0] < norms[1] < norms[2] < np.exp(1.0) * 1.001
-    assert world.plan()[0].privacy == privacy_of(privacy, small_model()[1].parameters)
-    await world.close()
-
-
 async def test_without_the_library_rounds_pause_and_say_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def missing(name: str) -> Any:
         raise ImportError(name)
@@ -126,7 +107,6 @@ async def test_without_the_library_rounds_pause_and_say_why(tmp_path: Path, monk
     ("given", "says"),
     [
         ({"weighting": Weighting.EXAMPLES}, "uniform"),
-        ({"error_feedback": True}, "error_feedback"),
         ({"privacy": PrivacyConfig(mechanism=Mechanism.SKELLAM, honest=4)}, "secure"),
         ({"privacy": PrivacyConfig(mechanism=Mechanism.SECURE_CENTRAL)}, "secure"),
         (

@@ -12,10 +12,9 @@ from fleetfed_testing.signed_fleet import T0
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
-from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup, write_backup
+from fleetfed.cloud_coordinator.coordinator.recovery.backup import write_backup
 from fleetfed.cloud_coordinator.coordinator.recovery.objects import assemble
 from fleetfed.shared.wire.messages import Command, Weighting
-from fleetfed.shared.wire.privacy import Mechanism
 from fleetfed.shared.wire.topics import Broadcast
 from tests.cloud_coordinator.coordinator.recovery.restored import Start, returns, train
 
@@ -24,10 +23,9 @@ def retained(world: World, what: Broadcast) -> bytes:
     return world.sent.retained[world.topics.broadcast(what)]
 
 
-def private(mechanism: Mechanism = Mechanism.CENTRAL) -> RoundConfig:
-    matrix = {"band": 2, "separation": 2} if mechanism is Mechanism.MATRIX else {}
-    privacy = PrivacyConfig(mechanism=mechanism, epsilon=8.0, noise_multiplier=9.0, participations=20, **matrix)
-    return plain_rounds(privacy=privacy, weighting=Weighting.UNIFORM, error_feedback=False)
+def private() -> RoundConfig:
+    privacy = PrivacyConfig(epsilon=8.0, noise_multiplier=9.0, participations=20)
+    return plain_rounds(privacy=privacy, weighting=Weighting.UNIFORM)
 
 
 @pytest.mark.slow
@@ -45,23 +43,15 @@ async def test_lost_rounds_are_charged_in_full(start: Start, knows_settings: boo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("backup", [True, False])
-async def test_correlated_noise_does_not_continue_after_a_restore(start: Start, tmp_path: Path, backup: bool) -> None:
-    fleet, restored = (start(name, rounds=private(Mechanism.MATRIX)) for name in ("fleet", "restored"))
+async def test_a_backup_during_a_dp_round_omits_the_secret_of_its_noise(start: Start, tmp_path: Path) -> None:
+    fleet = start("fleet", rounds=private())
     # A predictable secret is mostly zeros, which a database page may contain by chance.
     fleet.fleet.predictable = False
     await train(fleet, 2)
-    if backup:
-        secrets = fleet.store.seal(3), fleet.coordinator.blobs.get(fleet.store.document("noise") or b"")
-        write_backup(fleet.config, tmp_path / "fleet.tar", now=T0)
-        assert all(each and each not in (tmp_path / "fleet.tar").read_bytes() for each in secrets)
-        await restored.close()
-        restore_backup(restored.config, tmp_path / "fleet.tar", now=T0)
-        restored.open()
-    else:
-        await returns(restored, Broadcast.PLAN, retained(fleet, Broadcast.PLAN))
-    assert "matrix mechanism cannot continue" in (await restored.ask(Command.ROUND_START)).detail
-    assert not (await restored.ask(Command.ROUND_START, privacy={"mechanism": "central", "band": 1})).error
+    secret = fleet.store.seal(3)
+    write_backup(fleet.config, tmp_path / "fleet.tar", now=T0)
+    assert secret
+    assert secret not in (tmp_path / "fleet.tar").read_bytes()
 
 
 @pytest.mark.parametrize("has_manifest", [True, False])

@@ -98,7 +98,7 @@ def test_the_lanes_of_a_sketch_hold_the_largest_likely_sum(settings: dict[str, A
 
 @pytest.mark.parametrize(
     "settings",
-    [{"mode": Mode.PLAIN}, {"mode": Mode.SECURE, "update_bytes": 0}, {"mode": Mode.SECURE, "error_feedback": True}],
+    [{"mode": Mode.PLAIN}, {"mode": Mode.SECURE, "update_bytes": 0}],
 )
 def test_without_a_sketch_the_lanes_hold_a_full_cohort(settings: dict[str, Any]) -> None:
     plan = plan_of(devices=3, **settings)

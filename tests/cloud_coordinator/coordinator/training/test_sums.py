@@ -6,12 +6,13 @@ import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, RingNoise, check_partial
+from fleetfed.shared.aggregate.meta import private_meta
 
 
 def test_the_sums_of_many_gateways_add_up_beyond_what_the_plans_lanes_hold() -> None:
-    ring = Ring.of((5,), bits=4, lane_bits=8, weight_cap=1, noise=RingNoise(), most=10)
+    ring = Ring.of((5,), bits=4, lane_bits=8, weight_cap=1, noise=RingNoise())
     values = np.array([70, -70, 0, 1, -1], dtype=np.int32)
-    part = PartialSum(ring, ring.layout.pack(values, np.array([10, 0], dtype=np.uint64)), 10)
+    part = PartialSum(ring, ring.layout.pack(values, private_meta(10)), 10)
     summed = RoundSum(ring, capacity=10)
     for number in range(50):
         summed.add(f"g-{number}", (part,))
