@@ -11,6 +11,7 @@ from fleetfed.device.events import SignDecline, SignUpdate
 from fleetfed.device.sender import Sender
 from fleetfed.device.store import DeviceStore
 from fleetfed.device.stored_records import Answer, AnswerKind, AnswerOutcome
+from fleetfed.device.uploader import Uploader
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.sequence import SequenceFile
 from fleetfed.shared.wire.results import result_request
@@ -24,13 +25,17 @@ class Answers:
     Args:
         identity: The identity to sign with.
         store: Keeps each answer before it is sent.
-        sender: Publishes the answers.
+        sender: Publishes declines and requests.
+        uploader: Publishes updates.
         clock: The fleet's time, in unix milliseconds.
     """
 
-    def __init__(self, identity: Identity, store: DeviceStore, sender: Sender, clock: Callable[[], int]) -> None:
+    def __init__(
+        self, identity: Identity, store: DeviceStore, sender: Sender, uploader: Uploader, clock: Callable[[], int]
+    ) -> None:
         self._store = store
         self._sender = sender
+        self._uploader = uploader
         self._clock = clock
         self._sequence = SequenceFile(store.directory / "sequence")
         self.sign_as(identity)
@@ -60,23 +65,23 @@ class Answers:
     def send(self, answer: Answer) -> None:
         """Publish a stored answer."""
         if answer.kind is AnswerKind.UPDATE:
-            self._sender.send_update(answer.message_id, self._store.message(answer))
+            self._uploader.send_update(answer.message_id, self._store.message(answer))
         else:
             self._sender.send(Verb.DECLINE, self._store.message(answer))
 
     def resume(self, answer: Answer, *, start: int) -> None:
         """Publish a stored update from the byte ``start`` on."""
-        self._sender.resume(answer.message_id, self._store.message(answer), start=start)
+        self._uploader.resume(answer.message_id, self._store.message(answer), start=start)
 
     def abandon(self, message_id: bytes) -> None:
         """Stop publishing an update."""
-        self._sender.abandon(message_id)
+        self._uploader.abandon(message_id)
 
     def ask_for_receipt(self, answer: Answer) -> None:
         """Ask the gateway whether it has accepted an update, if that is still stored."""
         if self._store.has_message(answer):
             pending = answer.outcome is AnswerOutcome.PENDING
-            self._sender.ask(answer.message_id, self._store.message(answer), pending=pending)
+            self._uploader.ask(answer.message_id, self._store.message(answer), pending=pending)
 
     def ask_for_result(self, answer: Answer) -> None:
         """Ask the gateway whether a model version includes an accepted update."""

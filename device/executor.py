@@ -11,7 +11,7 @@ from fleetfed.device import events
 from fleetfed.device.announcer import Announcer
 from fleetfed.device.answers import Answers
 from fleetfed.device.config import DeviceConfig
-from fleetfed.device.disclosure import Disclosure, allowed_disclosure
+from fleetfed.device.disclosure_limit import DisclosureLimit
 from fleetfed.device.modes.ledger import PrivacySpending
 from fleetfed.device.readiness import Readiness, ReadinessTracker
 from fleetfed.device.round_log import Recorder
@@ -38,6 +38,7 @@ class InstructionExecutor:
         identity: The device's identity.
         store: The open state directory.
         trust: Has the policy and the fleet's time.
+        disclosure: Limits what answers reveal outside the masks.
         worker: Runs the training.
         answers: Signs, stores and sends answers.
         announcer: Publishes the presence.
@@ -57,6 +58,7 @@ class InstructionExecutor:
         store: DeviceStore,
         *,
         trust: DeviceTrust,
+        disclosure: DisclosureLimit,
         worker: TrainingWorker,
         answers: Answers,
         announcer: Announcer,
@@ -66,9 +68,10 @@ class InstructionExecutor:
         on_declined: Callable[[events.TrainingDeclined], None],
     ) -> None:
         self._config = config
-        self._id, self._fleet, self._spent = identity.certificate.id, identity.certificate.fleet, identity.spent
+        self._id, self._fleet = identity.certificate.id, identity.certificate.fleet
         self._store = store
         self._trust = trust
+        self._disclosure = disclosure
         self._worker = worker
         self._answers = answers
         self._announcer = announcer
@@ -79,22 +82,16 @@ class InstructionExecutor:
         self.machine = self._make_machine()
 
     @property
-    def disclosure(self) -> Disclosure:
-        """The most that the device's messages may reveal now."""
-        if self._readiness.paused:
-            return Disclosure.PARTICIPATION
-        policies = self._trust.verifier.policy, self._trust.receiver.own_policy
-        return min(allowed_disclosure(policy, self.total_spending) for policy in policies if policy)
-
-    @property
     def total_spending(self) -> PrivacySpending:
         """The privacy spending in all tasks."""
-        return self.machine.spending.plus(self._in_other_tasks())
+        return self.machine.spending.plus(self._disclosure.in_other_tasks())
 
     def handle(self, event: events.Event) -> None:
         """Pass an event to the machine, and execute all resulting instructions before the next event."""
-        self.machine.other_tasks = self._in_other_tasks()
-        for instruction in self.machine.handle(event, self._trust.clock()):
+        self.machine.other_tasks = self._disclosure.in_other_tasks()
+        instructions = self.machine.handle(event, self._trust.clock())
+        self._disclosure.spending = self.machine.spending
+        for instruction in instructions:
             result = self._execute(instruction)
             if result is not None:
                 self.handle(result)
@@ -146,11 +143,8 @@ class InstructionExecutor:
         """Count and log a rejected message."""
         self._recorder.count_rejection(reason, detail, self.machine.plan)
 
-    def _in_other_tasks(self) -> PrivacySpending:
-        return self._store.ledger.in_other_tasks(self._fleet, self._store.task, inherited=self._spent)
-
     def _make_machine(self) -> DeviceMachine:
-        spending = self._store.spending(self._fleet).with_at_least(self._spent)
+        spending = self._disclosure.stored_spending()
         durable = dataclasses.replace(self._store.durable_state(), spending=spending)
         return DeviceMachine(device=self._id, labels=self._config.labels, durable=durable)
 
@@ -168,7 +162,7 @@ class InstructionExecutor:
             case events.SignUpdate():
                 return events.AnswerStored(self._sign_update(instruction))
             case events.SignDecline(_, reason, detail):
-                answer = self._answers.sign_decline(instruction, allowed=self.disclosure)
+                answer = self._answers.sign_decline(instruction, allowed=self._disclosure.allowed)
                 self._recorder.record_outcome(answer.round, f"declined:{reason}", detail[:300])
                 return events.AnswerStored(answer)
             case events.SendAnswer(answer):
@@ -223,7 +217,7 @@ class InstructionExecutor:
     def _sign_update(self, order: events.SignUpdate) -> Answer:
         usage = self._recorder.usage()
         answer = self._answers.sign_update(
-            order, usage=usage if self._config.run.telemetry else None, allowed=self.disclosure
+            order, usage=usage if self._config.run.telemetry else None, allowed=self._disclosure.allowed
         )
         self._recorder.on_update_made(answer, order.update)
         self._announcer.report_speed(self._recorder.work_time)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from fleetfed.device.disclosure import redact
+from fleetfed.device.disclosure_limit import DisclosureLimit
 from fleetfed.device.executor import InstructionExecutor
 from fleetfed.device.readiness import ReadinessTracker
 from fleetfed.device.sender import Sender
@@ -31,6 +32,7 @@ class Reporter:
         telemetry: Builds telemetry, and decides when it is due.
         sender: Publishes telemetry.
         store, session, trust, executor, worker, readiness: The parts to report on.
+        disclosure: Limits what telemetry reveals.
         process: The training process; None if the trainer has none.
 
     Attributes:
@@ -47,6 +49,7 @@ class Reporter:
         store: DeviceStore,
         session: DeviceSession,
         trust: DeviceTrust,
+        disclosure: DisclosureLimit,
         executor: InstructionExecutor,
         worker: TrainingWorker,
         readiness: ReadinessTracker,
@@ -58,6 +61,7 @@ class Reporter:
         self._store = store
         self._session = session
         self._trust = trust
+        self._disclosure = disclosure
         self._executor = executor
         self._worker = worker
         self._readiness = readiness
@@ -130,4 +134,4 @@ class Reporter:
             memory=resident_bytes() + (self._process.resident if self._process else 0),
             peak=round(peak_mb() * 1e6) + (self._process.peak if self._process else 0),
         )
-        self._sender.send(Verb.TELEMETRY, codec.encode(redact(report, self._executor.disclosure)), qos=0)
+        self._sender.send(Verb.TELEMETRY, codec.encode(redact(report, self._disclosure.allowed)), qos=0)

@@ -15,8 +15,9 @@ from fleetfed.device.config import DeviceConfig, load
 from fleetfed.device.modes.ledger import Ledger
 from fleetfed.device.runtime import DeviceRuntime
 from fleetfed.device.store import DeviceStore
+from fleetfed.device.tasks import SharedByTasks
 from fleetfed.device.training.factory import make_trainer
-from fleetfed.device.training.supervisor import AnyTrainer, ProcessFailedError, TrainerProcess, run_on
+from fleetfed.device.training.supervisor import AnyTrainer, ProcessFailedError, ProcessSlot, TrainerProcess, run_on
 from fleetfed.device.training.trainer import Signals
 from fleetfed.device.training.work import CheckData
 from fleetfed.shared.clock import SHARING
@@ -47,13 +48,12 @@ def open_trainers(config: DeviceConfig, directory: Path, *, fork: bool = False) 
     """
     tasks = config.joined()
     trainers: dict[str, AnyTrainer] = {}
-    process: TrainerProcess | None = None
+    slot = ProcessSlot()
     with ExitStack() as stack:
         for name in (name for name, task in tasks.items() if task.faas is None):
-            process = trainers[name] = TrainerProcess(tasks[name], directory.resolve(), process)
-            stack.callback(process.close)
-        if fork and process is not None:
-            process.fork()
+            trainers[name] = stack.enter_context(closing(TrainerProcess(tasks[name], directory.resolve(), slot)))
+        if fork:
+            slot.fork()
         yield {name: trainers.get(name) or make_trainer(task) for name, task in tasks.items()}
 
 
@@ -83,16 +83,13 @@ class DeviceProcess:
             # A wrong factory is a wrong setting, and ends the process. The running device reports a crash or a hang.
             with suppress(ProcessFailedError):
                 run_on(trainers[name], CheckData(None), Signals(self._stopping.is_set))
-        with single_error(config.state), ExitStack() as stack:
-            if "" not in tasks:
-                stack.enter_context(lock_directory(config.state))
+        with single_error(config.state), lock_directory(config.state), ExitStack() as stack:
             runtimes: dict[str, DeviceRuntime] = {}
-            ledger = None if "" in tasks else Ledger(config.state / "ledger", disk=DISK)
+            ledger, shared = Ledger(config.state / "ledger", disk=DISK), SharedByTasks(config, identity.certificate.id)
             for name, task in tasks.items():
                 store = stack.enter_context(closing(DeviceStore(task.state, task=name, ledger=ledger)))
-                ledger, first = store.ledger, next(iter(runtimes.values()), None)
                 own, software = replace(identity, task=name), software_version("device")
-                runtimes[name] = DeviceRuntime(task, own, store, trainers[name], software=software, first=first)
+                runtimes[name] = DeviceRuntime(task, own, store, trainers[name], software=software, shared=shared)
             self._run_tasks(runtimes)
 
     def _run_tasks(self, runtimes: Mapping[str, DeviceRuntime]) -> None:

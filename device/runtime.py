@@ -20,7 +20,8 @@ from fleetfed.device.answers import Answers
 from fleetfed.device.bulletin import BulletinReader
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.disclosure import Disclosure, redact
-from fleetfed.device.enrollment.renewal import CertificateRenewed, Renewal
+from fleetfed.device.disclosure_limit import DisclosureLimit
+from fleetfed.device.enrollment.renewal import CertificateRenewed
 from fleetfed.device.executor import InstructionExecutor
 from fleetfed.device.readiness import Readiness, ReadinessTracker
 from fleetfed.device.reporter import Reporter
@@ -41,11 +42,13 @@ from fleetfed.device.state_machine import DeviceState
 from fleetfed.device.status import StatusFile
 from fleetfed.device.store import DeviceStore
 from fleetfed.device.sync import ChunkArrived, ManifestArrived, ModelSync
+from fleetfed.device.tasks import SharedByTasks
 from fleetfed.device.telemetry import TelemetryReporter
 from fleetfed.device.training.crashing_models import Probes
 from fleetfed.device.training.supervisor import AnyTrainer, TrainerProcess
 from fleetfed.device.training.worker import DataState, RoundLost, TrainingWorker
-from fleetfed.device.trust import DeviceTrust
+from fleetfed.device.trust import DeviceTrust, TrustChange
+from fleetfed.device.uploader import Uploader
 from fleetfed.shared.clock import steady_ms, unix_ms
 from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.machine import TimerFired
@@ -83,7 +86,7 @@ _Item = (
 
 
 class DeviceRuntime:
-    """A running device.
+    """One running task of a device.
 
     Args:
         config: The content of ``device.toml``.
@@ -93,7 +96,7 @@ class DeviceRuntime:
         software: The name and version to report.
         clock: The wall clock, in unix milliseconds.
         steady: A monotonic clock, in milliseconds.
-        first: The runtime of the device's first task, whose connection and certificate renewal this one shares.
+        shared: What this task shares with the device's other tasks; None if it is the only one.
 
     Raises:
         ConfigError: the TLS files do not work.
@@ -109,7 +112,7 @@ class DeviceRuntime:
         software: str,
         clock: Callable[[], int] = unix_ms,
         steady: Callable[[], int] = steady_ms,
-        first: DeviceRuntime | None = None,
+        shared: SharedByTasks | None = None,
     ) -> None:
         certificate = identity.certificate
         self._config = config
@@ -117,40 +120,27 @@ class DeviceRuntime:
         self._id = certificate.id
         self._topics = SiteTopics(fleet=certificate.fleet, site=certificate.site)
         self._queue: queue.Queue[_Item] = queue.Queue()
-        self._trust = DeviceTrust(
-            identity,
-            store,
-            own_policy=config.own_policy,
-            clock=clock,
-            steady=steady,
-            on_change=lambda: self._status.mark_changed(),  # noqa: PLW0108 - created below
-            ask_if_revoked=lambda: self._announcer.announce(),  # noqa: PLW0108 - created below
-            on_coordinator_removed=self._restart_machine,
-        )
+        self._trust = DeviceTrust(identity, store, own_policy=config.own_policy, clock=clock, steady=steady)
         self._clock, self._receiver = self._trust.clock, self._trust.receiver
-        self._queues: list[queue.Queue[_Item]] = first._queues if first else []
-        self._queues.append(self._queue)
-        self._renewal = Renewal(config.identity, clock=self._clock, on_renewed=self._tell_all_tasks, via=config.broker)
+        self._shared = shared or SharedByTasks(config, self._id)
+        self._shared.join(self._clock, self._queue.put)
+        self._readiness = ReadinessTracker(config, store.directory, clock=self._clock, on_change=self._queue.put)
+        self._disclosure = DisclosureLimit(identity, store, self._trust, self._readiness)
 
         self._presence = OwnPresence(
             certificate,
             self._clock,
             software=software,
             labels=config.labels,
-            redact=lambda each: redact(each, self._executor.disclosure),
+            redact=lambda each: redact(each, self._disclosure.allowed),
         )
-        self._session: DeviceSession = self._make_session(first)
+        self._session = self._make_session()
         self._bulletin = BulletinReader(self._session, self._topics, store.messages())
-        self._sender = Sender(
-            self._session,
-            self._topics,
-            self._id,
-            clock=steady,
-            on_progress=lambda progress: self._announcer.report_transfer("upload", progress),
-            chunk=config.broker.chunk,
-        )
-        self._announcer: Announcer = Announcer(self._presence, self._sender)
-        self._answers = Answers(identity, store, self._sender, self._clock)
+        self._sender = Sender(self._session, self._topics, self._id)
+        self._announcer = Announcer(self._presence, self._sender)
+        on_upload = partial(self._announcer.report_transfer, "upload")
+        self._uploader = Uploader(self._sender, clock=steady, on_progress=on_upload, chunk=config.broker.chunk)
+        self._answers = Answers(identity, store, self._sender, self._uploader, self._clock)
 
         process = trainer if isinstance(trainer, TrainerProcess) else None
         probes = Probes(None if config.trainer else process)
@@ -163,18 +153,18 @@ class DeviceRuntime:
             personal=config.personal,
             probes=probes,
         )
-        self._readiness = ReadinessTracker(config, store.directory, clock=self._clock, on_change=self._queue.put)
 
-        self._status: StatusFile = StatusFile(
+        self._status = StatusFile(
             store.directory / "status.json", device=self._id, software=software, answers=store.outcomes()
         )
         self._telemetry = TelemetryReporter(started=self._clock(), enabled=config.run.telemetry)
         traffic = self._session.meter.snapshot
-        self._executor: InstructionExecutor = InstructionExecutor(
+        self._executor = InstructionExecutor(
             config,
             identity,
             store,
             trust=self._trust,
+            disclosure=self._disclosure,
             worker=self._worker,
             answers=self._answers,
             announcer=self._announcer,
@@ -207,6 +197,7 @@ class DeviceRuntime:
             store=store,
             session=self._session,
             trust=self._trust,
+            disclosure=self._disclosure,
             executor=self._executor,
             worker=self._worker,
             readiness=self._readiness,
@@ -217,7 +208,7 @@ class DeviceRuntime:
         self._stopping = False
         self._idle_watch: IdleWatch | None = None
 
-    def _make_session(self, first: DeviceRuntime | None) -> DeviceSession:
+    def _make_session(self) -> DeviceSession:
         config, topics = self._config, self._topics
         state_topic = topics.up(MemberKind.DEVICE, self._id, Verb.STATE)
         return DeviceSession(
@@ -225,14 +216,10 @@ class DeviceRuntime:
             events=self._queue,
             state=config.state,
             task=self._store.task,
-            shares=first._session if first else None,
+            thread=self._shared.session_thread,
             will=WillMessage(topic=state_topic, payload=self._presence.will, qos=1, retain=True),
             subscriptions=[*map(topics.broadcast, DEVICE_BROADCASTS), topics.all_down(MemberKind.DEVICE, self._id)],
         )
-
-    def _tell_all_tasks(self, item: _Item) -> None:
-        for each in self._queues:
-            each.put(item)
 
     def request_stop(self) -> None:
         """End `run` cleanly. Any thread may call this, any number of times."""
@@ -269,11 +256,11 @@ class DeviceRuntime:
                 goodbye = self._announcer.goodbye_after_disk_failure()
             raise
         finally:
-            self._renewal.stop()
+            self._shared.leave()
             self._readiness.stop()
             self._worker.close()
             self._session.close(goodbye)
-            self._sender.on_disconnected()
+            self._sender.online = False
             self._worker.join(timeout=10.0)
             self._store.close()
             self._reporter.write_status()
@@ -292,8 +279,7 @@ class DeviceRuntime:
             self._executor.on_readiness(readiness)
         self._announce_rest()
         self._session.start()
-        if self._queue is self._queues[0]:
-            self._renewal.start()
+        self._shared.start()
         model = f"model version {self._store.models[0].version}" if self._store.models else "no model yet"
         _log.info("%s of site %s, %s", self._id, self._topics.site, model)
 
@@ -318,6 +304,7 @@ class DeviceRuntime:
                 self._sync.on_probed(sent, self._clock())
             case PublishDone():
                 self._sender.on_publish_done(item)
+                self._uploader.on_publish_done(item)
             case ConnectionOpened():
                 self._on_connected()
             case ConnectionLost(reason):
@@ -416,7 +403,8 @@ class DeviceRuntime:
 
     def _on_disconnected(self, reason: str) -> None:
         _log.info("connection lost: %s", reason)
-        self._sender.on_disconnected()
+        self._sender.online = False
+        self._uploader.on_disconnected()
         self._sync.on_disconnected()
         self._announcer.report_transfer("upload", None)
         self._systemd.status("not connected")
@@ -449,6 +437,7 @@ class DeviceRuntime:
         except RemoteProtocolError as error:
             self._executor.count_rejection(error.reason, f"{topic}: {error.detail}")
             message = None
+        self._on_trust_changes(self._trust.take_changes())
         match message:
             case None:
                 pass
@@ -475,6 +464,14 @@ class DeviceRuntime:
         for waiting, kept in self._receiver.take_ready():
             self._on_message(waiting, kept, retained=True)
 
+    def _on_trust_changes(self, changes: set[TrustChange]) -> None:
+        if TrustChange.STORED in changes:
+            self._status.mark_changed()
+        if TrustChange.REVOCATION_OUTDATED in changes:
+            self._announcer.announce()
+        if TrustChange.COORDINATOR_REMOVED in changes:
+            self._restart_machine()
+
     def _on_model(self, event: events.ModelInstalled | events.ModelUnavailable | None) -> None:
         if event is None:
             return
@@ -494,7 +491,7 @@ class DeviceRuntime:
         self._update_applications()
 
     def _update_applications(self) -> None:
-        reuse = self._executor.disclosure is Disclosure.CONTENT
+        reuse = self._disclosure.allowed is Disclosure.CONTENT
         self._on_model(self._applications.update(self._clock(), reuse=reuse))
 
     def _on_release_state(self, release: ReleaseState) -> None:

@@ -2,110 +2,41 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable
-from typing import Final
-
 from fleetfed.device.session import DeviceSession, PublishDone
-from fleetfed.shared.wire import codec, limits
-from fleetfed.shared.wire.chunks import FRAME_SIZE, inquiry, split
+from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.messages import Need
-from fleetfed.shared.wire.progress import LONG, Progress
 from fleetfed.shared.wire.topics import MemberKind, SiteTopics, Verb
-
-_WINDOW: Final = 2
-"""Chunks handed to the session and not confirmed. They cannot be recalled, and other messages wait behind them."""
 
 
 class Sender:
-    """Publishes the device's messages: small ones at once, updates in chunks, a window of them at a time.
+    """Publishes messages, and subscribes to chunks of the model's files.
 
-    It also subscribes to chunks of the model's files. Nothing here is durable or repeated: a disconnect discards
-    everything that is unacknowledged, and the machine asks for what still matters. No chunk is sent while an earlier
-    copy of it may be in flight.
+    Nothing here is durable or repeated. A disconnect discards everything that is unacknowledged, and the machine asks
+    for what still matters.
 
     Args:
         session: the MQTT session, which the caller starts.
         topics: the topics of the device's site.
         device: this device's id.
-        clock: milliseconds of a monotonic clock.
-        on_progress: called during an upload that is or may be long, and with None at its end.
-        chunk: bytes of an update in one message.
 
     Attributes:
         online: whether there is a connection.
         rejected: messages that the broker rejected since the start.
     """
 
-    def __init__(
-        self,
-        session: DeviceSession,
-        topics: SiteTopics,
-        device: str,
-        *,
-        clock: Callable[[], int],
-        on_progress: Callable[[Progress | None], None],
-        chunk: int = limits.CHUNK_DATA,
-    ) -> None:
-        self._chunk = chunk
+    def __init__(self, session: DeviceSession, topics: SiteTopics, device: str) -> None:
         self._session = session
-        self._clock = clock
-        self._on_progress = on_progress
         self._topics = topics
         self._device = device
-        self._waiting_chunks: deque[bytes] = deque()
-        self._message_id = b""
-        # Bytes of the update in each frame that the broker has not acknowledged, by token.
-        self._unconfirmed: dict[int, int] = {}
-        self._progress: Progress | None = None
-        self._may_be_slow = True
-        self._asked = False
         self.online = False
         self.rejected = 0
 
-    def _topic(self, verb: Verb) -> str:
-        return self._topics.up(MemberKind.DEVICE, self._device, verb)
-
-    def send(self, verb: Verb, payload: bytes, *, qos: int = 1, retain: bool = False) -> None:
-        """Publish one small message; without a connection it is discarded."""
-        if self.online:
-            self._session.publish(self._topic(verb), payload, qos=qos, retain=retain)
-
-    def send_update(self, message_id: bytes, message: bytes, *, start: int = 0) -> None:
-        """Publish an update in chunks, from the byte ``start`` on, in place of the update that is being sent."""
+    def send(self, verb: Verb, payload: bytes, *, qos: int = 1, retain: bool = False) -> int | None:
+        """Publish one message and return its token. Without a connection, discard it and return None."""
         if not self.online:
-            return
-        self._message_id, self._asked = message_id, False
-        self._waiting_chunks = deque(split(message_id, message, chunk=self._chunk)[start // self._chunk :])
-        self._progress = Progress(len(message), done=min(start, len(message)), now=self._clock())
-        if self._may_be_slow and len(message) > limits.SHORT_MESSAGE:
-            # A later report would wait behind the chunks.
-            self._on_progress(self._progress)
-        self._fill_window()
-
-    def ask(self, message_id: bytes, message: bytes, *, pending: bool) -> None:
-        """Ask the gateway for the status of an update.
-
-        Args:
-            message_id, message: the update.
-            pending: whether its round is open. The inquiry then follows its last chunk, and `resume` takes the answer.
-        """
-        if not pending:
-            self.send(Verb.UPDATE, inquiry(message))
-        elif self.online and not (self._asked and self._unconfirmed):
-            self._message_id, self._asked = message_id, True
-            self._waiting_chunks.append(inquiry(message))
-            self._fill_window()
-
-    def resume(self, message_id: bytes, message: bytes, *, start: int) -> None:
-        """Send the part of an update that the gateway lacks. Of several answers to inquiries only the first counts."""
-        if self._asked:
-            self.send_update(message_id, message, start=start)
-
-    def abandon(self, message_id: bytes) -> None:
-        """Stop publishing chunks of this update."""
-        if message_id == self._message_id:
-            self._waiting_chunks.clear()
+            return None
+        topic = self._topics.up(MemberKind.DEVICE, self._device, verb)
+        return self._session.publish(topic, payload, qos=qos, retain=retain)
 
     def probe(self, sent: int) -> None:
         """Probe the link, as `DeviceSession.probe`."""
@@ -123,28 +54,7 @@ class Sender:
         """Ask the gateway to publish chunks again."""
         self.send(Verb.NEED, codec.encode(Need(digest=digest, missing=missing)))
 
-    def on_disconnected(self) -> None:
-        """Discard what is being sent: the connection is lost."""
-        self.online = False
-        self._waiting_chunks.clear()
-        self._unconfirmed.clear()
-        self._progress = None
-
     def on_publish_done(self, event: PublishDone) -> None:
-        """Continue after the broker acknowledged or rejected a message."""
+        """Count a message that the broker rejected."""
         if event.rejected_code is not None:
             self.rejected += 1
-        size, progress = self._unconfirmed.pop(event.token, None), self._progress
-        self._fill_window()
-        if size is None or progress is None:
-            return
-        if progress.advance(size, self._clock()):
-            self._on_progress(progress)
-        if not self._unconfirmed:
-            self._may_be_slow, self._progress = progress.elapsed >= LONG, None
-            self._on_progress(None)
-
-    def _fill_window(self) -> None:
-        while self._waiting_chunks and len(self._unconfirmed) < _WINDOW:
-            frame = self._waiting_chunks.popleft()
-            self._unconfirmed[self._session.publish(self._topic(Verb.UPDATE), frame)] = len(frame) - FRAME_SIZE

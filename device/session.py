@@ -39,7 +39,7 @@ from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.errors import QUOTA_CODES, PublishRejectedError, SessionLostError, SubscribeRejectedError
 from fleetfed.shared.mqtt.message import WillMessage, check_topic
 from fleetfed.shared.mqtt.probe import probe
-from fleetfed.shared.mqtt.task_session import TaskSession
+from fleetfed.shared.mqtt.task_session import SharedConnection, TaskSession
 from fleetfed.shared.system.logs import make_thread
 
 _log = logging.getLogger(__name__)
@@ -95,11 +95,11 @@ class ReceivedMessage:
 Event = ConnectionOpened | ConnectionLost | ConnectFailed | ReceivedMessage | PublishDone | LinkProbed
 
 
-class _SessionThread:
-    """The thread with the event loop of all tasks' sessions. It runs from the first `start` to the last `leave`."""
+class SessionThread:
+    """The thread and the connection of all tasks' sessions. It runs from the first `start` to the last `leave`."""
 
     def __init__(self, name: str) -> None:
-        self.sessions: list[TaskSession] = []
+        self.connection = SharedConnection()
         self.loop: asyncio.AbstractEventLoop
         self._runner = asyncio.Runner()
         self._thread = make_thread(self._run, name=name)
@@ -109,18 +109,21 @@ class _SessionThread:
 
     @property
     def is_alive(self) -> bool:
+        """Whether the thread runs."""
         return self._thread.is_alive()
 
     def start(self) -> None:
+        """Start the thread, unless another task has done so."""
         with self._lock:
             if self._thread.ident is None:
                 self.loop = self._runner.get_loop()
                 self._thread.start()
 
     def leave(self) -> None:
+        """End one task's use of the thread."""
         with self._lock:
             self._left += 1
-            if self._left == len(self.sessions) and self.is_alive:
+            if self._left == len(self.connection.tasks) and self.is_alive:
                 self.loop.call_soon_threadsafe(self._stop.set)
                 self._thread.join()
 
@@ -130,7 +133,7 @@ class _SessionThread:
 
     async def _serve(self) -> None:
         async with asyncio.TaskGroup() as group:
-            running = [group.create_task(session.run()) for session in self.sessions]
+            running = [group.create_task(session.run()) for session in self.connection.tasks.values()]
             await self._stop.wait()
             for each in running:
                 each.cancel()
@@ -145,7 +148,8 @@ class DeviceSession:
         will: message that the broker publishes if the connection is lost; `close` publishes another one on its topic.
         subscriptions: filters, subscribed at QoS 1 on every connect.
         state: directory in which to remember the subscriptions to chunks for the next process.
-        task, shares: as for `TaskSession`.
+        task: the task's name; empty for the default task.
+        thread: the thread that this task shares with others; None for one of its own.
 
     Raises:
         ConfigError: the TLS files cannot be loaded.
@@ -160,13 +164,14 @@ class DeviceSession:
         subscriptions: Sequence[str] = (),
         state: Path | None = None,
         task: str = "",
-        shares: DeviceSession | None = None,
+        thread: SessionThread | None = None,
     ) -> None:
         self._events = events
-        self._session: TaskSession = TaskSession(
+        self._thread = thread or SessionThread(f"mqtt-{config.client_id}")
+        self._session = TaskSession(
             config,
             task=task,
-            shares=shares._session if shares else None,
+            connection=self._thread.connection,
             subscriptions=subscriptions,
             on_connect=self._on_connect,
             on_message=self._on_message,
@@ -182,8 +187,6 @@ class DeviceSession:
         self.statistics = self._session.statistics
         self._handled = asyncio.Event()
         self._tokens = itertools.count(1)
-        self._thread: _SessionThread = shares._thread if shares else _SessionThread(f"mqtt-{config.client_id}")
-        self._thread.sessions.append(self._session)
 
     def start(self) -> None:
         """Start the session's thread, which connects. Call this once, and before all other methods."""

@@ -105,7 +105,8 @@ class DeviceStore:
     Args:
         directory: created if it is missing.
         disk: writes the files; tests pass one that fails.
-        task, ledger: the named task that the directory belongs to, and the ledger that all tasks share.
+        task: the task that the directory belongs to; empty for the default task, whose directory is the device's.
+        ledger: the ledger that all tasks share. A caller who passes it holds the lock on the device's directory.
 
     Attributes:
         downloads: model files, cards and patches, as they were published; they may be incomplete.
@@ -133,7 +134,8 @@ class DeviceStore:
         self._card_path = lru_cache(8)(lambda card: self._cards / f"{card.hex()}.card")
         self._card = lru_cache(2)(self._read_card)
         self._lock = ExitStack()
-        self._lock.enter_context(lock_directory(directory))
+        if task or ledger is None:
+            self._lock.enter_context(lock_directory(directory))
         try:
             check_format(directory, replaceable=_REPLACEABLE)
             self.downloads = BlobStore(directory / "parts", disk=self._disk)

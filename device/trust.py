@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from enum import Enum, auto
 
 from fleetfed.device.receiver import DeviceReceiver
 from fleetfed.device.store import DeviceStore
@@ -16,6 +17,17 @@ from fleetfed.shared.trust.store import TrustFacts, TrustStore
 _log = logging.getLogger(__name__)
 
 
+class TrustChange(Enum):
+    """A change of trust to which the device must react."""
+
+    STORED = auto()
+    """New metadata or a new revocation is on disk."""
+    REVOCATION_OUTDATED = auto()
+    """The device must ask its gateway whether it is still revoked."""
+    COORDINATOR_REMOVED = auto()
+    """Durable state was discarded because its coordinator is no longer trusted."""
+
+
 class DeviceTrust:
     """Applies and stores the trust metadata and the revocations that its `receiver` verifies.
 
@@ -25,9 +37,6 @@ class DeviceTrust:
         own_policy: The limits of the device's owner, if any.
         clock: The wall clock, in unix milliseconds.
         steady: A monotonic clock, in milliseconds.
-        on_change: Called after something new was stored.
-        ask_if_revoked: Asks the gateway whether this device is still revoked.
-        on_coordinator_removed: Called after durable state was discarded because its coordinator is no longer trusted.
 
     Attributes:
         verifier: Checks signatures, and has the current policy.
@@ -43,14 +52,9 @@ class DeviceTrust:
         own_policy: Policy | None,
         clock: Callable[[], int],
         steady: Callable[[], int],
-        on_change: Callable[[], None],
-        ask_if_revoked: Callable[[], None],
-        on_coordinator_removed: Callable[[], None],
     ) -> None:
         self._store = store
-        self._on_change = on_change
-        self._ask_if_revoked = ask_if_revoked
-        self._on_coordinator_removed = on_coordinator_removed
+        self._changes: set[TrustChange] = set()
         self.verifier = identity.verifier()
         self._metadata = TrustStore(store.shared / "trust.bin", identity, self.verifier)
         self.clock = FleetClock(identity.certificate, own=clock, steady=steady, last=self._metadata.issued)
@@ -79,30 +83,35 @@ class DeviceTrust:
         except RemoteProtocolError as error:
             _log.warning("ignored the corrupt revocation list on disk (%s). The gateway will send it again", error)
 
+    def take_changes(self) -> set[TrustChange]:
+        """Return the changes since the last call. Call this after each message, even a rejected one."""
+        changes, self._changes = self._changes, set()
+        return changes
+
     def status(self) -> TrustFacts:
         """Return the state of the trust metadata, for ``status.json``."""
         return self._metadata.status(self.clock())
 
     def _on_revocations(self, message: bytes) -> None:
         self._store.save_revocations(message)
-        self._on_change()
+        self._changes.add(TrustChange.STORED)
         if self.receiver.must_ask_if_revoked:
-            self._ask_if_revoked()
+            self._changes.add(TrustChange.REVOCATION_OUTDATED)
 
     def _on_revoked(self, receipt: bytes) -> None:
         # The broker may never admit this device again, so its status must give the reason after a restart, too.
         self._store.save_own_revocation(receipt)
-        self._on_change()
+        self._changes.add(TrustChange.STORED)
 
     def _on_trust_bundle(self, data: bytes) -> None:
         try:
             if self._metadata.take(data, now=self.clock()):
-                self._on_change()
+                self._changes.add(TrustChange.STORED)
         finally:
             # A bundle in which only the root is new may also remove a coordinator.
             if self._discard_untrusted():
                 _log.warning("discarded the current plan: the trust metadata no longer lists its coordinator")
-                self._on_coordinator_removed()
+                self._changes.add(TrustChange.COORDINATOR_REMOVED)
 
     def _discard_untrusted(self) -> bool:
         return self._metadata.trust is not None and self._store.discard_untrusted(self.verifier.is_coordinator)

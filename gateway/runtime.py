@@ -15,7 +15,7 @@ import logging
 import secrets
 from collections.abc import Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import Any, Final, Self
 
@@ -46,7 +46,7 @@ from fleetfed.shared.mqtt.errors import SessionLostError
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.mqtt.session import SessionStatistics
-from fleetfed.shared.mqtt.task_session import TaskSession
+from fleetfed.shared.mqtt.task_session import SharedConnection, TaskSession
 from fleetfed.shared.node.fleet_clock import FleetClock
 from fleetfed.shared.node.presence import OwnPresence
 from fleetfed.shared.node.task_follower import follow_tasks, stored_tasks
@@ -72,13 +72,27 @@ _GOODBYE: Final = 2.0
 """Most seconds that a clean stop waits for its last messages to be sent."""
 
 
+@dataclass(frozen=True, slots=True)
+class SharedByTasks:
+    """What the tasks of one gateway share.
+
+    Attributes:
+        task_names: the named tasks.
+        site, upstream: the connections to the two brokers. If these are one broker, only ``site`` is used.
+    """
+
+    task_names: tuple[str, ...]
+    site: SharedConnection = field(default_factory=SharedConnection)
+    upstream: SharedConnection = field(default_factory=SharedConnection)
+
+
 class Gateway(Service):
     """A gateway for one site. Create it on the event loop's thread, and `run` it once.
 
     Args:
         config: the content of ``gateway.toml``.
         identity: the gateway's identity. Its certificate names the site that it serves.
-        default: the gateway of the default task, if this one serves the named task of ``identity``.
+        shared: what this task shares with the gateway's other tasks; None creates it.
 
     Raises:
         ConfigError: the identity does not match the configuration.
@@ -88,7 +102,7 @@ class Gateway(Service):
     _below: TaskSession
     _above: TaskSession
 
-    def __init__(self, config: GatewayConfig, identity: Identity, default: Gateway | None = None) -> None:
+    def __init__(self, config: GatewayConfig, identity: Identity, shared: SharedByTasks | None = None) -> None:
         certificate = identity.certificate
         if certificate.role is not Role.GATEWAY or certificate.site == CLOUD_SITE:
             raise ConfigError(
@@ -100,7 +114,8 @@ class Gateway(Service):
             )
         super().__init__("gateway", certificate, config.state, config.monitoring)
         self.config, self._identity = config, identity
-        self.task_names = default.task_names if default else stored_tasks(config.state)
+        self._shared = shared or SharedByTasks(stored_tasks(config.state))
+        self.task_names = self._shared.task_names
         self.site = SiteTopics(certificate.fleet, certificate.site)
         self.upstream = SiteTopics(certificate.fleet, config.upstream.site)
         self.rejections = Counters()
@@ -110,8 +125,8 @@ class Gateway(Service):
         self._verifier = identity.verifier()
         state = config.state
         state.mkdir(parents=True, exist_ok=True)
-        self._shared = member_directory(state, identity.task)
-        self.trust = TrustStore(self._shared / "trust.bin", identity, self._verifier)
+        self._member_directory = member_directory(state, identity.task)
+        self.trust = TrustStore(self._member_directory / "trust.bin", identity, self._verifier)
         self.clock = FleetClock(certificate, own=unix_ms, steady=steady_ms, last=self.trust.issued)
         self._verifier.expiry_lead = lambda: self.clock.expiry_lead
         self._clock_answered = asyncio.Event()
@@ -123,7 +138,7 @@ class Gateway(Service):
         self._journal = Journal(state / "journal.db")
         self.writer = JournalWriter(self._journal, self._disk_thread)
         self._worker = WorkQueue(self._work_thread)
-        self._make_sessions(default)
+        self._make_sessions()
         self._bulletin = BulletinPublisher(self._below.retain, self.site, limit=self._below.config.chunk)
         with self._closing_on_error():
             stored = self._journal.load()
@@ -206,7 +221,7 @@ class Gateway(Service):
         self._timer_changed = asyncio.Event()
         self._deadline: int | None = None
         self._site_connected = asyncio.Event()
-        if revoked := self.receiver.load_revocations(self._shared / "revoked.bin"):
+        if revoked := self.receiver.load_revocations(self._member_directory / "revoked.bin"):
             self._relay_revocations(revoked)
         if self.trust.bundle:
             self._below.retain(self.site.broadcast(Broadcast.TRUST), self.trust.bundle)
@@ -243,9 +258,9 @@ class Gateway(Service):
     def make_task(self, name: str) -> Self:
         """Return the gateway of a named task."""
         config = replace(self.config, state=task_directory(self.config.state, name))
-        return type(self)(config, replace(self._identity, task=name), self)
+        return type(self)(config, replace(self._identity, task=name), self._shared)
 
-    def _make_sessions(self, default: Gateway | None) -> None:
+    def _make_sessions(self) -> None:
         config, directory, task = self.config, self.config.identity, self._identity.task
         below = [self.site.everything_up()]
         above = [self.upstream.broadcast(what) for what in UPSTREAM_BROADCASTS]
@@ -266,7 +281,7 @@ class Gateway(Service):
             self._below = self._above = TaskSession(
                 connection,
                 task=task,
-                shares=default._below if default else None,
+                connection=self._shared.site,
                 subscriptions=[*below, *above],
                 on_connect=self._on_both_connected,
                 on_message=self._on_message,
@@ -279,7 +294,7 @@ class Gateway(Service):
         self._below = TaskSession(
             connection,
             task=task,
-            shares=default._below if default else None,
+            connection=self._shared.site,
             subscriptions=below,
             on_connect=self._on_site_connected,
             on_message=self._on_message,
@@ -289,7 +304,7 @@ class Gateway(Service):
         self._above = TaskSession(
             config.upstream.broker.connection(client_id=self.id, identity=directory),
             task=task,
-            shares=default._above if default else None,
+            connection=self._shared.upstream,
             subscriptions=above,
             on_connect=self._on_upstream_connected_directly,
             on_message=self._on_message,
@@ -470,7 +485,7 @@ class Gateway(Service):
         await self._above.publish(topic, codec.encode(need))
 
     def _on_revocations(self, raw: bytes) -> None:
-        write_atomic(self._shared / "revoked.bin", raw)
+        write_atomic(self._member_directory / "revoked.bin", raw)
         self._relay_revocations(raw)
         self._handle(self._active_revocations())
 

@@ -178,7 +178,7 @@ class Runtime(Service):
             self._session: TaskSession = TaskSession(
                 config.connection(self.id),
                 task=task,
-                shares=default._session if default else None,
+                connection=default._session.connection if default else None,
                 subscriptions=[*self.catch_up.subscriptions, *self._receiver.subscriptions],
                 on_connect=self._connected,
                 on_message=self._message,

@@ -148,7 +148,7 @@ class Helper(Service):
         self._session: TaskSession = TaskSession(
             config.broker.connection(client_id=self.id, identity=config.identity),
             task=identity.task,
-            shares=default._session if default else None,
+            connection=default._session.connection if default else None,
             subscriptions=[
                 self.topics.broadcast(Broadcast.REVOKED),
                 self.topics.broadcast(Broadcast.TRUST),

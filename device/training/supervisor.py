@@ -71,13 +71,22 @@ class ProcessFailedError(FleetFedError):
 
 
 @dataclass
-class _Slot:
+class ProcessSlot:
     """The child process that a device's tasks use in turn."""
 
     lock: threading.Lock = field(default_factory=threading.Lock)
     child: _Child | None = None
     idle: threading.Timer | None = None
     users: set[TrainerProcess] = field(default_factory=set)
+
+    def fork(self) -> None:
+        """Start the first process as a fork, which saves the time of its imports. Call this before any key is loaded.
+
+        It does nothing without users, and where a fork is not safe: on macOS, and once there are threads.
+        """
+        if self.users and sys.platform == "linux" and threading.active_count() == 1:
+            with contextlib.suppress(OSError):
+                self.child = _Child(fork=True)
 
 
 class TrainerProcess:
@@ -86,7 +95,7 @@ class TrainerProcess:
     Args:
         config: the device's configuration.
         directory: where the user's modules are searched, in addition to the installed ones.
-        shares: another task's trainer. Both then use one process, so the device trains one task at a time.
+        slot: the process that this task shares with others, so that the device trains one task at a time.
 
     Attributes:
         hang_seconds: the setting.
@@ -95,25 +104,16 @@ class TrainerProcess:
         peak: the most memory that any of the processes held, in bytes.
     """
 
-    def __init__(self, config: DeviceConfig, directory: Path, shares: TrainerProcess | None = None) -> None:
+    def __init__(self, config: DeviceConfig, directory: Path, slot: ProcessSlot | None = None) -> None:
         self._config = config
         self._search_path = [*map(Path, sys.path), directory]
-        self._slot: _Slot = shares._slot if shares else _Slot()
+        self._slot = slot or ProcessSlot()
         self._slot.users.add(self)
         self._closed = threading.Event()
         self._longest_pause = 0.0
         self.hang_seconds = config.run.hang_seconds
         self.failed = False
         self.resident = self.peak = 0
-
-    def fork(self) -> None:
-        """Start the first process as a fork, which saves the time of its imports. Call this before any key is loaded.
-
-        It does nothing where a fork is not safe: on macOS, and once there are threads.
-        """
-        if sys.platform == "linux" and threading.active_count() == 1:
-            with contextlib.suppress(OSError):
-                self._slot.child = _Child(fork=True)
 
     def run(self, work: Work[_T], signals: Signals) -> _T:
         """Do work in the process, and return its result.

@@ -41,7 +41,7 @@ class TaskSession:
         config, subscriptions, on_connect, on_message, on_disconnect, on_trouble, will, state: as for `Session`. The
             connection has the ``config`` and ``state`` of the first task.
         task: the task's name; empty for the default task.
-        shares: the session of another task, whose connection this one uses; None for the first task.
+        connection: the connection that this task shares with others; None for one of its own.
 
     Attributes:
         filters: the task's subscriptions, as the broker knows them.
@@ -56,7 +56,7 @@ class TaskSession:
         config: ConnectionConfig,
         *,
         task: str = "",
-        shares: TaskSession | None = None,
+        connection: SharedConnection | None = None,
         subscriptions: Sequence[str],
         on_connect: OnConnect,
         on_message: OnMessage,
@@ -71,9 +71,8 @@ class TaskSession:
         filters = self._at_broker(subscriptions)
         self.filters = set(filters)
         self._events: asyncio.Queue[Callable[[], Awaitable[None]]] = asyncio.Queue(_QUEUE)
-        self._router: _Router = shares._router if shares else _Router(config, will, state)
-        self._router.tasks[task] = self
-        self._session = session = self._router.session
+        self.connection = connection or SharedConnection()
+        self._session = session = self.connection.join(self, config, state)
         session.add_subscriptions(filters)
         self.meter, self.trouble, self.quota = session.meter, session.trouble, session.quota
         self.certificates, self.statistics = session.certificates, session.statistics
@@ -96,11 +95,11 @@ class TaskSession:
 
     async def run(self) -> None:
         """Handle this task's events until cancelled. The first task also keeps the connection."""
-        if len(self._router.tasks) == 1:
+        if len(self.connection.tasks) == 1:
             await self._session.run()
             return
         async with asyncio.TaskGroup() as group:
-            if self is self._router.first:
+            if self is self.connection.first:
                 group.create_task(self._session.run())
             while True:
                 handle = await self._events.get()
@@ -110,7 +109,7 @@ class TaskSession:
 
     async def deliver(self, handle: Callable[[], Awaitable[None]]) -> None:
         """Call one of this task's handlers after the earlier ones."""
-        if len(self._router.tasks) == 1:
+        if len(self.connection.tasks) == 1:
             await handle()
         elif not self.left:
             await self._events.put(handle)
@@ -118,7 +117,7 @@ class TaskSession:
     async def publish(self, topic: str, payload: bytes, *, qos: int = 1, retain: bool = False) -> None:
         """Publish as `Session.publish` does."""
         if tasks.is_bundled(topic):
-            payload = self._router.bundle(self.task, topic, payload)()
+            payload = self.connection.bundle(self.task, topic, payload)()
         else:
             topic, payload = tasks.to_wire(self.task, topic, payload)
         await self._session.publish(topic, payload, qos=qos, retain=retain)
@@ -129,20 +128,20 @@ class TaskSession:
         """Retain a message as `Session.retain` does. On a fleet-wide topic, only that of the default task counts."""
         if self.task and tasks.is_fleet_wide(topic):
             return
-        if tasks.is_bundled(topic) and self._router.tasks.keys() != {""}:
-            payload = self._router.bundle(self.task, topic, payload)
+        if tasks.is_bundled(topic) and self.connection.tasks.keys() != {""}:
+            payload = self.connection.bundle(self.task, topic, payload)
         self._session.retain(tasks.wire_topic(self.task, topic), payload, later=later, done=done)
 
     async def say_goodbye(self, payload: bytes, *, patience: float = 1.0) -> None:
         """Replace this task's will as `Session.say_goodbye` does."""
-        router, will = self._router, self.will
+        connection, will = self.connection, self.will
         self.left = True
         if will is not None and tasks.is_bundled(will.topic):
-            router.goodbye = router.bundle(self.task, will.topic, payload)()
+            connection.goodbye = connection.bundle(self.task, will.topic, payload)()
         elif not self.task:
-            router.goodbye = payload
-        if all(each.left for each in router.tasks.values()):
-            await self._session.say_goodbye(router.goodbye, patience=patience)
+            connection.goodbye = payload
+        if all(each.left for each in connection.tasks.values()):
+            await self._session.say_goodbye(connection.goodbye, patience=patience)
         elif will is not None and tasks.is_bundled(will.topic):
             self.retain(will.topic, payload)
 
@@ -161,34 +160,53 @@ class TaskSession:
     async def unsubscribe(self, filters: Sequence[str]) -> None:
         """End subscriptions as `Session.unsubscribe` does, except those that another task has too."""
         self.filters.difference_update(names := self._at_broker(filters))
-        others = self._router.tasks.values()
+        others = self.connection.tasks.values()
         await self._session.unsubscribe([name for name in names if all(name not in each.filters for each in others)])
 
     def _at_broker(self, filters: Sequence[str]) -> list[str]:
         return [tasks.wire_topic(self.task, each) for each in filters]
 
 
-class _Router:
-    """Passes a session's events to its tasks, and bundles their retained messages."""
+class SharedConnection:
+    """The MQTT connection of all tasks of a process. It routes events to them, and bundles their retained messages.
 
-    def __init__(self, config: ConnectionConfig, will: WillMessage | None, state: Path | None) -> None:
+    Attributes:
+        tasks: the tasks that have joined, by name.
+        goodbye: the message that replaces the will after the last task has left.
+    """
+
+    _session: Session
+
+    def __init__(self) -> None:
         self.tasks: dict[str, TaskSession] = {}
         self.goodbye = b""
         self._sent: dict[str, dict[str, Payload]] = {}
         # Hashes of the last parts on each member's bundled topics.
         self._received: dict[str, dict[str, int]] = {}
-        self.session = Session(
-            config,
-            on_connect=self._on_connect,
-            on_message=self._on_message,
-            on_disconnect=self._on_disconnect,
-            on_trouble=self._on_trouble,
-            will=replace(will, payload=self._will) if will and tasks.is_bundled(will.topic) else will,
-            state=state,
-        )
+
+    def join(self, task: TaskSession, config: ConnectionConfig, state: Path | None) -> Session:
+        """Add a task, and return the session, which the first call creates.
+
+        Raises:
+            ConfigError: as `Session`.
+        """
+        if not self.tasks:
+            will = task.will
+            self._session = Session(
+                config,
+                on_connect=self._on_connect,
+                on_message=self._on_message,
+                on_disconnect=self._on_disconnect,
+                on_trouble=self._on_trouble,
+                will=replace(will, payload=self._will) if will and tasks.is_bundled(will.topic) else will,
+                state=state,
+            )
+        self.tasks[task.task] = task
+        return self._session
 
     @property
     def first(self) -> TaskSession:
+        """The task that joined first."""
         return next(iter(self.tasks.values()))
 
     def bundle(self, task: str, topic: str, payload: Payload) -> Callable[[], bytes]:
@@ -222,7 +240,7 @@ class _Router:
 
     async def _on_message(self, topic: str, payload: bytes, retained: bool) -> None:
         if tasks.is_broadcast(topic) and tasks.from_wire(topic, b"")[0] not in self.tasks:
-            await self.session.unsubscribe([topic])
+            await self._session.unsubscribe([topic])
             return
         for each, own_topic, own_payload in self._route(topic, payload, retained):
             await each.deliver(partial(each.on_message, own_topic, own_payload, retained))

@@ -23,7 +23,7 @@ from fleetfed.device.cli import main
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.device.training import supervisor, worker
 from fleetfed.device.training.child import Heartbeat, UserCodeError
-from fleetfed.device.training.supervisor import ProcessFailedError, TrainerProcess, _Watch
+from fleetfed.device.training.supervisor import ProcessFailedError, ProcessSlot, TrainerProcess, _Watch
 from fleetfed.device.training.trainer import Signals, TrainingCancelledError
 from fleetfed.device.training.work import CheckData, Train
 from fleetfed.shared import clock
@@ -249,13 +249,14 @@ class Trainer:
 def test_tasks_train_in_turn_and_a_training_time_starts_with_the_turn(tmp_path: Path) -> None:
     (tmp_path / "takes_turns.py").write_text(TAKES_TURNS)
     slow, quick = tmp_path / "slow", tmp_path / "quick"
+    slot = ProcessSlot()
 
-    def trainer(state: Path, shares: TrainerProcess | None = None) -> TrainerProcess:
+    def trainer(state: Path) -> TrainerProcess:
         state.mkdir()
         settings = DeviceConfig(
             identity=state, state=state, broker=DeviceEndpoint(host="h"), trainer="takes_turns:Trainer"
         )
-        return TrainerProcess(settings, tmp_path, shares)
+        return TrainerProcess(settings, tmp_path, slot)
 
     def train(process: TrainerProcess, cancelled: Callable[[], bool] = lambda: False) -> None:
         plan = plan_for(CARD, manifest_of(*small_model(), version=1, sha256=bytes(32))[0])
@@ -265,7 +266,7 @@ def test_tasks_train_in_turn_and_a_training_time_starts_with_the_turn(tmp_path: 
         )  # fmt: skip
         process.run(work, Signals(cancelled))
 
-    with closing(trainer(slow)) as first, closing(trainer(quick, first)) as second, ThreadPoolExecutor() as pool:
+    with closing(trainer(slow)) as first, closing(trainer(quick)) as second, ThreadPoolExecutor() as pool:
         (slow / "hold").touch()
         holding = pool.submit(train, first)
         wait_until((slow / "until").exists)

@@ -10,7 +10,7 @@ from fleetfed_testing.brokers import RunningBroker
 from fleetfed_testing.waiting import eventually
 
 from fleetfed.shared.mqtt.message import WillMessage
-from fleetfed.shared.mqtt.task_session import TaskSession
+from fleetfed.shared.mqtt.task_session import SharedConnection, TaskSession
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 
 SITE = SiteTopics("demo", "north")
@@ -25,12 +25,13 @@ class Member:
         self.sessions: dict[str, TaskSession] = {}
         self.received: dict[str, list[bytes]] = {task: [] for task in tasks}
         self.gates = {task: asyncio.Event() for task in tasks}
+        connection = SharedConnection()
         for task in tasks:
             self.gates[task].set()
             self.sessions[task] = TaskSession(
                 broker.config(name),
                 task=task,
-                shares=next(iter(self.sessions.values()), None),
+                connection=connection,
                 subscriptions=filters,
                 on_connect=lambda _: asyncio.sleep(0),
                 on_message=self._handler(task),
