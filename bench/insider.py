@@ -1,8 +1,8 @@
-"""What others notice while one device with a valid certificate attacks its broker: the embedded one, and Mosquitto.
+"""What others notice while one device with a valid certificate attacks Mosquitto.
 
     python bench/insider.py [--seconds 5] [--only NAME]
 
-Both brokers have the limits and the access list that FleetFed renders. Meanwhile another device sends its gateway a
+The broker has the limits and the access list that FleetFed renders. Meanwhile another device sends its gateway a
 small message every 20 ms, and the gateway publishes one to all. Shown is how long either took, how long a device takes
 to connect at the end ("inf": it cannot), and what the attack cost the broker. The attacker is a process of its own on
 the same machine, so that "nothing" shows what a busy core alone does.
@@ -16,7 +16,6 @@ import contextlib
 import multiprocessing
 import ssl
 import statistics
-import subprocess
 import sys
 import tempfile
 import time
@@ -28,12 +27,11 @@ ROOT = Path(__file__).resolve().parent.parent
 sys.path[:0] = [str(ROOT), str(ROOT / "tests" / "support")]
 
 from fleetfed_testing.mosquitto import MosquittoProcess  # noqa: E402
+from fleetfed_testing.mqtt.packets import Publish, Subscribe, Subscription, WillMessage  # noqa: E402
 from process_usage import cpu_seconds, peak_megabytes  # noqa: E402
 
 from fleetfed.broker.config import BrokerConfig, BrokerLimits  # noqa: E402
-from fleetfed.broker.embedded.packets import Publish, Subscribe, Subscription, WillMessage  # noqa: E402
 from fleetfed.broker.inventory import BrokerMember, Inventory  # noqa: E402
-from fleetfed.broker.mosquitto import find_mosquitto  # noqa: E402
 from fleetfed.broker.render import render_acl  # noqa: E402
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb  # noqa: E402
 from tests.broker.certificates import Authority  # noqa: E402
@@ -163,7 +161,6 @@ async def watch(port: int, certificates: Certificates, seconds: float) -> dict[s
 
 
 async def measure(
-    kind: str,
     name: str,
     config: BrokerConfig,
     directory: Path,
@@ -172,25 +169,10 @@ async def measure(
 ) -> str:
     """Start a broker, attack it, and return a line of the table."""
     async with contextlib.AsyncExitStack() as stack:
-        if kind == "mosquitto":
-            mosquitto = MosquittoProcess(config, directory / f"{kind}-{name}")
-            await mosquitto.start()
-            stack.push_async_callback(mosquitto.stop)
-            port, pid = mosquitto.port, mosquitto.pid or 0
-        else:
-            tls = config.tls
-            assert tls is not None
-            path = directory / "broker.toml"
-            path.write_text(
-                f'acl_file = "{config.acl_file}"\n[tls]\nca = "{tls.ca}"\ncert = "{tls.cert}"\nkey = "{tls.key}"\n'
-                f"[limits]\nmax_connections = {CONNECTIONS}\n"
-            )
-            command = [sys.executable, "-m", "fleetfed.cli", "broker", "run", "--config", str(path)]
-            process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
-            stack.push_async_callback(process.wait)
-            stack.callback(process.terminate)
-            assert process.stdout is not None
-            port, pid = int((await process.stdout.readline()).decode().rpartition(":")[2]), process.pid
+        mosquitto = MosquittoProcess(config, directory / name)
+        await mosquitto.start()
+        stack.push_async_callback(mosquitto.stop)
+        port, pid = mosquitto.port, mosquitto.pid or 0
         before = cpu_seconds(pid)
         attacker = multiprocessing.get_context("spawn").Process(target=attack, args=(name, port, certificates[EVIL]))
         watching = asyncio.create_task(watch(port, certificates, seconds + 2))
@@ -201,7 +183,7 @@ async def measure(
         attacker.kill()
         attacker.join()
     times = "".join(f"{statistics.median(each):8.1f}{max(each):8.0f}" for each in list(found.values())[:2])
-    return f"{name:11}{kind:11}{times}{found['connect'][0]:10.0f}{cpu:9.1f}{memory:9.0f}"
+    return f"{name:11}{times}{found['connect'][0]:10.0f}{cpu:9.1f}{memory:9.0f}"
 
 
 def main() -> int:
@@ -210,9 +192,8 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=5, help="of each attack (5)")
     parser.add_argument("--only", choices=ATTACKS, help="one attack")
     options = parser.parse_args()
-    kinds = ["embedded", *(["mosquitto"] if find_mosquitto() is not None else [])]
-    print(f"{'':22}{'device to gateway':>16}{'broadcast, ms':>16}{'connect':>10}{'broker':>9}{'peak':>9}")
-    print(f"{'attack':11}{'broker':11}{'median':>8}{'max':>8}{'median':>8}{'max':>8}{'ms':>10}{'CPU s':>9}{'MB':>9}")
+    print(f"{'':11}{'device to gateway':>16}{'broadcast, ms':>16}{'connect':>10}{'broker':>9}{'peak':>9}")
+    print(f"{'attack':11}{'median':>8}{'max':>8}{'median':>8}{'max':>8}{'ms':>10}{'CPU s':>9}{'MB':>9}")
     with tempfile.TemporaryDirectory(prefix="fleetfed-insider-") as name:
         directory = Path(name)
         authority = Authority(directory / "pki")
@@ -227,8 +208,7 @@ def main() -> int:
             cert, key = authority.issue(who)
             certificates[who] = (str(authority.ca), str(cert), str(key))
         for each in ATTACKS if options.only is None else (options.only,):
-            for kind in kinds:
-                print(asyncio.run(measure(kind, each, config, directory, certificates, options.seconds)), flush=True)
+            print(asyncio.run(measure(each, config, directory, certificates, options.seconds)), flush=True)
     return 0
 
 

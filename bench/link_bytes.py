@@ -17,8 +17,11 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from fleetfed.broker.embedded.codec import decode, frame
-from fleetfed.broker.embedded.packets import V5, Publish
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
+
+from fleetfed_testing.mqtt.codec import decode, frame
+from fleetfed_testing.mqtt.packets import V5, Publish
+
 from fleetfed.shared.wire.bulletin import Bulletin
 from fleetfed.shared.wire.chunks import parse_chunk
 from fleetfed.shared.wire.envelope import MessageKind, parse_header

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import deque
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import cast
 
-from fleetfed.broker.embedded.codec import decode, encode, frame
-from fleetfed.broker.embedded.packets import (
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
+
+from fleetfed_testing.mqtt.codec import decode, encode, frame
+from fleetfed_testing.mqtt.packets import (
     V5,
     ConnAck,
     Connect,
@@ -21,7 +24,8 @@ from fleetfed.broker.embedded.packets import (
     Subscription,
     WillMessage,
 )
-from fleetfed.broker.embedded.properties import Property
+from fleetfed_testing.mqtt.properties import Property
+
 from fleetfed.shared.mqtt.tls import TlsFiles, client_context
 from fleetfed.shared.trust.identity import TLS_DIRECTORY
 from fleetfed.shared.wire.limits import MAX_PACKET

@@ -11,6 +11,7 @@ import asyncio
 import itertools
 import os
 import secrets
+import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -18,11 +19,13 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
+
 import numpy as np
+from fleetfed_testing.mqtt.packets import WillMessage
 from load_client import KEEPALIVE, Line
 from process_usage import cpu_seconds
 
-from fleetfed.broker.embedded.packets import WillMessage
 from fleetfed.device import update as updates
 from fleetfed.device.events import CosignArrived, PlanArrived, PreparedUpdate, ReceiptArrived, SignUpdate
 from fleetfed.device.receiver import DeviceReceiver

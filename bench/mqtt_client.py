@@ -19,11 +19,11 @@ from pathlib import Path
 
 import aiomqtt
 from fleetfed_testing.brokers import FleetPki, Mosquitto
+from fleetfed_testing.mqtt.properties import write_varint
 from fleetfed_testing.mqtt_peer import Peer
 from fleetfed_testing.networks import alpn_front, websocket_front
 from fleetfed_testing.waiting import eventually
 
-from fleetfed.broker.embedded.properties import write_varint
 from fleetfed.shared.mqtt.config import ConnectionConfig
 
 COUNT = 500

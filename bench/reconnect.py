@@ -1,6 +1,6 @@
 """Kill the broker of a site of 5,000 devices in the middle of a round, and start it again.
 
-    python bench/reconnect.py [--devices 5000] [--broker mosquitto] [--outage 5]
+    python bench/reconnect.py [--devices 5000] [--outage 5]
 
 The coordinator, the gateway and the broker are processes with default settings, but for a fixed time budget. Each
 device has its own certificate and the MQTT session of a real device, with its backoff. The devices are those of
@@ -242,14 +242,13 @@ async def run(options: argparse.Namespace, root: Path) -> bool:
     with mock.patch("os.fsync"):
         keyring = layout.make_keys(directory, tree, now=unix_ms())
     members, tree = [(place.id, 100) for place in tree.devices], dataclasses.replace(tree, devices=())
-    fleet, model = FleetProcesses(directory, tree, broker=options.broker), root / "model.tflite"
+    fleet, model = FleetProcesses(directory, tree, broker="mosquitto"), root / "model.tflite"
     write_model(model, sum(SIZES))
     # A time budget lets a quorum close the round without the devices that are late.
     rounds = {"rounds": 1, "training": {"seconds": 1.5 * TRAINING}}
     settings = layout.Settings(model=model, validation=None, data={}, rounds=rounds, tables={"autostart": False})
     async with stop_on_exit(fleet), contextlib.AsyncExitStack() as stack:
-        write_broker = functools.partial(layout.write_broker, port=PORT)
-        with mock.patch.multiple(layout, free_port=lambda: PORT, write_broker=write_broker):
+        with mock.patch.object(layout, "free_port", return_value=PORT):
             port, pipes = await fleet.start_broker(keyring), []
         layout.write_roles(directory, tree, settings, port=port)
         for path in map(directory.config, (COORDINATOR, GATEWAY)):
@@ -270,11 +269,10 @@ async def run(options: argparse.Namespace, root: Path) -> bool:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--devices", type=int, default=5000)
-    parser.add_argument("--broker", choices=("mosquitto", "embedded"), default="mosquitto")
     parser.add_argument("--outage", type=float, default=5.0, help="seconds without a broker")
     parser.add_argument("--dir", type=Path, help="keep the fleet and its logs here")
     options = parser.parse_args()
-    print(f"{options.devices:,} devices, {options.broker} broker, down for {options.outage:g} s", flush=True)
+    print(f"{options.devices:,} devices, Mosquitto down for {options.outage:g} s", flush=True)
     with tempfile.TemporaryDirectory() as temporary:
         return 0 if asyncio.run(run(options, (options.dir or Path(temporary) / "fleet").absolute())) else 1
 

@@ -20,7 +20,7 @@ from enum import IntFlag
 from pathlib import Path
 from typing import Final
 
-from fleetfed.broker.embedded.topictree import topic_matches
+from fleetfed.broker.topic_filter import topic_matches
 from fleetfed.shared.errors import ConfigError
 
 
@@ -84,17 +84,6 @@ class Acl:
                 if rule.access & access:
                     return True
         return False
-
-    def granted(self, access: Access, *, username: str | None, client_id: str) -> list[str]:
-        """Return the filters on which a client is granted ``access``, without subtracting ``deny`` lines."""
-        found = [rule.topic_filter for rule in self.users.get(username, ()) if rule.access & access]
-        if not any(mark in name for name in (username or "", client_id) for mark in "+#"):
-            found += [
-                _expand(rule.topic_filter, username or "", client_id)
-                for rule in self.patterns
-                if rule.access & access and not ("%u" in rule.topic_filter and username is None)
-            ]
-        return found
 
 
 def _expand(pattern: str, username: str, client_id: str) -> str:

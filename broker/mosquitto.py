@@ -1,4 +1,4 @@
-"""Generate the Mosquitto configuration that is equivalent to the embedded broker's."""
+"""Find Mosquitto, and generate its configuration."""
 
 from __future__ import annotations
 
@@ -48,7 +48,9 @@ def probe(program: str | None = None) -> tuple[int, int, int]:
     """
     program = program or find_mosquitto()
     if program is None:
-        raise ConfigError("Mosquitto is not installed; install the `mosquitto` package or use the embedded broker")
+        raise ConfigError(
+            "Mosquitto is not installed, but --host and --broker mosquitto need it; install the `mosquitto` package"
+        )
     # `mosquitto -h` exits with 3 in some versions and 0 in others, so only its text counts.
     result = subprocess.run([program, "-h"], capture_output=True, text=True, timeout=10, check=False)
     match = _VERSION.search(result.stdout + result.stderr)
@@ -63,31 +65,25 @@ def render_config(
     version: tuple[int, ...] = (2, 0, 11),
     acl_file: Path | None = None,
     port: int | None = None,
-    plain_port: int | None = None,
     user: str | None = None,
-    nodelay: bool = True,
     log_file: Path | None = None,
 ) -> str:
     """Return the text of ``mosquitto.conf``.
 
     Args:
-        config: the same settings as for the embedded broker.
+        config: the address, the files and the limits.
         version: the Mosquitto that will read it.
         acl_file: replaces the one in ``config``.
         port: replaces the one in ``config``, because Mosquitto does not accept 0.
-        plain_port: the same for the second listener.
         user: account to run as when it is started by root; without it Mosquitto changes to ``mosquitto``.
-        nodelay: send small packets at once; without it (Mosquitto's default) an answer may wait 40 ms for another
-            packet to share a segment with.
         log_file: where to log; without it to standard error.
     """
     limits = config.limits
     acl_file = acl_file or config.acl_file
-    plain = config.tls is None or config.plain_port is not None
     lines = [
         "# Generated; do not edit. SIGHUP makes Mosquitto read the ACL, certificates and revocation list again.",
         # A TLS client always has its certificate's name: this concerns a plain loopback listener only.
-        f"allow_anonymous {_boolean(plain)}",
+        f"allow_anonymous {'true' if config.tls is None else 'false'}",
         f"log_dest {f'file {log_file}' if log_file is not None else 'stderr'}",
         "log_type error",
         "log_type warning",
@@ -97,10 +93,10 @@ def render_config(
         f"max_inflight_messages {limits.max_inflight}",
         f"max_queued_messages {limits.max_queued_messages}",
         f"max_queued_bytes {limits.max_queued_bytes}",
-        f"max_keepalive {limits.max_keepalive}",
-        # This setting does not accept seconds.
-        f"persistent_client_expiration {max(1, round(limits.max_session_expiry / 3600))}h",
-        f"set_tcp_nodelay {_boolean(nodelay)}",
+        "max_keepalive 300",
+        "persistent_client_expiration 168h",
+        # Otherwise, a small answer may wait 40 ms for another packet to share a segment with.
+        "set_tcp_nodelay true",
     ]
     if user is not None:
         lines.append(f"user {user}")
@@ -136,10 +132,4 @@ def render_config(
         ]
         if config.tls.crl is not None:
             lines.append(f"crlfile {config.tls.crl}")
-    if config.plain_port is not None:
-        lines += ["", f"listener {config.plain_port if plain_port is None else plain_port} 127.0.0.1"]
     return "\n".join(lines) + "\n"
-
-
-def _boolean(value: bool) -> str:
-    return "true" if value else "false"

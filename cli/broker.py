@@ -42,14 +42,14 @@ def run(config_path: Path, log_format: str) -> int:
 
     Stop it with SIGTERM or Ctrl-C. SIGHUP reloads its files.
 
-    The embedded broker is intended for demos, tests and small sites. Use Mosquitto for larger sites.
+    The embedded broker is for demos and tests. It listens only on loopback. Use Mosquitto for other machines.
     """
-    from fleetfed.broker.embedded.service import REPLACEABLE, BrokerProgram
-    from fleetfed.shared.system.service import run_program
+    import asyncio
+
+    from fleetfed.broker.embedded.service import run_broker
 
     configure_logging("broker", log_format=log_format)
-    config = load_config(config_path)
-    run_program(config.persistence_dir, lambda: BrokerProgram(config), replaceable=REPLACEABLE)
+    asyncio.run(run_broker(load_config(config_path)))
     return 0
 
 

@@ -44,7 +44,9 @@ _DIRECTORY: Final = Path("fleet")
 @click.option("--set", "settings", multiple=True, metavar="KEY=VALUE", help="Override a [rounds] setting. Repeatable.")
 @directory_option(str(_DIRECTORY), "Directory of the fleet. Existing files are not replaced.")
 @click.option(
-    "--host", default="", help="Hostname or address of this machine. Needed if devices on other machines will join."
+    "--host",
+    default="",
+    help="Hostname or address of this machine, if devices on other machines will join. Needs Mosquitto.",
 )
 @local_fleet.fleet_options(gateways=1)
 def quickstart(
@@ -85,6 +87,7 @@ def quickstart(
         )
     if not (options["pooling"] or is_per_device(Path(data))):
         raise click.UsageError("--no-pooling requires DATA to be a directory with one file per device")
+    options["broker"] = "mosquitto" if options["host"] else "embedded"
     options["settings"] = {}
     for text in settings:
         add_setting(options["settings"], text)

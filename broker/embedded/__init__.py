@@ -1,1 +1,5 @@
-"""The embedded MQTT broker, for one machine and for tests."""
+"""A small MQTT broker for the demo and for tests (docs/adr/0006).
+
+It supports MQTT 3.1.1 and 5 with mutual TLS, the access list, QoS 0 and 1, retained messages, wills and sessions. It
+keeps everything in memory. It does not protect one client from another's load, so it listens only on loopback.
+"""

@@ -1,196 +1,182 @@
-"""MQTT 3.1.1 and 5 packets as frozen values; `fleetfed.broker.embedded.codec` encodes and decodes them."""
+"""Parse and encode the MQTT packets that FleetFed uses. No I/O."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from enum import IntEnum
+from dataclasses import dataclass
 from typing import Final
 
-from fleetfed.broker.embedded.properties import Buffer, Properties
+from paho.mqtt.packettypes import PacketTypes
+from paho.mqtt.properties import Properties
 
-V3: Final = 4
-"""Protocol level of MQTT 3.1.1."""
-V5: Final = 5
+from fleetfed.shared.mqtt.reasons import ReasonCode
 
-
-class PacketType(IntEnum):
-    """Packet types: the upper four bits of a packet's first byte."""
-
-    CONNECT = 1
-    CONNACK = 2
-    PUBLISH = 3
-    PUBACK = 4
-    PUBREC = 5
-    PUBREL = 6
-    PUBCOMP = 7
-    SUBSCRIBE = 8
-    SUBACK = 9
-    UNSUBSCRIBE = 10
-    UNSUBACK = 11
-    PINGREQ = 12
-    PINGRESP = 13
-    DISCONNECT = 14
-    AUTH = 15
+# The flags of CONNECT (MQTT 5 §3.1.2.3).
+_CLEAN_START: Final = 0x02
+_WILL: Final = 0x04
+_WILL_QOS: Final = 0x18
+_WILL_RETAIN: Final = 0x20
+_USERNAME: Final = 0x80
+# The identifiers of properties (MQTT 5 §2.2.2.2).
+_MAXIMUM_QOS: Final = 0x24
+_MAXIMUM_PACKET_SIZE: Final = 0x27
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WillMessage:
-    """The message that the broker publishes when a client's connection is lost."""
+class PacketError(Exception):
+    """A packet is malformed, or uses a feature that this broker lacks. An MQTT 5 client is told the ``reason``."""
+
+    def __init__(self, text: str, reason: ReasonCode = ReasonCode.MALFORMED_PACKET) -> None:
+        super().__init__(text)
+        self.reason = reason
+
+
+@dataclass(frozen=True, slots=True)
+class Message:
+    """A published message, with a QoS of 0 or 1."""
 
     topic: str
     payload: bytes
-    qos: int = 0
-    retain: bool = False
-    properties: Properties = field(default_factory=dict)
+    qos: int
+    retain: bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Connect:
-    """Request for a session; ``version`` is the protocol level."""
+    """A CONNECT packet.
 
-    version: int
+    Attributes:
+        version5: Whether the client speaks MQTT 5 instead of 3.1.1.
+        clean_start: Whether an existing session is discarded.
+        persistent: Whether the session outlives the connection.
+        keepalive: The client's longest silence, in seconds. 0 means no limit.
+        receive_maximum: The maximum number of unacknowledged messages that the client accepts.
+        max_packet: The size of the largest packet that the client accepts, in bytes.
+    """
+
+    version5: bool
     client_id: str
-    clean_start: bool = True
-    keepalive: int = 0
-    username: str | None = None
-    password: bytes | None = None
-    will: WillMessage | None = None
-    properties: Properties = field(default_factory=dict)
+    username: str | None
+    clean_start: bool
+    persistent: bool
+    keepalive: int
+    receive_maximum: int
+    max_packet: int
+    will: Message | None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ConnAck:
-    """Answer to CONNECT; ``code`` is a reason code (5) or a return code (3.1.1)."""
+@dataclass(slots=True)
+class Fields:
+    """The unread part of a packet. Every method raises `PacketError` if its field is truncated or invalid."""
 
-    session_present: bool
-    code: int
-    properties: Properties = field(default_factory=dict)
+    rest: bytes
+    version5: bool = False
 
+    def take(self, size: int) -> bytes:
+        """Read ``size`` bytes."""
+        if size > len(self.rest):
+            raise PacketError("the packet is truncated")
+        data, self.rest = self.rest[:size], self.rest[size:]
+        return data
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Publish:
-    """Application message; ``packet_id`` is 0 exactly when ``qos`` is 0."""
+    def varint(self) -> int:
+        """Read a variable byte integer (MQTT 5 §1.5.5)."""
+        value = 0
+        for shift in (0, 7, 14, 21):
+            (byte,) = self.take(1)
+            value |= (byte & 0x7F) << shift
+            if byte < 0x80:
+                return value
+        raise PacketError("a length field exceeds four bytes")
 
-    topic: str
-    payload: Buffer
-    qos: int = 0
-    retain: bool = False
-    dup: bool = False
-    packet_id: int = 0
-    properties: Properties = field(default_factory=dict)
+    def binary(self) -> bytes:
+        """Read bytes that follow their length."""
+        return self.take(int.from_bytes(self.take(2)))
 
+    def string(self) -> str:
+        """Read a string that follows its length."""
+        try:
+            return self.binary().decode()
+        except UnicodeDecodeError as error:
+            raise PacketError("a string is not UTF-8") from error
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Acknowledgement:
-    """Answer to a message, or to another acknowledgement of it."""
+    def topic(self) -> str:
+        """Read a topic name."""
+        topic = self.string()
+        if not topic or any(mark in topic for mark in "+#\0"):
+            raise PacketError(f"{topic[:100]!r} is not a valid topic name")
+        return topic
 
-    packet_id: int
-    code: int = 0
-    properties: Properties = field(default_factory=dict)
-
-
-class PubAck(Acknowledgement):
-    """Acknowledgement of a QoS 1 message."""
-
-    __slots__ = ()
-
-
-class PubRec(Acknowledgement):
-    """First acknowledgement of a QoS 2 message."""
-
-    __slots__ = ()
-
-
-class PubRel(Acknowledgement):
-    """Release of a QoS 2 message."""
-
-    __slots__ = ()
+    def properties(self) -> bytes:
+        """Read the properties without parsing them. MQTT 3.1.1 has none."""
+        return self.take(self.varint()) if self.version5 else b""
 
 
-class PubComp(Acknowledgement):
-    """Completion of a QoS 2 message."""
+def parse_connect(body: bytes) -> Connect:
+    """Parse the body of a CONNECT packet.
 
-    __slots__ = ()
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Subscription:
-    """One topic filter of SUBSCRIBE with its options."""
-
-    topic_filter: str
-    qos: int = 0
-    no_local: bool = False
-    retain_as_published: bool = False
-    retain_handling: int = 0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Subscribe:
-    """Request to add subscriptions."""
-
-    packet_id: int
-    subscriptions: tuple[Subscription, ...]
-    properties: Properties = field(default_factory=dict)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class SubAck:
-    """Answer to SUBSCRIBE, with one code per filter: the granted QoS, or 0x80 and above."""
-
-    packet_id: int
-    codes: tuple[int, ...]
-    properties: Properties = field(default_factory=dict)
+    Raises:
+        PacketError: The packet is malformed, or is of an unsupported protocol version.
+    """
+    fields = Fields(body)
+    protocol, (version, flags) = fields.string(), fields.take(2)
+    if protocol != "MQTT" or version not in (4, 5):
+        raise PacketError("the protocol is not MQTT 3.1.1 or 5")
+    fields.version5 = version == 5
+    keepalive = int.from_bytes(fields.take(2))
+    properties = _connect_properties(fields.properties())
+    client_id, will = fields.string(), None
+    if flags & _WILL:
+        fields.properties()
+        will = Message(fields.topic(), fields.binary(), 1 if flags & _WILL_QOS else 0, bool(flags & _WILL_RETAIN))
+    clean_start = bool(flags & _CLEAN_START)
+    return Connect(
+        version5=fields.version5,
+        client_id=client_id,
+        username=fields.string() if flags & _USERNAME else None,
+        clean_start=clean_start,
+        persistent=getattr(properties, "SessionExpiryInterval", 0) > 0 if fields.version5 else not clean_start,
+        keepalive=keepalive,
+        receive_maximum=getattr(properties, "ReceiveMaximum", 0xFFFF),
+        max_packet=getattr(properties, "MaximumPacketSize", 0xFFFF_FFFF),
+        will=will,
+    )
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Unsubscribe:
-    """Request to remove subscriptions."""
-
-    packet_id: int
-    filters: tuple[str, ...]
-    properties: Properties = field(default_factory=dict)
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class UnsubAck:
-    """Answer to UNSUBSCRIBE, with one code per filter (5); 3.1.1 has none on the wire."""
-
-    packet_id: int
-    codes: tuple[int, ...] = ()
-    properties: Properties = field(default_factory=dict)
+def _connect_properties(data: bytes) -> Properties:
+    properties = Properties(PacketTypes.CONNECT)  # type: ignore[no-untyped-call]
+    try:
+        properties.unpack(_with_length(data))  # type: ignore[no-untyped-call]
+    except Exception as error:
+        # paho's parser has no common exception type.
+        raise PacketError("the properties of CONNECT are malformed") from error
+    return properties
 
 
-@dataclass(frozen=True, slots=True)
-class PingReq:
-    """Keepalive request."""
+def encode(kind: int, body: bytes = b"", flags: int = 0) -> bytes:
+    """Return a packet of one of paho's `PacketTypes`."""
+    return bytes([kind << 4 | flags]) + _with_length(body)
 
 
-@dataclass(frozen=True, slots=True)
-class PingResp:
-    """Answer to PINGREQ."""
+def encode_connack(*, session_present: bool, max_packet: int, version5: bool) -> bytes:
+    """Return the CONNACK packet that accepts a client."""
+    limits = bytes([_MAXIMUM_QOS, 1, _MAXIMUM_PACKET_SIZE]) + max_packet.to_bytes(4)
+    return encode(PacketTypes.CONNACK, bytes([session_present, 0]) + encode_properties(version5, limits))
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Disconnect:
-    """Last packet of a connection."""
+def encode_publish(message: Message, packet_id: bytes, *, duplicate: bool, version5: bool) -> bytes:
+    """Return a PUBLISH packet. ``packet_id`` has two bytes for QoS 1, and none for QoS 0."""
+    topic = message.topic.encode()
+    body = len(topic).to_bytes(2) + topic + packet_id + encode_properties(version5) + message.payload
+    return encode(PacketTypes.PUBLISH, body, duplicate << 3 | message.qos << 1 | message.retain)
 
-    code: int = 0
-    properties: Properties = field(default_factory=dict)
+
+def encode_properties(version5: bool, data: bytes = b"") -> bytes:
+    """Return the properties field of a packet. MQTT 3.1.1 has none."""
+    return _with_length(data) if version5 else b""
 
 
-Packet = (
-    Connect
-    | ConnAck
-    | Publish
-    | PubAck
-    | PubRec
-    | PubRel
-    | PubComp
-    | Subscribe
-    | SubAck
-    | Unsubscribe
-    | UnsubAck
-    | PingReq
-    | PingResp
-    | Disconnect
-)
+def _with_length(data: bytes) -> bytes:
+    size, digits = len(data), []
+    while size >= 0x80:
+        digits.append(size & 0x7F | 0x80)
+        size >>= 7
+    return bytes([*digits, size]) + data

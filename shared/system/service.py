@@ -54,11 +54,11 @@ class Runnable(Protocol):
         """Ask `run` to return."""
 
 
-def run_program(state: Path | None, make: Callable[[], Runnable], *, replaceable: Collection[str] | None = ()) -> None:
+def run_program(state: Path, make: Callable[[], Runnable], *, replaceable: Collection[str] | None = ()) -> None:
     """Run a service until SIGTERM or SIGINT.
 
     Args:
-        state: its directory, which no second process may use meanwhile; None for a service without one.
+        state: its directory, which no second process may use meanwhile.
         make: creates the service, on its event loop.
         replaceable: as for `check_format`. Such a file is also deleted if it is corrupt, and the service starts again.
 
@@ -75,12 +75,11 @@ def run_program(state: Path | None, make: Callable[[], Runnable], *, replaceable
                 asyncio.get_running_loop().add_signal_handler(number, program.stop)
             again = await program.run()
 
-    with single_error(state or Path()), lock_directory(state) if state else contextlib.nullcontext():
-        if state:
-            for directory in (state, *state.glob("tasks/*/")):
-                check_format(directory, replaceable=replaceable)
+    with single_error(state), lock_directory(state):
+        for directory in (state, *state.glob("tasks/*/")):
+            check_format(directory, replaceable=replaceable)
         try:
-            with single_error(state or Path()):
+            with single_error(state):
                 asyncio.run(run())
         except CorruptStateError as error:
             if error.path is None or not any(map(error.path.match, replaceable or ())):

@@ -16,7 +16,6 @@ from fleetfed_testing.waiting import PATIENCE
 from fleetfed.broker.config import BrokerConfig, BrokerLimits
 from fleetfed.broker.embedded.server import EmbeddedBroker
 from tests.broker.certificates import Authority
-from tests.broker.harness import BrokerHarness, check
 from tests.broker.rawclient import RawClient
 
 T = TypeVar("T")
@@ -74,7 +73,7 @@ class Running:
         return await RawClient.connect(self.port, name, tls=self.tls(name), **options)
 
     def reload(self) -> None:
-        self.loop.run(self.broker.reload())
+        self.broker.reload()
 
 
 @pytest.fixture(scope="session")
@@ -105,10 +104,3 @@ def probed(
     config = BrokerConfig(tls=authority.server_files(), limits=PROBE_LIMITS)
     with serve(request.param, config, authority, tmp_path_factory.mktemp("broker")) as running:
         yield running
-
-
-@pytest.fixture
-def harness() -> Iterator[BrokerHarness]:
-    harness = BrokerHarness()
-    yield harness
-    check(harness)

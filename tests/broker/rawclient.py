@@ -7,11 +7,10 @@ import ssl
 from collections import deque
 from typing import Any, ClassVar, TypeVar
 
+from fleetfed_testing.mqtt import packets
+from fleetfed_testing.mqtt.codec import decode, encode
+from fleetfed_testing.mqtt.properties import Properties
 from fleetfed_testing.waiting import PATIENCE
-
-from fleetfed.broker.embedded import packets
-from fleetfed.broker.embedded.codec import decode, encode
-from fleetfed.broker.embedded.properties import Properties
 
 T = TypeVar("T")
 
@@ -113,11 +112,6 @@ class RawClient:
         )
         if qos == 1:
             return (await self.expect(packets.PubAck)).code
-        if qos == 2:
-            received = await self.expect(packets.PubRec)
-            assert received.packet_id == packet_id
-            await self.send(packets.PubRel(packet_id=packet_id))
-            return (await self.expect(packets.PubComp)).code
         return 0
 
     async def subscribe(self, *filters: str, qos: int = 1, **options: Any) -> tuple[int, ...]:
@@ -133,10 +127,6 @@ class RawClient:
         packet = await self.expect(packets.Publish, timeout)
         if ack and packet.qos == 1:
             await self.send(packets.PubAck(packet_id=packet.packet_id))
-        elif ack and packet.qos == 2:
-            await self.send(packets.PubRec(packet_id=packet.packet_id))
-            await self.expect(packets.PubRel)
-            await self.send(packets.PubComp(packet_id=packet.packet_id))
         return packet
 
     async def messages(self, count: int, *, ack: bool = True) -> list[packets.Publish]:

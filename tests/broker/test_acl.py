@@ -179,7 +179,7 @@ async def test_a_rejected_publish_looks_like_success_to_3_1_1_and_goes_nowhere(g
 
 
 async def test_a_will_obeys_the_acl(guarded: Running) -> None:
-    from fleetfed.broker.embedded.packets import WillMessage
+    from fleetfed_testing.mqtt.packets import WillMessage
 
     watcher = await guarded.client("g-north")
     await watcher.subscribe("ff1/demo/north/d/+/up/state")

@@ -50,11 +50,10 @@ def test_everything_has_a_default(tmp_path: Path) -> None:
         ("[tls]\nca = 'a'\ncert = 'b'", "tls.key: this value is missing"),
         ("[tls]\nca = 'a'\ncert = 'b'\nkey = 'c'\npassword = 'd'", "tls.password: no such setting"),
         ("[limits]\nmax_packets = 1", "limits.max_packets: no such setting"),
-        ("[limits]\nmax_packet = 0", "must be positive"),
+        ("[limits]\nmax_connections = 0", "must be positive"),
         ("[limits]\nmax_packet = 10", "1024 bytes"),
         ("host = '0.0.0.0'", r"\[tls\] is required"),
         ("host = 'broker.example'", r"\[tls\] is required"),
-        ("plain_port = 0", "does not use TLS"),
         ("port =", "broker.toml"),
     ],
 )

@@ -56,13 +56,11 @@ def test_the_version_is_known() -> None:
 
 @pytest.mark.needs("mosquitto")
 async def test_it_starts_restarts_on_its_port_and_stops(authority: Authority) -> None:
-    broker = MosquittoProcess(BrokerConfig(tls=authority.server_files(), plain_port=0))
+    broker = MosquittoProcess(BrokerConfig(tls=authority.server_files()))
     await broker.start()
     port, pid = broker.port, broker.pid
     assert pid is not None
     client = await RawClient.connect(port, "a", tls=authority.client_context("a"))
-    plain = await RawClient.connect(broker.plain_port or 0, "b")
-    await plain.disconnect()
     await broker.kill()
     await client.closed()
     client.abort()

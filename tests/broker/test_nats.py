@@ -11,8 +11,8 @@ import pytest
 from cryptography import x509
 
 from fleetfed.broker.acl import Access
-from fleetfed.broker.embedded.topictree import topic_matches
 from fleetfed.broker.nats import render_users
+from fleetfed.broker.topic_filter import topic_matches
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole, Pki
 from fleetfed.shared.clock import unix_ms
 from tests.broker.small_fleet import FLEET, NAMES, TOPICS, granted

@@ -107,9 +107,7 @@ async def test_both_brokers_grant_the_same_under_both_lists(
         (tmp_path / "acl").write_text(f"{text}\nuser root\ntopic readwrite #\n")
         found: set[Right] = set()
         config = BrokerConfig(tls=authority.server_files(), acl_file=tmp_path / "acl")
-        with serve(
-            kind, replace(config, limits=replace(config.limits, max_message_rate=0)), authority, tmp_path
-        ) as broker:
+        with serve(kind, config, authority, tmp_path) as broker:
             root = await broker.client("root")
             for name in names:
                 client, tried = await broker.client(name, version=5), topics(inventory, name, "d-north-7")

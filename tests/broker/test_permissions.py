@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 
 from fleetfed.broker.acl import Access
-from fleetfed.broker.embedded.topictree import topic_matches
 from fleetfed.broker.inventory import Inventory, Uplink
 from fleetfed.broker.permissions import permissions
+from fleetfed.broker.topic_filter import topic_matches
 from fleetfed.shared.mqtt.slots import slot_names
 from tests.broker.small_fleet import FLEET
 

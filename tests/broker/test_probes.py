@@ -5,22 +5,16 @@ Everything goes over TLS with client certificates; each probe has topics and cli
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 
 import pytest
-
-from fleetfed.broker.embedded.packets import (
+from fleetfed_testing.mqtt.packets import (
     PubAck,
     Publish,
-    PubRec,
-    PubRel,
-    SubAck,
-    Subscribe,
-    Subscription,
     WillMessage,
 )
-from fleetfed.broker.embedded.properties import Properties, Property
+from fleetfed_testing.mqtt.properties import Property
+
 from tests.broker.conftest import Running
 
 V3, V5 = 4, 5
@@ -46,12 +40,12 @@ def other() -> str:
 
 
 @pytest.mark.parametrize("version", [V3, V5])
-@pytest.mark.parametrize("qos", [0, 1, 2])
+@pytest.mark.parametrize("qos", [0, 1])
 async def test_a_message_arrives_once_with_its_qos(
     probed: Running, topic: str, name: str, version: int, qos: int
 ) -> None:
     client = await probed.client(name, version=version)
-    assert await client.subscribe(topic, qos=2) == (2,)
+    assert await client.subscribe(topic) == (1,)
     assert await client.publish(topic, b"payload", qos=qos) == 0
     message = await client.message()
     assert (message.topic, message.payload, message.qos, message.retain) == (topic, b"payload", qos, False)
@@ -153,36 +147,6 @@ async def test_what_was_not_acknowledged_comes_again(
     assert await taker.waiting() == []
     await taker.disconnect()
     await publisher.disconnect()
-
-
-async def test_qos_2_resumes_at_its_release(probed: Running, topic: str, name: str, other: str) -> None:
-    taker = await probed.client(name, clean=False)
-    await taker.subscribe(topic, qos=2)
-    publisher = await probed.client(other)
-    await publisher.publish(topic, b"once", qos=2)
-    message = await taker.message(ack=False)
-    await taker.send(PubRec(packet_id=message.packet_id))
-    await taker.expect(PubRel)
-    taker.abort()
-    taker = await probed.client(name, clean=False)
-    assert (await taker.expect(PubRel)).packet_id == message.packet_id
-    assert await taker.waiting() == []
-    await taker.disconnect()
-    await publisher.disconnect()
-
-
-async def test_a_qos_2_duplicate_is_not_routed_twice(probed: Running, topic: str, name: str) -> None:
-    client = await probed.client(name)
-    await client.subscribe(topic)
-    packet = Publish(topic=topic, payload=b"once", qos=2, packet_id=9)
-    await client.send(packet)
-    await client.expect(PubRec)
-    await client.send(Publish(topic=topic, payload=b"once", qos=2, packet_id=9, dup=True))
-    await client.expect(PubRec)
-    await client.send(PubRel(packet_id=9))
-    assert (await client.message()).payload == b"once"
-    assert await client.waiting() == []
-    await client.disconnect()
 
 
 async def test_the_will_is_sent_when_the_connection_breaks(probed: Running, topic: str, name: str, other: str) -> None:
@@ -303,18 +267,6 @@ async def test_a_packet_over_the_limit_ends_the_connection(
     client.abort()
 
 
-async def test_invalid_filters_are_rejected(probed: Running, name: str) -> None:
-    client = await probed.client(name)
-    bad = ("a/#/b", "a+", "#a")
-    await client.send(Subscribe(packet_id=1, subscriptions=tuple(Subscription(topic_filter=item) for item in bad)))
-    # Mosquitto closes the connection, the embedded broker rejects each one.
-    if probed.kind == "embedded":
-        assert (await client.expect(SubAck)).codes == (0x80, 0x80, 0x80)
-    else:
-        await client.closed()
-    client.abort()
-
-
 @pytest.mark.slow
 async def test_a_silent_client_is_dropped_and_its_will_sent(probed: Running, topic: str, name: str, other: str) -> None:
     watcher = await probed.client(other)
@@ -342,87 +294,13 @@ async def test_a_session_lives_as_long_as_it_asked(probed: Running, topic: str, 
     client = await probed.client(name, version=V5, clean=False, properties={Property.SESSION_EXPIRY: 60})
     assert client.connack is not None
     assert client.connack.session_present
-    # The client may end it early.
-    await client.disconnect(properties={Property.SESSION_EXPIRY: 0})
+    await client.disconnect()
     client = await probed.client(name, version=V5, clean=False)
-    assert client.connack is not None
-    assert not client.connack.session_present
     await client.disconnect()
     # A session without an expiry ends with the connection.
     client = await probed.client(name, version=V5, clean=False)
     assert client.connack is not None
     assert not client.connack.session_present
-    await client.disconnect()
-
-
-async def test_a_message_expires_in_the_queue(probed: Running, topic: str, name: str, other: str) -> None:
-    lasting = {Property.SESSION_EXPIRY: 60}
-    client = await probed.client(name, version=V5, properties=lasting)
-    await client.subscribe(topic)
-    await client.disconnect()
-    publisher = await probed.client(other, version=V5)
-    await publisher.publish(topic, b"short", properties={Property.MESSAGE_EXPIRY: 1})
-    await publisher.publish(topic, b"long", properties={Property.MESSAGE_EXPIRY: 100})
-    await asyncio.sleep(2.1)
-    client = await probed.client(name, version=V5, clean=False, properties=lasting)
-    message = await client.message()
-    assert message.payload == b"long"
-    left = message.properties[Property.MESSAGE_EXPIRY]
-    assert isinstance(left, int)
-    assert 95 <= left <= 99
-    assert await client.waiting() == []
-    await client.disconnect()
-    await publisher.disconnect()
-
-
-async def test_properties_are_forwarded_unaltered(probed: Running, topic: str, name: str) -> None:
-    client = await probed.client(name, version=V5)
-    await client.subscribe(topic)
-    properties: Properties = {
-        Property.PAYLOAD_FORMAT: 1,
-        Property.CONTENT_TYPE: "text/plain",
-        Property.RESPONSE_TOPIC: "answer/here",
-        Property.CORRELATION_DATA: b"\0\1\2",
-        Property.USER_PROPERTY: (("a", "1"), ("b", "2"), ("a", "3")),
-    }
-    await client.publish(topic, b"x", properties=properties)
-    assert dict((await client.message()).properties) == properties
-    await client.disconnect()
-
-
-async def test_no_local(probed: Running, topic: str, name: str, other: str) -> None:
-    client = await probed.client(name, version=V5)
-    await client.subscribe(topic, no_local=True)
-    another = await probed.client(other, version=V5)
-    await client.publish(topic, b"own")
-    await another.publish(topic, b"other")
-    assert [message.payload for message in await client.waiting()] == [b"other"]
-    await client.disconnect()
-    await another.disconnect()
-
-
-async def test_retain_as_published(probed: Running, topic: str, name: str) -> None:
-    client = await probed.client(name, version=V5)
-    await client.subscribe(topic, retain_as_published=True)
-    await client.publish(topic, b"x", retain=True)
-    assert (await client.message()).retain
-    await client.publish(topic, b"", retain=True)
-    await client.disconnect()
-
-
-async def test_retain_handling(probed: Running, topic: str, name: str) -> None:
-    client = await probed.client(name, version=V5)
-    await client.publish(topic, b"kept", retain=True)
-    await client.subscribe(topic, retain_handling=2)
-    assert await client.waiting() == []
-    await client.subscribe(topic, retain_handling=1)
-    assert await client.waiting() == [], "it was subscribed already"
-    await client.unsubscribe(topic)
-    await client.subscribe(topic, retain_handling=1)
-    assert (await client.message()).payload == b"kept"
-    await client.subscribe(topic, retain_handling=0)
-    assert (await client.message()).payload == b"kept"
-    await client.publish(topic, b"", retain=True)
     await client.disconnect()
 
 
@@ -452,31 +330,6 @@ async def test_receive_maximum_bounds_what_is_in_flight(probed: Running, topic: 
     await publisher.disconnect()
 
 
-@pytest.mark.slow
-@pytest.mark.smoke
-async def test_a_delayed_will_comes_late_and_not_after_a_return(
-    probed: Running, topic: str, name: str, other: str
-) -> None:
-    watcher = await probed.client(other)
-    await watcher.subscribe(topic)
-    options = {
-        "version": V5,
-        "properties": {Property.SESSION_EXPIRY: 60},
-        "will": WillMessage(topic=topic, payload=b"late", qos=1, properties={Property.WILL_DELAY: 1}),
-    }
-    dying = await probed.client(name, **options)
-    dying.abort()
-    assert await watcher.waiting() == []
-    back = await probed.client(name, clean=False, **options)
-    await asyncio.sleep(2.2)
-    assert await watcher.waiting() == [], "it came back in time"
-    back.abort()
-    message = await watcher.message()
-    assert message.payload == b"late"
-    assert Property.WILL_DELAY not in message.properties
-    await watcher.disconnect()
-
-
 async def test_disconnect_can_ask_for_the_will(probed: Running, topic: str, name: str, other: str) -> None:
     watcher = await probed.client(other)
     await watcher.subscribe(topic)
@@ -484,30 +337,6 @@ async def test_disconnect_can_ask_for_the_will(probed: Running, topic: str, name
     await leaving.disconnect(code=4)
     assert (await watcher.message()).payload == b"lost"
     await watcher.disconnect()
-
-
-async def test_nobody_listening_is_told(probed: Running, topic: str, name: str) -> None:
-    client = await probed.client(name, version=V5)
-    assert await client.publish(topic) == 0x10
-    await client.subscribe(topic)
-    assert await client.publish(topic) == 0
-    await client.disconnect()
-
-
-async def test_a_shared_subscription_gives_each_message_to_one(
-    probed: Running, topic: str, name: str, other: str
-) -> None:
-    members = [await probed.client(f"{name}-{index}", version=V5) for index in range(2)]
-    for member in members:
-        await member.subscribe(f"$share/group/{topic}")
-    publisher = await probed.client(other, version=V5)
-    for number in range(10):
-        await publisher.publish(topic, b"%d" % number)
-    shares = [await member.waiting() for member in members]
-    assert sorted(int(bytes(message.payload)) for share in shares for message in share) == list(range(10))
-    assert all(shares), "both get some"
-    for client in (*members, publisher):
-        await client.disconnect()
 
 
 async def test_unsubscribing_nothing_is_told(probed: Running, topic: str, name: str) -> None:

@@ -166,11 +166,12 @@ def ready_devices(coordinator: Peer, topic: str) -> int:
     return device_count(coordinator.last(topic)).ready if coordinator.heard[topic] else 0
 
 
-@pytest.mark.parametrize("durable", [True, False])
+@pytest.mark.parametrize(("kind", "settings"), [("embedded", {}), ("mosquitto", {}), ("mosquitto", {"durable": True})])
 async def test_what_comes_from_above_while_the_sites_broker_is_away_is_there_when_it_is_back(
-    start_any_broker: Callable[..., Any], tmp_path: Path, durable: bool
+    request: pytest.FixtureRequest, tmp_path: Path, kind: str, settings: dict[str, bool]
 ) -> None:
-    cloud, local = start_any_broker(tls=False), start_any_broker(tls=False, durable=durable)
+    start = request.getfixturevalue(f"{kind}_broker")
+    cloud, local = start(tls=False), start(tls=False, **settings)
     async with site_on(local.port, tmp_path) as north, site_on(cloud.port, tmp_path) as above:
         above.fleet = north.fleet
         coordinator = await above.coordinator()

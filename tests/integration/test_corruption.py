@@ -17,8 +17,6 @@ from fleetfed_testing.enrollment import NOW, EnrollmentHarness
 from fleetfed_testing.local_fleet import LocalFleet, prepared, running
 from fleetfed_testing.waiting import eventually
 
-from fleetfed.broker.config import load_config
-from fleetfed.broker.embedded.service import REPLACEABLE, BrokerProgram
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup, write_backup
@@ -37,7 +35,7 @@ from fleetfed.sdk.local.layout import BROKER, COORDINATOR, HELPER
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.system.service import Runnable, run_program
+from fleetfed.shared.system.service import run_program
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.messages import Command, Manifest
 
@@ -156,25 +154,18 @@ def start_service(commands: Any) -> Callable[[Path], None]:
     return start
 
 
-def start_broker(config: Path) -> None:
-    settings = load_config(config)
-    make: Callable[[], Runnable] = lambda: stopping(BrokerProgram(settings))  # noqa: E731
-    run_program(settings.persistence_dir, make, replaceable=REPLACEABLE)
-
-
 STARTS = {
     DEVICE: start_device,
     GATEWAY: start_service(GATEWAY_COMMANDS),
     HELPER: start_service(HELPER_COMMANDS),
     COORDINATOR: start_coordinator,
-    BROKER: start_broker,
 }
 
 
 @pytest.mark.parametrize("name", STARTS)
 def test_a_role_starts_or_names_the_file_and_the_remedy(stopped: LocalFleet, tmp_path: Path, name: str) -> None:
     role = stopped.directory.role(name)
-    config, rejected = next(role.glob("*.toml")) if name != BROKER else role / "broker.toml", dict[str, set[str]]()
+    config, rejected = next(role.glob("*.toml")), dict[str, set[str]]()
     for path in corrupted(role / "state", tmp_path / "kept"):
         try:
             STARTS[name](config)

@@ -3,7 +3,7 @@
 Every device moves one coordinate of its own, further than the clip. So the sum holds the limit there for whoever was
 counted once, twice that for whoever was counted twice, and nothing for whoever was lost.
 
-The default test kills every process at once. Those marked `slow` kill one of them, with a smaller cohort.
+The default tests kill the broker, or every process at once. Those marked `slow` kill one of the others.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from fleetfed_testing.engines import MosquittoBroker
 from fleetfed_testing.local_fleet import LocalFleet, running
 
 from fleetfed.sdk.local.layout import BROKER, COORDINATOR
@@ -69,17 +70,14 @@ async def test_a_coordinator_killed_in_mid_round_ends_the_same_round(tmp_path: P
         await assert_counted_once(fleet, 4)
 
 
-@pytest.mark.slow
-@pytest.mark.smoke
-@pytest.mark.parametrize("state", ["kept", "lost"])
+@pytest.mark.parametrize("state", [pytest.param("kept", marks=[pytest.mark.slow, pytest.mark.smoke]), "lost"])
 async def test_a_broker_killed_in_mid_round_loses_nothing_that_was_accepted(tmp_path: Path, state: str) -> None:
-    async with running(tmp_path, devices=4, cohort=2, gateways=2) as fleet:
+    engine = MosquittoBroker() if state == "kept" else None
+    async with running(tmp_path, devices=4, cohort=2, gateways=2, engine=engine) as fleet:
         fleet.hold("d-03", "d-04")
         await fleet.begin()
         await fleet.answered(2)
         await fleet.kill(BROKER)
-        if state == "lost":
-            fleet.forget_broker_state()
         fleet.release("d-03")
         await fleet.start_again(BROKER)
         fleet.release("d-04")
@@ -94,7 +92,6 @@ async def test_everybody_killed_at_once_ends_the_same_round(tmp_path: Path) -> N
         everybody = [BROKER, COORDINATOR, "g-north", *fleet.devices]
         for name in everybody:
             await fleet.kill(name)
-        fleet.forget_broker_state()
         fleet.release("d-03")
         for name in everybody:
             await fleet.start_again(name)

@@ -15,6 +15,7 @@ pytestmark = pytest.mark.slow
 TUTORIALS = ROOT / "docs" / "tutorials"
 
 
+@pytest.mark.needs("mosquitto")
 def test_a_device_that_moved_to_a_raspberry_pi_trains_with_the_fleet(tmp_path: Path) -> None:
     pytest.importorskip("ai_edge_litert", reason="the devices train in LiteRT")
     status = tmp_path / "pi" / "state" / "status.json"

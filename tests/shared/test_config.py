@@ -94,8 +94,8 @@ def test_a_missing_or_broken_file_is_a_clear_error(tmp_path: Path) -> None:
 
 def test_a_file_cannot_set_an_internal_field(tmp_path: Path) -> None:
     path = tmp_path / "broker.toml"
-    path.write_text("[limits]\nstall_timeout = 30.0\n")
-    with pytest.raises(ConfigError, match=r"broker\.toml: limits\.stall_timeout: no such setting"):
+    path.write_text("[limits]\nmax_inflight = 30\n")
+    with pytest.raises(ConfigError, match=r"broker\.toml: limits\.max_inflight: no such setting"):
         load_config(path)
 
 

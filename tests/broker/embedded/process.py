@@ -26,7 +26,7 @@ class EmbeddedProcess:
 
     def write(self) -> None:
         self.path.write_text(
-            f'port = {self.port}\npersistence_dir = "state"\n{self.extra}\n'
+            f"port = {self.port}\n{self.extra}\n"
             f'[tls]\nca = "{self.files.ca}"\ncert = "{self.files.cert}"\nkey = "{self.files.key}"\n'
         )
 
@@ -52,9 +52,6 @@ class EmbeddedProcess:
         self.process.send_signal(how)
         _, code = await self.process.communicate(), await self.process.wait()
         return code
-
-    async def kill(self) -> None:
-        await self.end(signal.SIGKILL)
 
     async def stop(self) -> None:
         if self.process is not None and self.process.returncode is None:

@@ -13,16 +13,14 @@ from pathlib import Path
 
 import paho.mqtt.client as paho
 import pytest
-from fleetfed_testing.waiting import PATIENCE
+from fleetfed_testing.waiting import PATIENCE, eventually
 from paho.mqtt.enums import CallbackAPIVersion, MQTTProtocolVersion
 
-from fleetfed.broker.config import BrokerConfig, BrokerLimits
+from fleetfed.broker.config import BrokerConfig
 from fleetfed.broker.embedded.server import EmbeddedBroker
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.tls import TlsFiles
 from tests.broker.certificates import Authority
-from tests.broker.embedded.admission import rejected
-from tests.broker.harness import statistics
 from tests.broker.rawclient import RawClient
 
 
@@ -32,25 +30,6 @@ async def broker(authority: Authority) -> AsyncIterator[EmbeddedBroker]:
     await broker.start()
     yield broker
     await broker.stop()
-
-
-@pytest.mark.parametrize("certified", [True, False])
-async def test_small_messages_do_not_wait_for_acknowledgements(certified: bool, authority: Authority) -> None:
-    broker = EmbeddedBroker(BrokerConfig(tls=authority.server_files() if certified else None))
-    await broker.start()
-    client = await RawClient.connect(broker.port, "d-1", tls=authority.client_context("d-1") if certified else None)
-    (served,) = broker._clients.values()
-    assert served._transport is not None
-    sock = served._transport.get_extra_info("socket")
-    assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY), "Nagle's algorithm is on"
-    await client.disconnect()
-    await broker.stop()
-
-
-async def test_a_dead_handshake_costs_nothing_but_its_socket(broker: EmbeddedBroker) -> None:
-    _, writer = await asyncio.open_connection("127.0.0.1", broker.port)
-    assert not broker._clients
-    writer.close()
 
 
 @pytest.mark.parametrize("version", [MQTTProtocolVersion.MQTTv311, MQTTProtocolVersion.MQTTv5])
@@ -64,46 +43,19 @@ async def test_paho(broker: EmbeddedBroker, authority: Authority, version: MQTTP
 
     def on_message(_client: paho.Client, _data: object, message: paho.MQTTMessage) -> None:
         found.append((message.topic, len(message.payload), message.qos))
-        if len(found) == 3:
+        if len(found) == 2:
             arrived.set()
 
     client.on_message = on_message
     client.connect_async("localhost", broker.port)
     client.loop_start()
     assert await asyncio.to_thread(subscribed.wait, 10)
-    for qos in (0, 1, 2):
+    for qos in (0, 1):
         client.publish(f"a/{qos}", bytes(100_000), qos=qos)
     assert await asyncio.to_thread(arrived.wait, 10)
-    assert found == [(f"a/{qos}", 100_000, qos) for qos in (0, 1, 2)]
+    assert found == [(f"a/{qos}", 100_000, qos) for qos in (0, 1)]
     client.disconnect()
     await asyncio.to_thread(client.loop_stop)
-
-
-async def test_a_subscriber_that_does_not_read_is_slow_not_lossy(authority: Authority) -> None:
-    limits = BrokerLimits(high_water=2**20, memory_high_water=4 * 2**20)
-    broker = EmbeddedBroker(BrokerConfig(tls=authority.server_files(), limits=limits))
-    await broker.start()
-    slow = await RawClient.connect(broker.port, "slow", tls=authority.client_context("slow"))
-    await slow.subscribe("up/#")
-    publishers = [
-        await RawClient.connect(broker.port, f"p-{n}", tls=authority.client_context(f"p-{n}")) for n in range(20)
-    ]
-    work = [asyncio.create_task(_publish_many(client, f"up/{n}")) for n, client in enumerate(publishers)]
-    await asyncio.sleep(0.5)
-    assert not all(item.done() for item in work)
-    assert statistics(broker._core)["queued_bytes"] < 8 * 2**20
-    topics = [message.topic for message in await slow.messages(200)]
-    assert {topics.count(f"up/{n}") for n in range(20)} == {10}
-    await asyncio.gather(*work)
-    assert not statistics(broker._core)["dropped_offline"]
-    for client in (slow, *publishers):
-        await client.disconnect()
-    await broker.stop()
-
-
-async def _publish_many(client: RawClient, topic: str) -> None:
-    for _ in range(10):
-        assert await client.publish(topic, bytes(100 * 1024)) == 0
 
 
 async def test_connections_leave_nothing_behind(broker: EmbeddedBroker, authority: Authority) -> None:
@@ -111,21 +63,8 @@ async def test_connections_leave_nothing_behind(broker: EmbeddedBroker, authorit
     for _ in range(20):
         client = await RawClient.connect(broker.port, "d-1", tls=context)
         client.abort()
-    for _ in range(200):
-        if not broker._clients:
-            break
-        await asyncio.sleep(0.01)
-    gc.collect()
-    assert not broker._clients
-    assert statistics(broker._core)["sessions"] == 0
-
-
-async def test_a_second_listener_is_plain_and_local(authority: Authority) -> None:
-    broker = EmbeddedBroker(BrokerConfig(tls=authority.server_files(), plain_port=0))
-    await broker.start()
-    assert broker.plain_port is not None
-    assert not await rejected(broker.plain_port, None)
-    await broker.stop()
+    await eventually(lambda: not broker._clients)
+    assert not broker._router._sessions
 
 
 async def test_what_cannot_start_says_why(authority: Authority, tmp_path: Path) -> None:
@@ -133,6 +72,8 @@ async def test_what_cannot_start_says_why(authority: Authority, tmp_path: Path) 
     first = EmbeddedBroker(BrokerConfig())
     await first.start()
     wrong: list[tuple[BrokerConfig, str]] = [
+        (BrokerConfig(host="0.0.0.0", tls=files), "only on loopback. Use Mosquitto"),
+        (BrokerConfig(persistence_dir=tmp_path), "nothing on disk. Use Mosquitto"),
         (BrokerConfig(port=first.port), "cannot listen"),
         (BrokerConfig(acl_file=tmp_path / "none"), "ACL file"),
         (BrokerConfig(tls=replace(files, key=tmp_path / "none")), "TLS certificate"),

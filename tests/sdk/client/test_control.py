@@ -168,7 +168,7 @@ async def test_a_request_that_the_coordinator_confirmed_and_lost_is_repeated_whe
 
 async def test_silence_names_the_access_list(operator: OperatorConfig, broker: EmbeddedBroker, tmp_path: Path) -> None:
     (tmp_path / "acl").write_text("user coordinator\ntopic #\n")
-    await broker.reload()
+    broker.reload()
     async with ControlClient(operator, timeout=PATIENCE) as client:
         with pytest.raises(NoAnswerError, match="ACL does not include operator"):
             await client.request(Command.ROUND_STATUS, timeout=0.1)

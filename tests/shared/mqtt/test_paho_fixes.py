@@ -9,12 +9,12 @@ import os
 
 import pytest
 from fleetfed_testing.brokers import FleetPki, RunningBroker
+from fleetfed_testing.mqtt.properties import write_varint
 from fleetfed_testing.mqtt_peer import MakePeer
 from fleetfed_testing.waiting import eventually
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
 
-from fleetfed.broker.embedded.properties import write_varint
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt import network
 

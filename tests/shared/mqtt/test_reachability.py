@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 import gc
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -63,5 +64,5 @@ async def test_a_wrong_or_missing_websocket_path_is_named(company: Company) -> N
         assert "is a web server" in await asyncio.to_thread(diagnose, company.config(port=port), timeout=1)
 
 
-def test_a_broker_that_needs_a_client_certificate_is_named(any_broker: RunningBroker) -> None:
-    assert "client_certificate = true" in diagnose(any_broker.config("d-1", client_certificate=False))
+def test_a_broker_that_needs_a_client_certificate_is_named(mosquitto_broker: Callable[..., RunningBroker]) -> None:
+    assert "client_certificate = true" in diagnose(mosquitto_broker().config("d-1", client_certificate=False))

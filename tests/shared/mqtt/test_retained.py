@@ -278,9 +278,9 @@ async def test_a_broker_that_was_killed_before_it_wrote_gets_its_retained_messag
 
 
 async def test_what_is_to_be_retained_while_the_broker_is_away_is_there_when_it_is_back(
-    start_any_broker: Callable[..., RunningBroker], peer: MakePeer
+    mosquitto_broker: Callable[..., RunningBroker], peer: MakePeer
 ) -> None:
-    broker = start_any_broker(durable=True)
+    broker = mosquitto_broker(durable=True)
     one = await peer(broker.config("d-1"))
     broker.stop()
     await one.until(lambda: one.losses)

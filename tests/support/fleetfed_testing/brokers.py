@@ -212,7 +212,7 @@ class Mosquitto:
 
 
 class Embedded:
-    """The embedded broker on an event loop of its own, in a thread; with ``durable`` a restart keeps its state."""
+    """The embedded broker on an event loop of its own, in a thread. A restart loses its state."""
 
     kind = "embedded"
 
@@ -223,7 +223,6 @@ class Embedded:
         *,
         tls: bool = True,
         acl: str | None = None,
-        durable: bool = False,
         **settings: Any,
     ) -> None:
         self.directory = directory
@@ -232,8 +231,6 @@ class Embedded:
         self.port = free_port()
         self.acl_file = directory / "acl"
         self._settings = settings
-        if durable:
-            settings["persistence_dir"] = directory
         directory.mkdir(parents=True, exist_ok=True)
         if acl is not None:
             self.acl_file.write_text(acl)

@@ -16,10 +16,9 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.broker.engines import Engine, render_permissions
-from fleetfed.broker.mosquitto import probe, render_config
 from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
-from fleetfed.sdk.local.layout import BROKER, FleetDirectory, user_if_root, write_broker
+from fleetfed.sdk.local.layout import BROKER, FleetDirectory, write_broker, write_mosquitto_config
 from fleetfed_testing.brokers import free_port
 from fleetfed_testing.local_fleet import LocalFleet
 from fleetfed_testing.programs import require
@@ -61,10 +60,9 @@ class MosquittoBroker:
     def lay_out(self, directory: Path, keyring: Keyring) -> None:
         """Write its files."""
         directory.rmdir()
-        config = write_broker(FleetDirectory(directory.parent), keyring, port=self.ports[0])
-        (directory / "state").mkdir()
-        rendered = render_config(config, version=probe(), port=self.ports[0], user=user_if_root())
-        (directory / "mosquitto.conf").write_text(rendered)
+        fleet = FleetDirectory(directory.parent)
+        write_broker(fleet, keyring, port=self.ports[0])
+        write_mosquitto_config(fleet)
         self._state = directory / "state"
 
     async def start(self, fleet: LocalFleet, name: str = BROKER) -> None:

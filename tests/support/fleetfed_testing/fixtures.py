@@ -72,18 +72,18 @@ def start_any_broker(request: pytest.FixtureRequest) -> StartBroker:
 @pytest.fixture
 def miss_once(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     """Topics whose next delivery the embedded broker skips, as a cluster may. A skipped topic leaves the set."""
-    from fleetfed.broker.embedded.router import Router
+    from fleetfed.broker.embedded.session import Session
 
     topics: set[str] = set()
-    deliver = Router.deliver
+    deliver = Session.deliver
 
-    def deliver_or_skip(router: Router, session: Any, message: Any, qos: int, retain: bool) -> bool:
+    def deliver_or_skip(session: Session, message: Any) -> None:
         if message.topic in topics:
             topics.remove(message.topic)
-            return True
-        return deliver(router, session, message, qos, retain)
+        else:
+            deliver(session, message)
 
-    monkeypatch.setattr(Router, "deliver", deliver_or_skip)
+    monkeypatch.setattr(Session, "deliver", deliver_or_skip)
     return topics
 
 

@@ -8,7 +8,6 @@ import copy
 import dataclasses
 import json
 import os
-import shutil
 import sys
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
@@ -223,11 +222,9 @@ class LocalFleet:
         await self.fleet.supervisor.wait_line(running, "listening on ", timeout=PATIENCE)
 
     def forget_broker_state(self) -> None:
-        """What a broker without persistence does when it is killed."""
+        """Delete a stopped broker's files. The embedded broker has none."""
         if self.engine is not None:
             self.engine.forget()
-            return
-        shutil.rmtree(self.directory.role(BROKER) / "state")
 
     async def connect(self) -> None:
         """Connect an operator and follow the coordinator's status."""

@@ -28,21 +28,18 @@ class MosquittoProcess:
     """A Mosquitto child process with the interface of `EmbeddedBroker`.
 
     Attributes:
-        port: TCP port of the first listener, once started; the same after a restart.
-        plain_port: port of the second, plain listener, if the configuration asks for one.
+        port: TCP port of the listener, once started; the same after a restart.
     """
 
-    def __init__(self, config: BrokerConfig, directory: Path | None = None, *, nodelay: bool = True) -> None:
+    def __init__(self, config: BrokerConfig, directory: Path | None = None) -> None:
         """Prepare a process without starting it.
 
         Args:
             config: as for the embedded broker.
             directory: where the configuration and the log go; a temporary one by default.
-            nodelay: as for `render_config`.
         """
         self._program = require("mosquitto")
         self._config = config
-        self._nodelay = nodelay
         self._owned: tempfile.TemporaryDirectory[str] | None = None
         if directory is None:
             self._owned = tempfile.TemporaryDirectory(prefix="fleetfed-mosquitto-")
@@ -50,7 +47,6 @@ class MosquittoProcess:
         self._directory = directory
         self._process: asyncio.subprocess.Process | None = None
         self.port = config.port
-        self.plain_port = config.plain_port
 
     @property
     def pid(self) -> int | None:
@@ -65,8 +61,6 @@ class MosquittoProcess:
         """
         version = await asyncio.to_thread(probe, self._program)
         self.port = self.port or _free_port(self._config.host)
-        if self.plain_port is not None:
-            self.plain_port = self.plain_port or _free_port("127.0.0.1")
         self._directory.mkdir(parents=True, exist_ok=True)
         if self._config.persistence_dir is not None:
             self._config.persistence_dir.mkdir(parents=True, exist_ok=True)
@@ -76,8 +70,6 @@ class MosquittoProcess:
                 self._config,
                 version=version,
                 port=self.port,
-                plain_port=self.plain_port,
-                nodelay=self._nodelay,
                 # A Mosquitto started by root would become the user `mosquitto`, who cannot read these keys.
                 user=pwd.getpwuid(os.geteuid()).pw_name if os.geteuid() == 0 else None,
             )
@@ -134,7 +126,7 @@ class MosquittoProcess:
             process.kill()
             await process.wait()
 
-    async def reload(self) -> None:
+    def reload(self) -> None:
         """Make Mosquitto read the ACL, certificates and revocation list again."""
         if self._process is not None and self._process.returncode is None:
             self._process.send_signal(signal.SIGHUP)

@@ -154,9 +154,7 @@ async def _kill_at_random(
         await fleet.kill(name)
         await asyncio.sleep(rng.uniform(*_DOWN))
         if name == BROKER and rng.random() < _LOST:
-            # It may have died before it made its directory.
-            with contextlib.suppress(FileNotFoundError):
-                fleet.forget_broker_state()
+            fleet.forget_broker_state()
         await fleet.start_again(name)
         dead.discard(name)
 

@@ -69,7 +69,6 @@ class Enrollment:
             "host": layout.HOST,
             "port": self.fleet.port,
             "acl_file": str(current / "acl"),
-            "persistence_dir": "state",
             "tls": {
                 "ca": str(current / "ca.pem"),
                 "cert": str(own / "cert.pem"),
@@ -149,7 +148,11 @@ async def test_a_device_enrolls_takes_part_and_is_shut_out(tmp_path: Path, capsy
         assert (await fleet.finished(2))["contributors"] == 2
 
         service.reload_broker()
-        # The broker's revocation list has its TLS certificate now: it is disconnected and cannot return.
+        # The broker's revocation list has its TLS certificate now, so it cannot connect again.
+        await said(fleet.directory.logs / f"{BROKER}.log", "reloaded")
+        await fleet.kill(enrolled.id)
+        await fleet.start_again(enrolled.id)
+        await said(fleet.directory.logs / f"{BROKER}.log", "certificate revoked")
         await said(fleet.directory.logs / f"{enrolled.id}.log", "cannot connect to ")
 
 

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from fleetfed.broker.embedded.packets import (
+from fleetfed.shared.mqtt.reasons import ReasonCode
+from fleetfed_testing.mqtt.packets import (
     V3,
     V5,
     Acknowledgement,
@@ -35,7 +36,7 @@ from fleetfed.broker.embedded.packets import (
     Unsubscribe,
     WillMessage,
 )
-from fleetfed.broker.embedded.properties import (
+from fleetfed_testing.mqtt.properties import (
     NO_PROPERTIES,
     Buffer,
     PacketError,
@@ -50,7 +51,6 @@ from fleetfed.broker.embedded.properties import (
     write_text,
     write_varint,
 )
-from fleetfed.shared.mqtt.reasons import ReasonCode
 
 MAX_FILTERS: Final = 1024
 """Most filters in one SUBSCRIBE or UNSUBSCRIBE: the broker serves no other client while it handles a packet."""
