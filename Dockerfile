@@ -1,4 +1,4 @@
-# FleetFed's images, one target each: broker, gateway, device, helper, coordinator. See docs/how-to/containers.md.
+# FleetFed's images, one target each: broker, gateway, device, coordinator. See docs/how-to/containers.md.
 #
 #   docker build --target gateway -t fleetfed/gateway .
 #
@@ -67,12 +67,6 @@ RUN sh /requirements/assemble packages gateway
 COPY --from=wheel /wheels /wheels
 RUN sh /requirements/assemble fleetfed fleetfed-gateway gateway shared
 
-FROM builder AS helper-environment
-COPY deploy/requirements/gateway.txt deploy/requirements/assemble /requirements/
-RUN sh /requirements/assemble packages gateway
-COPY --from=wheel /wheels /wheels
-RUN sh /requirements/assemble fleetfed fleetfed-helper cloud_coordinator/__init__.py cloud_coordinator/helper shared
-
 FROM builder AS device-environment
 COPY deploy/requirements/device.txt deploy/requirements/assemble /requirements/
 ARG PACKAGES
@@ -113,17 +107,6 @@ HEALTHCHECK --interval=60s --timeout=30s --start-period=60s --retries=3 \
   CMD ["fleetfed-device", "status", "--config", "/etc/fleetfed/device.toml", "--healthy"]
 ENTRYPOINT ["fleetfed-device"]
 CMD ["run", "--config", "/etc/fleetfed/device.toml"]
-
-# --- helper --------------------------------------------------------------------------------------------------------------
-FROM runtime AS helper
-COPY --from=helper-environment /opt/fleetfed /opt/fleetfed
-USER 10001:10001
-VOLUME ["/var/lib/fleetfed"]
-EXPOSE 9466
-HEALTHCHECK --interval=30s --timeout=30s --start-period=30s --retries=3 \
-  CMD ["fleetfed-helper", "status", "--config", "/etc/fleetfed/helper.toml", "--healthy"]
-ENTRYPOINT ["fleetfed-helper"]
-CMD ["run", "--config", "/etc/fleetfed/helper.toml"]
 
 # --- coordinator: also the operator's commands ---------------------------------------------------------------------------
 FROM runtime AS coordinator

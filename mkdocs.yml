@@ -95,6 +95,7 @@ nav:
           - how-to/rounds.md
           - how-to/tasks.md
           - how-to/differential-privacy.md
+          - how-to/robust-aggregation.md
           - how-to/pytorch.md
           - how-to/trainers.md
           - how-to/functions.md

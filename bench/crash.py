@@ -6,7 +6,7 @@ started again within four seconds. Exit status 1: a device was not told what bec
 
     python bench/crash.py                            # one minute, embedded broker
     python bench/crash.py --minutes 15 --mosquitto
-    python bench/crash.py --minutes 10 --two-tasks   # a masked and a private task, with a helper
+    python bench/crash.py --minutes 10 --two-tasks   # a masked and a private task
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def main() -> int:
     parser.add_argument("--pause", type=float, default=5.0, help="mean seconds between two deaths")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--mosquitto", action="store_true", help="instead of the embedded broker")
-    parser.add_argument("--two-tasks", action="store_true", help="add a differentially private task and a helper")
+    parser.add_argument("--two-tasks", action="store_true", help="add a differentially private task")
     parser.add_argument("--directory", type=Path, help="empty; keep everything there")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="fleetfed-crash-") as temporary:

@@ -204,7 +204,7 @@ async def measure(options: argparse.Namespace, root: Path) -> dict[str, Any]:
     directory.prepare()
     try:
         began = time.monotonic()
-        policy = dataclasses.replace(first_policy(allow_plain=mode == "plain"), weight_cap=devices)
+        policy = dataclasses.replace(first_policy(allow_plain=mode == "plain"), weight_cap=2 * devices)
         keyring = layout.make_keys(directory, tree, now=unix_ms(), policy=policy)
         issued = time.monotonic() - began
         layout.write_broker(directory, keyring)
@@ -223,16 +223,13 @@ async def measure(options: argparse.Namespace, root: Path) -> dict[str, Any]:
                     "start_when": devices,
                     "quorum_minimum": devices,
                     "cohort_cap": devices,
-                    "weight_cap": devices,
+                    "weight_cap": 2 * devices,
                     "deadline": 3000.0,
                     "expires": 3600.0,
                     "mode": mode,
                     # The model has the size that is to be measured, so it must not be sketched.
                     "update_bytes": 0,
                 }
-                if mode == "plain":
-                    # The updates are noise of one length, whatever their weight: none of them is an outlier.
-                    rounds["defense"] = {"proportion": 0.0}
                 settings = Settings(
                     model=directory.path / "model.tflite",
                     validation=None,
@@ -274,7 +271,8 @@ async def _measure(
 ) -> dict[str, Any]:
     devices = options.devices
     names = [place.id for place in fleet.topology.devices]
-    weights = {name: number + 1 for number, name in enumerate(names)}
+    # All updates have the same norm. Weights within a factor of two keep them from being outliers.
+    weights = {name: len(names) + number for number, name in enumerate(names)}
     site, identities = "north", directory.keys / "identities"
     sizes = (values - values // 10, values // 10)
     workers = [

@@ -74,7 +74,6 @@ MODEL = "fedkeeper_cnn"
 MODES: dict[str, dict[str, Any]] = {
     "plain": {"mode": "plain"},
     "masked": {"mode": "secure"},
-    "helper": {"mode": "secure", "seed_holders": 2},
     "private": {"mode": "secure", "weighting": "uniform", "privacy": {"noise_multiplier": 3.0}},
 }
 SITE = 1000
@@ -215,7 +214,6 @@ class Site:
         self.counts = Counter[str]()
         self._unanswered: set[bytes] = set()
         self._plan: SignedPlan | None = None
-        self._helper_key = b""
         self._cosigns: dict[bytes, bytes] = {}
         verifier = identity.verifier()
         trust = TrustStore(directory.path / f"trust-{name}.bin", identity, verifier)
@@ -256,7 +254,7 @@ class Site:
         if what in ("trust", "plan", "cosign"):
             match self._receiver.receive(topic, payload, unix_ms()):
                 case PlanArrived() as arrived:
-                    self._plan, self._helper_key = arrived.plan, arrived.verdict.helper_key
+                    self._plan = arrived.plan
                 case CosignArrived() as cosign:
                     self._cosigns[cosign.plan] = cosign.seal_key
 
@@ -278,7 +276,7 @@ class Site:
         for signer in self.signers:
             if not is_selected(signed.hash, signer.certificate.id, signed.plan.eligibility.fraction):
                 continue
-            order = SignUpdate(signed, updates.draw(signed), self._cosigns.get(signed.hash, b""), self._helper_key)
+            order = SignUpdate(signed, updates.draw(signed), self._cosigns.get(signed.hash, b""))
             message = update.sign(order, signer=signer, now=unix_ms(), hedge=lambda: bytes(32))
             self._unanswered.add(message.id)
             for frame in split(message.id, message.encode()):
@@ -355,15 +353,13 @@ async def run_rounds(fleet: FleetProcesses, port: int, sites: dict[Site, Line], 
 
 
 async def measure(options: argparse.Namespace, mode: str, devices: int, root: Path) -> tuple[bool, Cost]:
-    gateways, helper = options.sites or math.ceil(devices / SITE), mode == "helper"
+    gateways = options.sites or math.ceil(devices / SITE)
     print(f"{devices} devices at {gateways} sites, {options.tiers} tiers, {mode} rounds", flush=True)
     tree = topology.plan(devices=gateways, gateways=gateways, tiers=options.tiers)
     tree = dataclasses.replace(tree, devices=())
     directory = layout.FleetDirectory(root)
     directory.prepare()
-    keyring = layout.make_keys(
-        directory, tree, now=unix_ms(), policy=first_policy(allow_plain=mode == "plain"), helper=helper
-    )
+    keyring = layout.make_keys(directory, tree, now=unix_ms(), policy=first_policy(allow_plain=mode == "plain"))
     serials = itertools.count(10**6)
     leaves = {gateway.site: gateway.id for gateway in tree.gateways if gateway.level == 0}
     sites = {name: Site(name, devices // len(leaves), keyring, directory, serials) for name in leaves}
@@ -372,7 +368,7 @@ async def measure(options: argparse.Namespace, mode: str, devices: int, root: Pa
         if site := sites.get(topic.split("/")[2]):
             site.hear(topic, bytes(payload))
 
-    fleet, render = Fleet(directory, tree, broker="mosquitto", helper=helper), vars(layout)["render_acl"]
+    fleet, render = Fleet(directory, tree, broker="mosquitto"), vars(layout)["render_acl"]
     async with stop_on_exit(fleet):
         # One connection speaks for all devices of a broker.
         everything = f"\nuser {layout.WATCHER}\ntopic readwrite #\n"
@@ -384,7 +380,7 @@ async def measure(options: argparse.Namespace, mode: str, devices: int, root: Pa
         model.with_suffix(".card").write_bytes(built.card.encode())
         rounds, tables = {"rounds": 1, **MODES[mode]}, {"autostart": False}
         settings = layout.Settings(model=model, validation=None, data={}, rounds=rounds, tables=tables)
-        layout.write_roles(directory, tree, settings, port=port, helper=helper)
+        layout.write_roles(directory, tree, settings, port=port)
         ports = {
             sites[name]: await fleet.start_site_broker(gateway, port) if options.site_brokers else port
             for name, gateway in leaves.items()

@@ -43,12 +43,11 @@ META = 9
 class Round:
     """Keys and shapes of the round that is measured."""
 
-    def __init__(self, *, dimension: int, lane_bits: int, holders: int, suite: int) -> None:
+    def __init__(self, *, dimension: int, lane_bits: int, suite: int) -> None:
         self.now = unix_ms()
         self.layout = LaneLayout(dimension, lane_bits, META)
         self.gateway = SealSecret.from_bytes(secrets.token_bytes(32), suite)
-        readers = (Recipient.COORDINATOR, Recipient.HELPER)[:holders]
-        self.holders = {reader: SealSecret.from_bytes(secrets.token_bytes(32), suite) for reader in readers}
+        self.coordinator = SealSecret.from_bytes(secrets.token_bytes(32), suite)
         self.authority, self._key = SigningKey.generate(), SigningKey.generate()
         certificate = Certificate(
             serial=1,
@@ -88,7 +87,7 @@ class Round:
                 self.layout.pack(values, meta),
                 masking.binding(header, fixed),
                 gateway_key=self.gateway.public,
-                seed_keys=[(reader, secret.public) for reader, secret in self.holders.items()],
+                coordinator_key=self.coordinator.public,
                 randomness=secrets.token_bytes,
                 hedge=bytes(32),
                 suite=self.extension.suite,
@@ -99,7 +98,7 @@ class Round:
             MessageKind.UPDATE,
             fill,
             body_size=masking.body_size(self.layout.n_words),
-            extension_size=EXTENSION_SIZE + box_size(self.extension.suite) * (1 + len(self.holders)),
+            extension_size=EXTENSION_SIZE + box_size(self.extension.suite) * len(Recipient),
             now=self.now,
             round=1,
             lifetime=60_000,
@@ -113,11 +112,10 @@ class Round:
             out=total,
         )
 
-    def unmask(self, total: Words, headers: list[SignedHeader], reader: Recipient) -> None:
-        """All that a seed holder does with verified headers."""
-        secret = self.holders[reader]
+    def unmask(self, total: Words, headers: list[SignedHeader]) -> None:
+        """All that the coordinator does with verified headers."""
         keys = [
-            masking.mask_key(masking.open_seed(header, reader, secret), masking.binding_of(header))
+            masking.mask_key(masking.open_seed(header, self.coordinator), masking.binding_of(header))
             for header in headers
         ]
         prg.add_masks(total, keys, negate=True)
@@ -148,9 +146,9 @@ def peak_vectors(action: Callable[[], object], vector: int) -> float:
     return (peak - before) / vector
 
 
-def measure(*, devices: int, dimension: int, lane_bits: int, holders: int, suite: int, repeat: int) -> dict[str, Any]:
+def measure(*, devices: int, dimension: int, lane_bits: int, suite: int, repeat: int) -> dict[str, Any]:
     """The figures of one shape."""
-    rnd = Round(dimension=dimension, lane_bits=lane_bits, holders=holders, suite=suite)
+    rnd = Round(dimension=dimension, lane_bits=lane_bits, suite=suite)
     layout, rng = rnd.layout, np.random.default_rng(0)
     values = rng.integers(-127, 128, dimension).astype(np.int8)
     meta = np.arange(META, dtype=np.uint64)
@@ -158,8 +156,7 @@ def measure(*, devices: int, dimension: int, lane_bits: int, holders: int, suite
     update = rnd.update(values, meta)
     total = layout.zeros()
     rnd.add(total, update)
-    for reader in rnd.holders:
-        rnd.unmask(total, [update.header], reader)
+    rnd.unmask(total, [update.header])
     assert (total == plain).all(), "the sum is wrong"
     # One header many times over: what it costs to open does not depend on whose it is.
     headers = [update.header] * devices
@@ -178,12 +175,9 @@ def measure(*, devices: int, dimension: int, lane_bits: int, holders: int, suite
         "device_vectors": peak_vectors(lambda: rnd.update(values, meta), vector),
         "pack_ms": 1e3 * best(lambda: layout.pack(values, meta), repeat=repeat, times=3),
         "gateway_ms": 1e3 * best(lambda: rnd.add(total, update), repeat=repeat, times=5),
-        "coordinator_s": best(lambda: rnd.unmask(total, headers, Recipient.COORDINATOR), repeat=repeat),
+        "coordinator_s": best(lambda: rnd.unmask(total, headers), repeat=repeat),
         "open_seeds_s": best(
-            lambda: [
-                masking.open_seed(header, Recipient.COORDINATOR, rnd.holders[Recipient.COORDINATOR])
-                for header in headers
-            ],
+            lambda: [masking.open_seed(header, rnd.coordinator) for header in headers],
             repeat=repeat,
         ),
         "seal_ms": 1e3
@@ -211,11 +205,8 @@ def raw_chacha20(size: int, repeat: int) -> float:
     return best(lambda: encryptor.update_into(zeros, out), repeat=repeat, times=50) * size / piece
 
 
-def show(found: dict[str, Any], *, devices: int, dimension: int, holders: int) -> None:
-    print(
-        f"{devices} devices, {dimension:,} coordinates, {holders} seed holder(s), "
-        f"an update of {found['update_bytes']:,} bytes"
-    )
+def show(found: dict[str, Any], *, devices: int, dimension: int) -> None:
+    print(f"{devices} devices, {dimension:,} coordinates, an update of {found['update_bytes']:,} bytes")
 
     def line(name: str, key: str, unit: str, scale: float = 1.0, note: str = "") -> None:
         target = TARGETS.get(key)
@@ -263,7 +254,6 @@ def main() -> int:
     parser.add_argument("--devices", type=int, default=1000)
     parser.add_argument("--dimension", type=int, default=1 << 20)
     parser.add_argument("--lane-bits", type=int, default=16)
-    parser.add_argument("--holders", type=int, choices=(1, 2), default=1)
     parser.add_argument("--suite", type=int, choices=(SEALED_BOX, HYBRID), default=SEALED_BOX)
     parser.add_argument("--repeat", type=int, default=5)
     parser.add_argument("--without-cryptography", action="store_true", help="libsodium alone, as on a small device")
@@ -276,11 +266,10 @@ def main() -> int:
         devices=options.devices,
         dimension=options.dimension,
         lane_bits=options.lane_bits,
-        holders=options.holders,
         suite=options.suite,
         repeat=options.repeat,
     )
-    show(found, devices=options.devices, dimension=options.dimension, holders=options.holders)
+    show(found, devices=options.devices, dimension=options.dimension)
     if options.flower:
         flower(found, clients=10, devices=options.devices, dimension=options.dimension)
     if options.json:

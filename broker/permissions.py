@@ -1,7 +1,7 @@
 """The topics that each identity of an inventory may read and write. Every broker's access rules derive from these.
 
 Least privilege: a member writes below its own id and reads the messages to itself and to its whole site; the node that
-serves a site reads its members, answers them and is the only publisher of the site's broadcasts; operators and helpers
+serves a site reads its members, answers them and is the only publisher of the site's broadcasts; operators
 have their own branches at the cloud site. All other access is rejected.
 
 Topics that a member may write are listed one by one, so that it cannot fill the broker with retained messages on unused

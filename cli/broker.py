@@ -205,7 +205,7 @@ def render_(
     type=click.Path(path_type=Path, dir_okay=False),
     required=True,
     envvar="FLEETFED_CONFIG",
-    help="Configuration file of a device, gateway, coordinator, helper or operator.",
+    help="Configuration file of a device, gateway, coordinator or operator.",
 )
 @click.option(
     "--take-over", is_flag=True, help="Run the check even if the member is running. This disconnects the member."

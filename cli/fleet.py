@@ -215,7 +215,7 @@ def show(member: str, config: Path, timeout: float, as_json: bool) -> None:
 def quarantine(device: str | None, reason: str, config: Path, timeout: float, as_json: bool) -> None:
     """Quarantine DEVICE, or list the quarantined devices.
 
-    A quarantine takes effect in the next round. If [rounds.defense] is configured, devices that repeatedly send
+    A quarantine takes effect in the next round. In plain rounds, devices that repeatedly send
     outliers are quarantined automatically (see [rounds.quarantine]).
     """
     if device is not None:
@@ -243,7 +243,7 @@ def quarantine(device: str | None, reason: str, config: Path, timeout: float, as
         return
     output.table(
         ("device", "since", "round>", "by", "reason"),
-        ((row.device, output.when(row.since), row.round, row.by or "the defense", row.reason) for row in rows),
+        ((row.device, output.when(row.since), row.round, row.by or "the coordinator", row.reason) for row in rows),
         empty="no device is quarantined",
     )
 

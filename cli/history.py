@@ -43,8 +43,6 @@ def _cells(row: RoundRow, metric: Metric) -> Sequence[object]:
 
 
 def _lost(row: RoundRow) -> str:
-    """Return the number of committed devices that the version lacks, and of sums that they were in."""
+    """Return the number of committed devices that the version lacks."""
     lost = (row.committed or 0) - row.contributors
-    if lost <= 0:
-        return "-"
-    return f"{lost} ({row.bucket_lost} buckets)" if row.bucket_lost else str(lost)
+    return str(lost) if lost > 0 else "-"

@@ -105,7 +105,7 @@ def fleet_options(*, gateways: int) -> Callable[[output.F], output.F]:
         click.option(
             "--privacy",
             type=click.Choice([level.value for level in Level]),
-            help="Privacy mode. 'secure' uses secure aggregation, 'helper' adds an independent third party, and "
+            help="Privacy mode. 'secure' uses secure aggregation, and "
             "'plain' lets gateways read updates.  [default: secure]",
         ),
         click.option(

@@ -47,7 +47,7 @@ def list_(config: Path, timeout: float, as_json: bool) -> None:
 def add(name: str, model: Path | None, config: Path, timeout: float, as_json: bool) -> None:
     """Add a task. Devices join it with a [tasks.NAME] table in device.toml.
 
-    The coordinator, the gateways and the helpers reconnect to serve it. Open rounds continue.
+    The coordinator and the gateways reconnect to serve it. Open rounds continue.
     """
     from fleetfed.sdk.fleet import Fleet
 

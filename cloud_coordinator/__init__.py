@@ -1,1 +1,1 @@
-"""The services in the cloud: the coordinator, the certificate authority and the helper."""
+"""The services in the cloud: the coordinator and the certificate authority."""

@@ -21,8 +21,6 @@ from pathlib import Path
 from fleetfed.broker.config import BrokerConfig
 from fleetfed.cloud_coordinator.authority.enrollment.config import EnrollConfig
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
-from fleetfed.cloud_coordinator.helper.cli import COMMANDS as HELPER
-from fleetfed.cloud_coordinator.helper.config import HelperConfig
 from fleetfed.device.cli import _parser as device_parser
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.gateway.cli import COMMANDS as GATEWAY
@@ -39,7 +37,6 @@ from fleetfed.shared.mqtt.config import Endpoint
 from fleetfed.shared.trust.verifier import ALLOWED_SENDERS
 from fleetfed.shared.wire import (
     analytics,
-    defense,
     devices,
     masking,
     messages,
@@ -153,7 +150,7 @@ def message_tables() -> str:
     parts = []
     for cls in (
         each
-        for module in (messages, devices, results, masking, privacy, analytics, defense, trust, telemetry)
+        for module in (messages, devices, results, masking, privacy, analytics, trust, telemetry)
         for each in _own_dataclasses(module)
     ):
         hints = typing.get_type_hints(cls, include_extras=True)
@@ -280,7 +277,7 @@ def _settings_table(cls: type) -> Callable[[], str]:
 def service_help() -> str:
     """The ``--help`` of each command of the services that use argparse."""
     sections = []
-    for parser in (device_parser(), GATEWAY.parser(), HELPER.parser()):
+    for parser in (device_parser(), GATEWAY.parser()):
         sections += [f"## {parser.prog}", *_epilog(parser)]
         (commands,) = (each.choices for each in parser._actions if isinstance(each.choices, dict))
         for command in commands.values():
@@ -308,7 +305,6 @@ PARTS: dict[str, Callable[[], str]] = {
     "settings-gateway": _settings_table(GatewayConfig),
     "settings-coordinator": _settings_table(CoordinatorConfig),
     "settings-broker": _settings_table(BrokerConfig),
-    "settings-helper": _settings_table(HelperConfig),
     "settings-operator": _settings_table(OperatorConfig),
     "settings-enroll": _settings_table(EnrollConfig),
     "topics": topic_tables,

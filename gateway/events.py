@@ -220,7 +220,7 @@ class ChildRevealArrived(MemberMessage):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommitArrived(OfRound):
-    """The coordinator's final set for the direct gateway of this subtree, and its share of the coin toss.
+    """The coordinator's final set for the direct gateway of this subtree.
 
     ``excluded`` has the reasons for what is left out, by header hash in hex.
     """
@@ -230,7 +230,6 @@ class CommitArrived(OfRound):
     header: Digest
     members: frozenset[MessageId]
     raw: bytes
-    nonce: bytes = bytes(16)
     excluded: dict[str, str] = field(default_factory=dict)
 
 
@@ -254,13 +253,6 @@ class UpstreamReceiptArrived:
     reason: RejectReason | None
     detail: str = ""
     held: int = 0
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class OutliersFound(OfRound):
-    """The result of `FindOutliers`: own updates to leave out, with their scores."""
-
-    outliers: dict[MessageId, float]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -329,7 +321,6 @@ _Shared = (
     | ChildProposalRepeated
     | ChildRevealArrived
     | CommitArrived
-    | OutliersFound
     | ProposalMade
     | RevealMade
     | UpstreamReceiptArrived
@@ -475,27 +466,17 @@ class LowerRound:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class FindOutliers:
-    """Find the outliers among the site's ``own`` updates; the result is `OutliersFound`."""
-
-    plan: Digest
-    own: tuple[MessageId, ...]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class MakeProposal:
     """Sign a proposal of all stored updates and of those proposed from below; the result is `ProposalMade`.
 
     Attributes:
         plan: hash of the round's plan.
         declined, rejected: counts for the whole subtree, by reason.
-        outliers: devices of this site that the plan's defense left out, with their scores.
     """
 
     plan: Digest
     declined: dict[str, int]
     rejected: dict[str, int]
-    outliers: dict[str, float]
 
 
 @dataclass(frozen=True, slots=True)
@@ -512,13 +493,13 @@ class MakeReveal:
 
     Attributes:
         commit: the commit that the reveal answers.
-        own: committed updates of this site, with the owner of each device.
+        own: committed updates of this site.
         count: contributors in the whole sum.
         work: number of updates that are added for it.
     """
 
     commit: CommitArrived
-    own: dict[MessageId, str]
+    own: tuple[MessageId, ...]
     count: int
     work: int
 
@@ -651,7 +632,6 @@ Instruction = (
     | ForgetRound
     | StoreResults
     | LowerRound
-    | FindOutliers
     | MakeProposal
     | DropUpdates
     | MakeReveal

@@ -141,7 +141,7 @@ class InstructionExecutor:
         self._relay_plan(stored.plan)
         if rnd.state in (RoundState.REVEALED, RoundState.CLOSED):
             return
-        self._sum = rnd.rules.summation(stored.secrets, site=self._site.site)
+        self._sum = rnd.rules.summation(stored.secrets)
         self._sum.rebuild(self._journal.updates(rnd.record.own_part()), self._journal.reveals())
 
     def _publish_results(self, results: Results) -> None:
@@ -312,8 +312,6 @@ class InstructionExecutor:
                 self.count(f"{message.WHAT} of {message.member}", reason, detail)
                 self.send_receipt(message.KIND, message.member, message.message_id, message.header, reason, detail)
             # This gateway proposes.
-            case ev.FindOutliers():
-                self._find_outliers(instruction)
             case ev.DropUpdates(ids, reason):
                 self._drop(ids, reason)
             case ev.MakeProposal():
@@ -404,7 +402,7 @@ class InstructionExecutor:
         rnd = self._machine.round
         assert rnd is not None
         plan, secrets = rnd.record.plan, rnd.rules.new_secrets(self._randomness)
-        self._sum = rnd.rules.summation(secrets, site=self._site.site)
+        self._sum = rnd.rules.summation(secrets)
         self._cosign = b""
         if self._sum.seal_key:
             body, now = Cosign(plan=event.hash, seal_key=self._sum.seal_key), self._clock()
@@ -435,22 +433,15 @@ class InstructionExecutor:
 
         self._with_sum(lambda total: total.drop(self._journal.updates(ids)), dropped)
 
-    def _find_outliers(self, order: ev.FindOutliers) -> None:
-        self._with_sum(
-            lambda total: total.leave_out(order.own, self._journal),
-            lambda outliers: self.handle(ev.OutliersFound(plan=order.plan, outliers=outliers)),
-            updates=len(order.own),
-        )
-
     def _make_proposal(self, order: ev.MakeProposal) -> None:
-        rnd, total = self._machine.round, self._sum
-        if rnd is None or total is None or rnd.record.hash != order.plan:
+        rnd = self._machine.round
+        if rnd is None or self._sum is None or rnd.record.hash != order.plan:
             # The round has ended in the meantime.
             return
         record, stored = rnd.record, self._journal.headers()
         own = sorted(update.message_id for update in record.accepted.values())
         below = [decode_message(Proposal, raw)[0] for _, raw in sorted(self._journal.child_proposals().items())]
-        outliers = rnd.comparison.outliers | order.outliers
+        outliers = dict(rnd.comparison.outliers)
         for device, score in outliers.items():
             about = {"device": device, "reason": str(RejectReason.OUTLIER)}
             text = "round %d: left out the update of %s as an outlier (score %.1f)"
@@ -459,9 +450,6 @@ class InstructionExecutor:
         known = record.accepted.keys() | outliers
         outliers |= {name: score for each in below for name, score in each.outliers.items() if name not in known}
         longest = {name: score for each in below for name, score in each.longest.items()} | rnd.comparison.longest
-        # One commitment per site; this gateway's own comes last, so that no gateway below can replace it.
-        nonces = {each.site: each for proposal in below for each in proposal.nonces}
-        nonces |= {each.site: each for each in total.nonces() if own}
         processor = dict(islice((item for each in below for item in each.processor.items()), MAX_LISTED - 1))
         processor[self._site.site] = min(self._processor.take(), MAX_USAGE)
         proposal = Proposal(
@@ -475,7 +463,6 @@ class InstructionExecutor:
             outliers=outliers,
             longest=longest,
             processor=processor,
-            nonces=tuple(nonces.values()),
         )
         message = self._sign(MessageKind.PROPOSE, proposal)
         made = ev.ProposalMade(plan=order.plan, message_id=message.id, header=message.header.hash, raw=message.encode())

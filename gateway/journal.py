@@ -410,7 +410,6 @@ def commit_event(raw: bytes, commit: Commit) -> ev.CommitArrived:
         header=parse_header(raw).hash,
         members=frozenset(ids),
         raw=raw,
-        nonce=commit.nonce,
         excluded=commit.excluded,
     )
 

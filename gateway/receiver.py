@@ -304,7 +304,7 @@ class GatewayReceiver:
         if child and fields.message_id == (child.reveal if fields.kind is MessageKind.REVEAL else child.proposal):
             return False
         if fields.kind is MessageKind.REVEAL:
-            limit = rnd.rules.reveal_limit(len(child.members) if child else 0)
+            limit = rnd.rules.reveal_limit()
         else:
             limit = limits.max_proposal(rnd.record.plan.quorum.cohort_cap)
         if max(fields.body_size, fields.raw_size) > limit:
@@ -427,14 +427,10 @@ class GatewayReceiver:
     def _reveal_complete(self, message: CompleteMessage) -> None:
         rnd, header = self._machine.round, message.header
         assert rnd is not None, "admitted without a round"
-        rules, own, raw = rnd.rules, self._site.site, header.encode() + bytes(message.body)
+        rules, raw = rnd.rules, header.encode() + bytes(message.body)
 
         def decode() -> ev.ChildRevealArrived:
             reveal, partial = rules.open_reveal(header, message.body)
-            if any(bucket.site == own for bucket in reveal.buckets):
-                raise RemoteProtocolError(
-                    RejectReason.WRONG_SITE, f"{message.certificate.id} revealed buckets that belong to site {own}"
-                )
             return ev.ChildRevealArrived(
                 member=message.certificate.id,
                 plan=reveal.plan,

@@ -178,8 +178,6 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             case ev.UpstreamRoundClosed():
                 self._closed_above = True
                 return self._close_if_due(now)
-            case ev.OutliersFound():
-                return self._leave_out_outliers(event)
             case ev.ProposalMade():
                 return self._send_new_proposal(event, now)
             # Proposed: the tier above answers with the commit.
@@ -360,9 +358,8 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
         self.comparison = self.rules.compare(lengths)
         drop += self._withdraw(set(self.comparison.outliers), RejectReason.OUTLIER)
         self.state = RoundState.PROPOSED
-        defended = self.record.plan.defense is not None and len(self.record.accepted) > 0
-        find = ev.FindOutliers(plan=self.record.hash, own=tuple(self.record.own_part()))
-        return [*drop, find if defended else self._propose({})]
+        declined, rejected = self.record.tallies(self.rejected)
+        return [*drop, ev.MakeProposal(plan=self.record.hash, declined=declined, rejected=rejected)]
 
     def _close_at(self) -> int:
         """Return the time at which the open round closes if nothing more arrives, in unix milliseconds."""
@@ -436,18 +433,6 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             self.rejected[reason] += 1
             self.record.void[update.message_id] = str(reason)
         return [ev.DropUpdates(tuple(each.message_id for each in void), str(reason))] if void else []
-
-    def _leave_out_outliers(self, event: ev.OutliersFound) -> list[ev.Instruction]:
-        if self.record.proposal is not None:
-            return []
-        outliers = {self._device_of[each]: score for each, score in event.outliers.items() if each in self._device_of}
-        drop = self._withdraw(set(outliers), RejectReason.OUTLIER)
-        # Store the proposal first, or a restart in between would detect outliers again among fewer updates.
-        return [self._propose(outliers), *drop]
-
-    def _propose(self, outliers: dict[str, float]) -> ev.MakeProposal:
-        declined, rejected = self.record.tallies(self.rejected)
-        return ev.MakeProposal(plan=self.record.hash, declined=declined, rejected=rejected, outliers=outliers)
 
     def _send_new_proposal(self, event: ev.ProposalMade, now: int) -> list[ev.Instruction]:
         assert self.state is RoundState.PROPOSED, "only a closed round is proposed"

@@ -102,14 +102,14 @@ class SavedRound:
             total.update(child.rejected)
         return _bounded(declined), _bounded(total)
 
-    def own_part(self) -> dict[MessageId, str]:
-        """Return this site's updates in the sum, each with its device's owner, ordered by message id.
+    def own_part(self) -> tuple[MessageId, ...]:
+        """Return the sorted message ids of this site's updates in the sum.
 
         Before the commit these are all, and then the committed ones.
         """
         commit = self.commit
-        own = ((update.message_id, update.owner) for update in self.accepted.values())
-        return dict(sorted((i, owner) for i, owner in own if commit is None or i in commit.members))
+        own = (update.message_id for update in self.accepted.values())
+        return tuple(sorted(each for each in own if commit is None or each in commit.members))
 
     def child_part(self, gateway: str) -> frozenset[MessageId]:
         """Return the committed updates that a gateway below proposed."""

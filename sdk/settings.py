@@ -40,8 +40,6 @@ def rounds_table(rounds: int, settings: Mapping[str, Any]) -> dict[str, Any]:
             close = difflib.get_close_matches(name, _KNOWN, n=1)
             hint = f"Did you mean {close[0]}?" if close else f"Valid settings: {', '.join(_KNOWN)}"
             raise ConfigError(f"there is no setting named {name}. {hint}")
-    if isinstance(rule := settings.get("defense"), str):
-        raise ConfigError(f"`defense` must be a dictionary. Pass defense={{'rule': {rule!r}}}")
     table: dict[str, Any] = as_toml({"rounds": rounds, **settings})
     training = {name: table.pop(name) for name in _TRAINING & table.keys()}
     training = table.get("training", {}) | training

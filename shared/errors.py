@@ -103,10 +103,8 @@ class RejectReason(StrEnum):
     """The trust metadata has expired. Someone may be withholding newer metadata."""
     BAD_METADATA = "bad_metadata"
     """The trust metadata has too few valid signatures, or violates TUF's update rules."""
-    BAD_NONCE = "bad_nonce"
-    """The nonce does not match its commitment."""
     OUTLIER = "outlier"
-    """The gateway's robust aggregation excluded the update."""
+    """The gateway's norm check excluded the update."""
     QUARANTINED = "quarantined"
     """The device is quarantined until an operator unquarantines it."""
     BAD_TOKEN = "bad_token"  # noqa: S105 - no password

@@ -38,7 +38,7 @@ jobs:
       packages: write
     strategy:
       matrix:
-        target: [coordinator, device, gateway, helper]
+        target: [coordinator, device, gateway]
     steps:
       - uses: actions/checkout@v5
       - uses: docker/setup-qemu-action@v3

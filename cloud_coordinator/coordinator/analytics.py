@@ -23,7 +23,7 @@ from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.aggregate.meta import MetaSum, Report
 from fleetfed.shared.control.states import State
 from fleetfed.shared.trust.verifier import Verifier
-from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.analytics import AnalyticsQuery, VersionRef
 from fleetfed.shared.wire.messages import Plan
 
@@ -134,10 +134,8 @@ class FleetAnalytics:
             before = (
                 self._unconfirmed_drift if self._unconfirmed_drift.card == latest.card else DriftLog(card=latest.card)
             )
-        # The consensus of buckets differs by chance even if every device takes part, as in a sample of a large fleet.
-        population = limits.MAX_COHORT if plan.secure and plan.secure.bucket else self.machine.fleet.known
         after = before.observe(
-            DataProfile.of(meta.profile, version=version, population=population),
+            DataProfile.of(meta.profile, version=version, population=self.machine.fleet.known),
             self.registry.versions.card(latest),
             config,
             active=self.registry.released_version or latest.version,

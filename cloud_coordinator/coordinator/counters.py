@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Iterable
 
 from fleetfed.cloud_coordinator.coordinator.control.report import history_row
-from fleetfed.cloud_coordinator.coordinator.gateway_messages import RevealResult
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
 from fleetfed.shared.control.aborts import answered_devices
 from fleetfed.shared.monitoring.failures import Failure, of_abort, of_decline, of_rejection
@@ -35,9 +34,9 @@ class CoordinatorCounters:
         self.steps = make_histogram("fleetfed_aggregation_duration_seconds")
         self._last_round = last_round
 
-    def count_reveal(self, result: RevealResult) -> None:
+    def count_reveal(self, *, failed: bool) -> None:
         """Count a sum of masked updates that was revealed or failed."""
-        self.sums["failed" if result.failed else "revealed"] += 1
+        self.sums["failed" if failed else "revealed"] += 1
 
     def count_rounds(self, history: Iterable[RoundRecord]) -> None:
         """Count newly finished rounds. Call this often enough that none drops out of the history first."""

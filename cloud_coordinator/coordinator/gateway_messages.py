@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Final
 
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.errors import RejectReason
@@ -48,27 +47,6 @@ class MessageReference:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class RevealResult:
-    """The outcome of a gateway's reveal.
-
-    Attributes:
-        failed: The `RejectReason` for which none of it counts, or empty if it is valid.
-        buckets: Number of sums that were revealed separately, or 0 for one sum.
-        buckets_lost: Number of these that were dropped.
-        lost: Message ids of the updates in them.
-    """
-
-    failed: str = ""
-    buckets: int = 0
-    buckets_lost: int = 0
-    lost: tuple[bytes, ...] = ()
-
-
-GOOD: Final = RevealResult()
-"""The usual result: one sum that counts."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
 class ProposalVerified:
     """A gateway's proposal, each of its headers verified.
 
@@ -98,25 +76,23 @@ class ProposalVerified:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RevealVerified:
-    """A gateway's reveal, its sums unmasked and checked.
+    """A gateway's reveal, its sum unmasked and checked.
 
     Attributes:
         message: The reveal.
         plan, commit: The hashes that it names.
         count: Number of contributors that it claims.
-        parts: Its good sums: one, or one per bucket.
-        stored: The same as bytes, from which a restart reads them.
-        result: Whether it counts, and what was dropped.
+        sum: Its sum, or None unless that is valid.
+        stored: The same as bytes, from which a restart reads it.
+        failed: The `RejectReason` for which it does not count, or empty if it does.
         rejection: Whether the gateway rejected its commit. That is allowed, so its receipt is positive.
-        bad: Members whose seeds the helper cannot use.
     """
 
     message: MessageReference
     plan: Digest
     commit: Digest
     count: int
-    parts: tuple[PartialSum, ...] = field(default=(), repr=False, compare=False)
+    sum: PartialSum | None = field(default=None, repr=False, compare=False)
     stored: bytes = field(default=b"", repr=False)
-    result: RevealResult = GOOD
+    failed: str = ""
     rejection: bool = False
-    bad: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""Send receipts, rejections and commits to gateways and helpers."""
+"""Send receipts, rejections and commits to gateways."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(kw_only=True, eq=False)
 class Responder:
-    """The sender of the coordinator's answers to proposals, reveals and masks.
+    """The sender of the coordinator's answers to proposals and reveals.
 
     Attributes:
         rejected: The number of rejected messages, by reason.
@@ -39,33 +39,20 @@ class Responder:
     rejected: Counters
     chunk: int
 
-    def reject(
-        self,
-        message: MessageReference,
-        reason: RejectReason,
-        detail: str = "",
-        *,
-        kind: MemberKind = MemberKind.GATEWAY,
-    ) -> None:
+    def reject(self, message: MessageReference, reason: RejectReason, detail: str = "") -> None:
         """Count a rejected message and send its sender a negative receipt."""
         self.rejected.add(reason)
         about = {"gateway": message.gateway, "reason": str(reason), "round": self.machine.last_round}
         _log.warning("%s: message rejected: %s: %s", message.gateway, reason, detail, extra=about)
-        self.send_receipt(kind, message, reason=reason, detail=detail[:2000])
+        self.send_receipt(message, reason=reason, detail=detail[:2000])
 
     def send_receipt(
-        self,
-        kind: MemberKind,
-        message: MessageReference,
-        *,
-        reason: RejectReason | None = None,
-        detail: str = "",
-        held: int = 0,
+        self, message: MessageReference, *, reason: RejectReason | None = None, detail: str = "", held: int = 0
     ) -> None:
         """Sign and send a receipt that need not survive a crash."""
         receipt = Receipt(message_id=message.message_id, header=message.header, reason=reason, detail=detail, held=held)
         signed = self.signer.sign(MessageKind.RECEIPT, receipt, now=self.clock())
-        self.outbox.send_to(kind, message.gateway, Verb.RECEIPT, signed.encode())
+        self.outbox.send_to(MemberKind.GATEWAY, message.gateway, Verb.RECEIPT, signed.encode())
 
     def resend_commit(self, record: ExchangeRecord) -> None:
         """Send a stored commit to its gateway."""

@@ -71,11 +71,6 @@ class HeaderRules:
         del header
         return b"", b""
 
-    def check_sites(self, found: ProposalVerified, proposal: Proposal) -> ProposalVerified:
-        """Leave out the updates of sites whose gateway did not send what the mode needs with a proposal."""
-        del proposal
-        return found
-
 
 def verify_proposal(
     signed: bytes, message: MessageReference, *, current: HeaderRules, verifier: Verifier, now: int
@@ -107,7 +102,7 @@ def verify_proposal(
         else:
             members.append(member)
             keys[member.header] = key
-    found = ProposalVerified(
+    return ProposalVerified(
         message=message,
         plan=current.hash,
         members=tuple(members),
@@ -118,7 +113,6 @@ def verify_proposal(
         processor=proposal.processor,
         keys=keys,
     )
-    return current.check_sites(found, proposal)
 
 
 def leave_out(

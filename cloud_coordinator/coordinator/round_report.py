@@ -27,19 +27,17 @@ _KINDS: Final = {"declined": of_decline, "rejected": of_rejection, "excluded": o
 def result_of(record: RoundRecord, exchanges: Iterable[ExchangeRecord]) -> RoundResult:
     """Return the result of a round for its gateways.
 
-    It names the proposals of gateways whose sum is not in the version, and the updates in sums that were dropped. It
-    does not repeat the updates that a commit excludes: the gateway has the commit.
+    It names the proposals of gateways whose sum is not in the version. It does not repeat the updates that a commit
+    excludes: the gateway has the commit.
     """
     version = max(record.base, 1) if record.outcome == Outcome.EVALUATED else record.version
     if not version:
         return RoundResult(round=record.number, plan=short_id(record.plan_hash), reason=record.reason[:100])
     left_out: defaultdict[str, list[bytes]] = defaultdict(list)
     for each in exchanges:
-        if each.members and (each.reveal_header is None or each.result.failed):
-            reason = each.result.failed or str(RejectReason.LATE)
+        if each.members and (each.reveal_header is None or each.failed):
+            reason = each.failed or str(RejectReason.LATE)
             left_out[reason].append(parse_header(each.proposal).fields.message_id)
-        elif each.result.lost:
-            left_out[str(RejectReason.OUT_OF_RANGE)].extend(each.result.lost)
     return RoundResult(
         round=record.number,
         plan=short_id(record.plan_hash),
@@ -70,16 +68,11 @@ def make_report(
 
 
 def _counts(exchanges: Sequence[ExchangeRecord]) -> dict[str, object]:
-    """Return the number of committed devices, the failed reveals by reason, and the counts of buckets, if any."""
+    """Return the number of committed devices, and the failed reveals by reason."""
     found: dict[str, object] = {"committed": sum(len(exchange.members) for exchange in exchanges)}
-    results = [exchange.result for exchange in exchanges]
-    failed = tally(result.failed for result in results if result.failed)
+    failed = tally(each.failed for each in exchanges if each.failed)
     if failed:
         found["failed_reveals"] = failed
-    if any(result.buckets for result in results):
-        found["buckets"] = sum(result.buckets for result in results)
-        found["bucket_lost"] = sum(result.buckets_lost for result in results)
-        found["devices_lost"] = sum(len(result.lost) for result in results)
     return found
 
 

@@ -208,7 +208,7 @@ class Round:
             return RejectReason.NOT_PROPOSED
         if known.reveal is not None:
             return None if known.reveal == event.message.header else RejectReason.CONFLICT
-        if event.result.failed or event.count == known.members:
+        if event.failed or event.count == known.members:
             return None
         return RejectReason.OUT_OF_RANGE
 

@@ -10,8 +10,8 @@ from fleetfed.shared.aggregate.meta import Report
 _log = logging.getLogger(__name__)
 
 WHY: Final = (
-    "There are fewer masked sums than minimum_sums, and one device can falsify its sum. Set bucket to get more sums, "
-    "or minimum_sums = 1 to trust every device"
+    "There are fewer masked sums than minimum_sums, and one device can falsify its sum. Add direct gateways, "
+    "or set minimum_sums = 1 to trust every device"
 )
 _SHOWN: Final = 20
 """Rounds for which a warning stays in the status."""

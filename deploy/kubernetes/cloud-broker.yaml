@@ -1,4 +1,4 @@
-# The broker for the gateways, the coordinator and the helper.
+# The broker for the gateways and the coordinator.
 apiVersion: v1
 kind: Service
 metadata:

@@ -28,19 +28,6 @@ spec:
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: nothing-but
-  namespace: fleetfed-helper
-spec:
-  # Deny all ingress and egress by default, except DNS.
-  podSelector: {}
-  policyTypes: [Ingress, Egress]
-  egress:
-    - to: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: kube-system}}}]
-      ports: [{port: 53, protocol: UDP}, {port: 53, protocol: TCP}]
----
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
   name: coordinator-metrics
   namespace: fleetfed
 spec:
@@ -61,18 +48,6 @@ spec:
   ingress:
     - from: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
       ports: [{port: 9465}]
----
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: helper-metrics
-  namespace: fleetfed-helper
-spec:
-  podSelector: {matchLabels: {app.kubernetes.io/component: helper}}
-  policyTypes: [Ingress]
-  ingress:
-    - from: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
-      ports: [{port: 9466}]
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -135,14 +110,3 @@ spec:
   egress:
     - to: [{podSelector: {matchLabels: {app.kubernetes.io/component: broker}}}]
       ports: [{port: 8883}]
----
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
-  name: helper
-  namespace: fleetfed-helper
-spec:
-  podSelector: {matchLabels: {app.kubernetes.io/component: helper}}
-  policyTypes: [Egress]
-  egress:
-    - ports: [{port: 8883}]

@@ -33,4 +33,3 @@ cp -R "$keys/identities/coordinator" "$work/coordinator"
 cp "$pgpass" "$work/coordinator/pgpass"
 pack "$work/coordinator" fleetfed/coordinator-identity identity
 pack "$keys/identities/g-north" fleetfed-north/gateway-identity identity
-pack "$keys/identities/h-two" fleetfed-helper/helper-identity identity

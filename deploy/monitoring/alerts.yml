@@ -146,14 +146,6 @@ groups:
           summary: A gateway rejected a commit
           description: "{{ $labels.instance }} rejected a commit that would have revealed more than the plan allows."
           runbook_url: docs/runbooks/commits-rejected.md
-      - alert: FleetfedHelperMissing
-        expr: fleetfed_helper_available == 0 and max_over_time(fleetfed_helper_available[1d]) == 1
-        for: 10m
-        labels: {severity: page, failure: privacy}
-        annotations:
-          summary: The helper is offline
-          description: Rounds with two seed holders wait until it is back.
-          runbook_url: docs/runbooks/helper-missing.md
       - alert: FleetfedPrivacyBudget
         expr: fleetfed_privacy_epsilon / (fleetfed_privacy_epsilon_limit > 0) > 0.9
         for: 1m

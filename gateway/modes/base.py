@@ -17,7 +17,6 @@ from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum, Ring
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.privacy.mechanism import add_gateway_noise
 from fleetfed.shared.wire.envelope import HeaderFields, MessageId, SignedHeader, parse_header
-from fleetfed.shared.wire.masking import NonceHash
 from fleetfed.shared.wire.messages import DATA_REASONS, Plan, Reveal
 from fleetfed.shared.wire.update import UpdateExtension
 
@@ -60,12 +59,11 @@ class ModeRules(ABC):
         return b""
 
     @abstractmethod
-    def summation(self, secrets: bytes, *, site: str) -> Summation:
+    def summation(self, secrets: bytes) -> Summation:
         """Return an empty sum.
 
         Args:
             secrets: what `new_secrets` made, perhaps before a restart.
-            site: the site that the gateway serves.
 
         Raises:
             StorageError: the mode needs secrets, and these are missing or corrupt.
@@ -110,12 +108,12 @@ class ModeRules(ABC):
         """
 
     @abstractmethod
-    def reveal_limit(self, members: int) -> int:
-        """Return the maximum size in bytes of a reveal from below that has up to ``members`` updates."""
+    def reveal_limit(self) -> int:
+        """Return the maximum size in bytes of a reveal from below."""
 
     @abstractmethod
     def open_reveal(self, header: SignedHeader, body: bytes | memoryview) -> tuple[Reveal, PartialSum | None]:
-        """Check and decode a reveal from below; return it with what it adds to the sum, None if it is only forwarded.
+        """Check and decode a reveal from below; return it with what it adds to the sum, None for a rejection.
 
         Raises:
             RemoteProtocolError: the message, its sizes, or the visible part of the sum is invalid.
@@ -131,9 +129,6 @@ class UpdateSource(Protocol):
 
     def updates(self, message_ids: Iterable[MessageId]) -> Iterator[tuple[bytes, bytes]]:
         """Yield the headers and bodies of stored updates, one at a time."""
-
-    def reveals(self) -> Iterator[bytes]:
-        """Yield the stored reveals of gateways below, one message at a time."""
 
     def scratch(self) -> BinaryIO:
         """Return an empty file on the journal's disk that is deleted when it is closed."""
@@ -183,23 +178,19 @@ class Summation(ABC):
         """Subtract one decoded update."""
 
     @abstractmethod
-    def reveal(self, commit: CommitArrived, own: Mapping[MessageId, str], source: UpdateSource) -> Reveal:
+    def reveal(self, commit: CommitArrived, own: Sequence[MessageId], source: UpdateSource) -> Reveal:
         """Return the reveal for the tier above; the sum cannot be used afterward.
 
         Args:
             commit: the commit that the reveal answers.
-            own: committed updates of this site's devices, in order, with their owners.
-            source: holds them, and the reveals from below.
+            own: committed updates of this site's devices, in order.
+            source: holds them.
         """
 
     @property
     def seal_key(self) -> bytes:
         """Public key that devices seal their updates to, for the cosignature below the plan; empty for none."""
         return b""
-
-    def nonces(self) -> tuple[NonceHash, ...]:
-        """Return this site's commitments to its share of the bucket assignment, for the proposal."""
-        return ()
 
     @property
     def noise_secret(self) -> bytes:
@@ -209,17 +200,8 @@ class Summation(ABC):
         """
         return b""
 
-    def leave_out(self, members: Sequence[MessageId], source: UpdateSource) -> dict[MessageId, float]:
-        """Return this site's outliers with their scores; called once, before the proposal.
-
-        Args:
-            members: all updates that could be proposed.
-            source: holds them.
-        """
-        return {}
-
     def release(self, own: PartialSum, members: Sequence[MessageId], source: UpdateSource) -> PartialSum:
-        """Turn the exact sum of this site's updates into what leaves the gateway; called once for each sum.
+        """Turn the exact sum of this site's updates into what leaves the gateway; called once.
 
         Noise is added here and nowhere else, so overriding methods end by calling this one. A sum always gives the same
         result, even after a crash or with a restored journal.

@@ -1,8 +1,8 @@
 """Plain aggregation at a gateway: read every update, check every value and add the integers.
 
 It also leaves out updates with a far larger norm than the others of their site. Norms are compared per weight, since a
-device with ten times the examples may move the model further. An update is left out if its norm is `Defense.proportion`
-times the median of the others, and also fills a good part of the round's grid, whose scale follows from earlier rounds.
+device with ten times the examples may move the model further. An update is left out if its norm is five times the
+median of the others, and also fills a good part of the round's grid, whose scale follows from earlier rounds.
 So no device is left out because all others have converged, or because all updates grow with the learning rate. A device
 with much more data than the others lowers its own weight until its update is small enough
 (`fleetfed.device.training.weighting`), so the gateway does not have to trust the work that a device reports.
@@ -24,12 +24,10 @@ from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, decode_words
 from fleetfed.shared.aggregate.body import decode_body, max_body
 from fleetfed.shared.aggregate.lanes import Values, Words
 from fleetfed.shared.aggregate.meta import MetaSum
-from fleetfed.shared.aggregate.outliers import norm, outliers
 from fleetfed.shared.aggregate.quantize import HARMLESS_FILL
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.wire.defense import Defense, Rule
 from fleetfed.shared.wire.envelope import HeaderFields, MessageId, SignedHeader, decode_signed, open_body, parse_header
-from fleetfed.shared.wire.messages import Reveal
+from fleetfed.shared.wire.messages import Reveal, Robust
 from fleetfed.shared.wire.update import PLAIN, UpdateExtension
 
 REVEAL_LEVEL: Final = 3
@@ -45,7 +43,7 @@ _NAMED: Final = 8
 class PlainRules(ModeRules):
     """Rules of a plain round, which guarantees no minimum number of contributors."""
 
-    def summation(self, secrets: bytes, *, site: str) -> Summation:
+    def summation(self, secrets: bytes) -> Summation:
         """Return an empty `PlainSum`."""
         return PlainSum(self)
 
@@ -61,17 +59,21 @@ class PlainRules(ModeRules):
 
     def compare(self, lengths: Mapping[str, UpdateLength]) -> SiteComparison:
         """Find updates with a far larger norm than the others."""
-        return compare(lengths, proportion=(self.plan.defense or Defense()).proportion)
+        return compare(lengths)
 
-    def reveal_limit(self, members: int) -> int:
+    def reveal_work(self, own: int) -> int:
+        """Return the number of own updates if a robust rule reads them again."""
+        return 1 if self.plan.robust is Robust.NONE else max(own, 1)
+
+    def reveal_limit(self) -> int:
         """Return the maximum size of the sum's values, in bytes."""
         return max_words_body(self.ring, self.ring.capacity) + _HEADER_ROOM
 
     def open_reveal(self, header: SignedHeader, body: bytes | memoryview) -> tuple[Reveal, PartialSum | None]:
         """Decode a reveal from below, and check every value and the count word."""
         reveal = decode_signed(Reveal, header.fields, body)
-        if reveal.buckets or reveal.reason is not None:
-            detail = "a reveal in a plain round must not have buckets or a rejection"
+        if reveal.reason is not None:
+            detail = "a reveal in a plain round must not be a rejection"
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
         return reveal, decode_words(reveal.words, self.ring, count=reveal.count)
 
@@ -79,12 +81,11 @@ class PlainRules(ModeRules):
 class PlainSum(Summation):
     """The sum of updates that the gateway reads.
 
-    Tensors with moving statistics depend on a device's sensor, so they count neither for norms nor for outliers.
+    Tensors with moving statistics depend on a device's sensor, so they do not count for norms.
     """
 
     def __init__(self, rules: ModeRules) -> None:
         super().__init__(rules)
-        self._defense = rules.plan.defense
         self._quantization = rules.plan.quantization
         sizes = self.ring.meta.sizes
         ends = np.cumsum(sizes)
@@ -96,22 +97,10 @@ class PlainSum(Summation):
 
         Raises:
             RemoteProtocolError: `BODY_MISMATCH`, `DECOMPRESSION`, `OUT_OF_RANGE` and anything else that `decode_body`
-                raises; `OUTLIER` beyond the plan's norm bound.
+                raises.
         """
-        values, meta = self.decode(open_body(header.fields, body))
+        values, meta = decode_values(open_body(header.fields, body), self.ring)
         self._meta_words[header.fields.message_id] = meta
-        return values, meta
-
-    def decode(self, body: bytes | memoryview) -> tuple[Values, Words]:
-        """Decode an update like `open`, for a body whose hash was already checked."""
-        values, meta = decode_values(body, self.ring)
-        bound = self._defense.norm_bound if self._defense is not None else 0
-        if bound:
-            length = norm(self._without_statistics(values))
-            if length > bound:
-                raise RemoteProtocolError(
-                    RejectReason.OUTLIER, f"the update's norm ({length:.0f}) exceeds the bound of {bound:.0f}"
-                )
         return values, meta
 
     def length(self, opened: tuple[Values, Words]) -> UpdateLength | None:
@@ -137,31 +126,16 @@ class PlainSum(Summation):
         """Subtract integers."""
         self._own.subtract(*opened)
 
-    def leave_out(self, members: Sequence[MessageId], source: UpdateSource) -> dict[MessageId, float]:
-        """Return the outliers by the plan's defense."""
-        if self._defense is None or len(members) < self._defense.minimum:
-            return {}
-        ordered = sorted(members)
-        with self._matrix(ordered, source) as matrix:
-            return {ordered[row]: score for row, score in self.outlying_rows(matrix).items()}
-
-    def outlying_rows(self, matrix: robust.Matrix) -> dict[int, float]:
-        """Return the score of each outlier among updates of shape (updates, dimension), which are overwritten."""
-        for span in self._statistics_spans:
-            matrix[:, span] = 0
-        return {each.row: each.score for each in outliers(matrix, self._defense or Defense())}
-
     def release(self, own: PartialSum, members: Sequence[MessageId], source: UpdateSource) -> PartialSum:
         """Combine this site's updates by the plan's rule, and limit the weight of each device in the reported accuracy.
 
         Meta words are always added: a false count or loss is bounded by its range.
         """
         words, first_meta_word = own.words, self.ring.layout.value_words
-        defense = self._defense
-        if defense is not None and defense.rule not in (Rule.SUM, Rule.KRUM) and len(members) >= defense.minimum:
-            with self._matrix(sorted(members), source) as matrix:
-                values = robust.combine(matrix, defense)
-            assert values is not None
+        rule = self.rules.plan.robust
+        if rule is not Robust.NONE and len(members) >= robust.FEWEST:
+            with self._matrix(members, source) as matrix:
+                values = robust.robust_sum(matrix, rule)
             words = self.ring.layout.pack(values, words[first_meta_word:])
         if not self.ring.meta.private:
             meta = self.ring.meta.level_holdout(
@@ -190,9 +164,9 @@ class PlainSum(Summation):
                 values[span] = 0
         return values
 
-    def reveal(self, commit: CommitArrived, own: Mapping[MessageId, str], source: UpdateSource) -> Reveal:
+    def reveal(self, commit: CommitArrived, own: Sequence[MessageId], source: UpdateSource) -> Reveal:
         """Return the reveal with one compressed sum."""
-        partial = self.total(tuple(own), source)
+        partial = self.total(own, source)
         words = encode_words(partial, level=REVEAL_LEVEL)
         return Reveal(plan=commit.plan, commit=commit.header, count=partial.count, words=words)
 
@@ -240,23 +214,19 @@ def measure(
     return UpdateLength(fills=max(seen, reported) / math.sqrt(counted), weight=meta.weight)
 
 
-def compare(lengths: Mapping[str, UpdateLength], *, proportion: float) -> SiteComparison:
+def compare(lengths: Mapping[str, UpdateLength]) -> SiteComparison:
     """Compare the updates of a site, by device.
 
     Args:
         lengths: the norm of each update. Fewer than two are not compared.
-        proportion: the multiple of the median norm above which an update is left out; 0 for never.
     """
     if len(lengths) < 2:
         return SiteComparison()
-    per_weight = {device: length.fills / length.weight for device, length in lengths.items()}
-    # For an update with a large norm, this is the median of the others.
-    usual = max(sorted(per_weight.values())[(len(lengths) - 1) // 2], 1e-12)
-    times = {device: value / usual for device, value in per_weight.items()}
+    times = robust.times_median({device: length.fills / length.weight for device, length in lengths.items()})
     too_long = {
         device: each
         for device, each in times.items()
-        if 0 < proportion < each and lengths[device].fills > HARMLESS_FILL
+        if each > robust.OUTLYING_UPDATE and lengths[device].fills > HARMLESS_FILL
     }
     others = sorted((device for device in times if device not in too_long), key=lambda name: (-times[name], name))
     return SiteComparison(outliers=too_long, longest={device: times[device] for device in others[:_NAMED]})

@@ -35,7 +35,7 @@ _ENDINGS: Final = (".npz", ".csv", ".parquet", ".jsonl", ".ndjson")
 _MOST_NAMED: Final = 10
 """Most files whose problems one error lists."""
 _VALIDATION_FILE: Final = "validation"
-_TAKEN: Final = frozenset({"broker", "coordinator", "helper", "keys", "logs", "operator", "watcher"})
+_TAKEN: Final = frozenset({"broker", "coordinator", "keys", "logs", "operator", "watcher"})
 WINDOW: Final = 128
 """Samples of one accelerometer window: 4 s at 32 Hz."""
 _STRIDE: Final = WINDOW // 2

@@ -1,58 +1,47 @@
-"""Simulate robust aggregation (``[rounds.defense]``): apply a gateway's rules to all updates as one site."""
+"""Simulate the gateways of a round with a robust rule, which needs one sum per site."""
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from fleetfed.gateway.modes.plain import PlainRules, PlainSum
+from fleetfed.gateway.modes.plain import PlainRules, PlainSum, decode_values
 from fleetfed.sdk.simulation.worker import TaskResult
-from fleetfed.shared.aggregate import robust
-from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum, Ring, encode_words
-from fleetfed.shared.aggregate.lanes import Values, Words
-from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.wire.messages import Plan
+from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, encode_words
+from fleetfed.shared.aggregate.robust import robust_sum
+from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.wire.messages import Plan, Robust
 
 
-def defend(results: Sequence[TaskResult], plan: Plan, ring: Ring) -> TaskResult:
-    """Combine the results of all tasks into one: drop outliers, and aggregate by the plan's rule.
-
-    Args:
-        results: the task results, including their individual updates.
-        plan: a plan that has a defense.
-        ring: its arithmetic.
-    """
-    assert plan.defense is not None
-    kept = _without_outliers(results, PlainSum(PlainRules(plan, ring)))
-    seconds = {name: took for each in results for name, took in each.seconds.items()}
-    result = TaskResult(
-        seconds={name: seconds[name] for name in kept},
-        declined={name: reason for each in results for name, reason in each.declined.items()}
-        | dict.fromkeys(seconds.keys() - kept, str(RejectReason.OUTLIER)),
-        size=sum(each.size for each in results),
-    )
-    if kept:
-        total = Accumulator(ring, capacity=plan.quorum.cohort_cap)
-        for update in kept.values():
-            total.accumulate(*update, checked=True)
-        words = total.report().words
-        combined = robust.combine(np.stack([values for values, _ in kept.values()]), plan.defense)
-        if combined is not None:
-            words = ring.layout.pack(combined, words[ring.layout.value_words :])
-        result.words = encode_words(PartialSum(ring, words, len(kept)))
-    return result
+def by_site(results: Sequence[TaskResult], site_of: Mapping[str, str]) -> list[TaskResult]:
+    """Regroup the individual updates of all tasks into one result per site. The results have no sums yet."""
+    sites: defaultdict[str, TaskResult] = defaultdict(TaskResult)
+    for each in results:
+        for name, reason in each.declined.items():
+            sites[site_of[name]].declined[name] = reason
+        for name, body in each.bodies.items():
+            site = sites[site_of[name]]
+            site.bodies[name], site.seconds[name] = body, each.seconds[name]
+            site.size += len(body)
+    return list(sites.values())
 
 
-def _without_outliers(results: Sequence[TaskResult], site: PlainSum) -> dict[str, tuple[Values, Words]]:
-    """Return the decoded updates that a gateway would propose, by device."""
-    updates = {}
-    for name, body in sorted(item for each in results for item in each.bodies.items()):
-        with contextlib.suppress(RemoteProtocolError):
-            updates[name] = site.decode(body)
-    lengths = {name: length for name, update in updates.items() if (length := site.length(update)) is not None}
-    too_long = site.rules.compare(lengths).outliers
-    kept = [name for name in updates if name not in too_long]
-    odd = site.outlying_rows(np.array([updates[name][0] for name in kept])) if kept else {}
-    return {name: updates[name] for row, name in enumerate(kept) if row not in odd}
+def leave_out_outliers(site: TaskResult, plan: Plan, ring: Ring) -> None:
+    """Remove the updates that fail a plain gateway's norm check."""
+    gateway = PlainSum(PlainRules(plan, ring))
+    lengths = {
+        name: found for name, body in site.bodies.items() if (found := gateway.length(decode_values(body, ring)))
+    }
+    for name in gateway.rules.compare(lengths).outliers:
+        del site.bodies[name], site.seconds[name]
+        site.declined[name] = str(RejectReason.OUTLIER)
+
+
+def add_up(site: TaskResult, rule: Robust, ring: Ring) -> None:
+    """Set the sum of a site's updates under the rule that its gateway applies."""
+    if site.bodies:
+        values, metas = zip(*(decode_values(body, ring) for body in site.bodies.values()), strict=True)
+        words = ring.layout.pack(robust_sum(np.stack(values), rule), np.sum(metas, axis=0))
+        site.words = encode_words(PartialSum(ring, words, len(values)))

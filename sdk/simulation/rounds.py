@@ -20,19 +20,17 @@ from fleetfed.cloud_coordinator.coordinator.training.step import MeanRule, ring_
 from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.sdk.run import Run, make_row
-from fleetfed.sdk.simulation.robust import defend
+from fleetfed.sdk.simulation import robust
 from fleetfed.sdk.simulation.server import SimulatedServer
 from fleetfed.sdk.simulation.worker import SITE, RoundWork, SimulatedDevice, TaskResult, TrainerFactory, run_task
 from fleetfed.shared.aggregate.accumulator import Ring, decode_words
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.quantize import Grid, mean_delta
-from fleetfed.shared.aggregate.robust import Robust, RobustRule
 from fleetfed.shared.control.aborts import tally
 from fleetfed.shared.errors import ConfigError, RejectReason
 from fleetfed.shared.secure.masking import body_size
-from fleetfed.shared.wire.envelope import digest
-from fleetfed.shared.wire.messages import DeclineReason, Mode, Outcome
+from fleetfed.shared.wire.messages import DeclineReason, Mode, Outcome, Robust
 from fleetfed.shared.wire.selection import is_selected
 
 Combine = Callable[[dict[str, tuple[int, Vector]]], Any]
@@ -72,8 +70,13 @@ class SimulatedRounds:
         results = self._train(signed, chosen)
         self._warn(results)
         reports = {name: words for each in results for name, words in each.reports.items()}
-        if signed.plan.defense is not None:
-            results = [defend(results, signed.plan, ring)]
+        if signed.plan.robust is not Robust.NONE:
+            results = robust.by_site(results, {device.id: device.labels.get(SITE, "") for device in chosen})
+            for site in results:
+                # The contributors of a replayed round have passed the norm check already.
+                if not masked and only is None:
+                    robust.leave_out_outliers(site, signed.plan, ring)
+                robust.add_up(site, Robust.NONE if masked else signed.plan.robust, ring)
         missing.update(reason for each in results for reason in each.declined.values())
         seconds = {name: took for each in results for name, took in each.seconds.items()}
         self.server.run = replace(self.server.run, times=tuple(seconds.values()))
@@ -140,7 +143,7 @@ class SimulatedRounds:
         return chosen, missing
 
     def _train(self, signed: SignedPlan, chosen: list[SimulatedDevice]) -> list[TaskResult]:
-        """Divide the devices among tasks, which are the buckets of a robust rule, and wait for all of them."""
+        """Divide the devices among tasks, and wait for all of them."""
         run, tasks = self.server.run, self.tasks
         work = RoundWork(
             plan=signed.plan,
@@ -149,11 +152,8 @@ class SimulatedRounds:
             module=run.module,
             seed=self.seed,
             trainer=self.trainer,
-            single=self.combine is not None or signed.plan.defense is not None,
+            single=self.combine is not None or signed.plan.robust is not Robust.NONE,
         )
-        if self.config.robust is not Robust.NONE:
-            chosen.sort(key=lambda device: digest(signed.hash + device.id.encode()))
-            tasks = max(1, len(chosen) // self.config.bucket)
         places: defaultdict[Executor, list[SimulatedDevice]] = defaultdict(list)
         for device in chosen:
             places[self.executors[device.id]].append(device)
@@ -179,17 +179,14 @@ class SimulatedRounds:
         self, signed: SignedPlan, ring: Ring, results: Sequence[TaskResult], sites: Mapping[str, MetaSum]
     ) -> dict[str, Any]:
         """Make and evaluate the next version; return its part of the row."""
-        config, robust = self.config, self.config.robust is not Robust.NONE
-        summed = RoundSum(ring, capacity=signed.plan.quorum.cohort_cap)
+        config = self.config
+        summed = RoundSum(ring, capacity=signed.plan.quorum.cohort_cap, robust=signed.plan.robust)
         for each in (each for each in results if each.seconds):
-            summed.add(min(each.seconds), (decode_words(each.words, ring, count=len(each.seconds)),), apart=robust)
-        total, parts = summed.report()
-        rule: MeanRule | None = None
-        if robust:
-            rule = RobustRule(rule=config.robust, parts=parts)
-        elif self.combine is not None:
+            summed.add(min(each.seconds), decode_words(each.words, ring, count=len(each.seconds)))
+        rule: MeanRule | None = summed.robust_mean()
+        if self.combine is not None:
             rule = _OwnRule(self.combine, ring, {name: body for each in results for name, body in each.bodies.items()})
-        step, run = self.server.step(signed, total, rule), self.server.run
+        step, run = self.server.step(signed, summed.total(), rule), self.server.run
         metrics, version, validation = RunMetrics(config, run.card), signed.plan.model_version, None
         if self.evaluator is not None:
             validation = validate(self.evaluator, run.model, run.card, count=bool(metrics.requested))

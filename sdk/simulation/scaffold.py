@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.wire.messages import Optimizer
+from fleetfed.shared.wire.messages import Optimizer, Robust
 
 if TYPE_CHECKING:
     from fleetfed.device.training.trainer import Trained, TrainingTask
@@ -62,5 +62,5 @@ def check_scaffold(config: RoundConfig, card: ModelCard) -> None:
     training = config.training.for_round(1, card.optimizer)
     if training.optimizer is not Optimizer.SGD or training.momentum:
         raise ConfigError("`scaffold` requires plain SGD. Pass optimizer='sgd', momentum=0")
-    if config.privacy or config.defense:
-        raise ConfigError("`scaffold` sends full control variates, so it cannot be used with `privacy` or `defense`")
+    if config.privacy or config.robust is not Robust.NONE:
+        raise ConfigError("`scaffold` sends full control variates, so it cannot be used with `privacy` or `robust`")

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, RoundConfig
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudgetError
-from fleetfed.cloud_coordinator.coordinator.secure.config import cohort_for, cohort_warning, for_fleet
+from fleetfed.cloud_coordinator.coordinator.secure.config import cohort_for, cohort_warning
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator
@@ -29,8 +29,8 @@ from fleetfed.sdk.simulation.data import Data, DataSource, FleetData, by_device
 from fleetfed.sdk.simulation.rounds import Combine, Pace, SimulatedRounds
 from fleetfed.sdk.simulation.scaffold import check_scaffold
 from fleetfed.sdk.simulation.server import SimulatedServer, recorded_rounds
-from fleetfed.sdk.simulation.worker import SimulatedDevice, TrainerFactory
-from fleetfed.shared.aggregate.robust import Robust
+from fleetfed.sdk.simulation.worker import SITE, SimulatedDevice, TrainerFactory
+from fleetfed.shared.aggregate.robust import FEWEST
 from fleetfed.shared.config import build
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import name_columns
@@ -39,7 +39,7 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.metric import Best, Score
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.files import build_policy
-from fleetfed.shared.wire.messages import Mode
+from fleetfed.shared.wire.messages import Mode, Robust
 from fleetfed.shared.wire.privacy import Mechanism
 
 _TASKS_PER_WORKER: Final = 4
@@ -89,7 +89,7 @@ def simulate(
         validation: The examples on which every version is evaluated.
         holdout: The fraction of each device's examples that is held out for evaluation.
         device_labels: Each device's labels, keyed by device id. The settings ``labels`` and ``training_for`` use them.
-            The label ``site`` groups devices for the metrics per site.
+            The label ``site`` groups devices for the metrics per site, and for ``robust``.
         server: The server optimizer: a name, ``module:factory``, an ``[optimizer]`` table, or an object with a
             ``step(mean)`` method. It sees only the mean update, so it also works with secure aggregation.
         clips: The ``[clips]`` table of ``coordinator.toml``.
@@ -174,13 +174,11 @@ def simulate(
     if scaffold:
         check_scaffold(configured.rounds, start.card)
     _check_enough(configured.rounds, len(devices))
-    _check_executors(executor, devices, configured.rounds)
+    _check_robust(configured.rounds, devices)
+    _check_executors(executor, devices)
     lowered = "minimum_cohort" not in table and configured.rounds.mode is Mode.SECURE
     if progress and lowered and (warning := cohort_warning(configured.rounds.minimum_cohort)):
         print(warning, flush=True)
-    if not (combine or scaffold or isinstance(executor, Mapping)):
-        fitted = for_fleet(configured.rounds, devices=len(devices), parameters=start.card.parameters)
-        configured = replace(configured, rounds=fitted)
     if validation is not None:
         sources.append(source := DataSource.of(validation, defaults, name="validation"))
         evaluator = Evaluator(source.config, arrays=source.arrays, module=start.module)
@@ -255,8 +253,8 @@ def _check_possible(config: RoundConfig, start: Run, *, combines: bool) -> None:
     ):
         if given:
             raise ConfigError(f"{what} cannot be simulated. Use `fleetfed quickstart` to run a real fleet locally")
-    if combines and (privacy or config.defense or config.robust is not Robust.NONE):
-        raise ConfigError("`combine` replaces averaging, so it cannot be used with `privacy`, `defense` or `robust`")
+    if combines and (privacy or config.robust is not Robust.NONE):
+        raise ConfigError("`combine` replaces averaging, so it cannot be used with `privacy` or `robust`")
     if privacy and any(row["epsilon"] for row in start.history):
         raise ConfigError(
             "a DP run cannot be continued because its privacy ledgers are not saved. Simulate all rounds in one call"
@@ -264,13 +262,12 @@ def _check_possible(config: RoundConfig, start: Run, *, combines: bool) -> None:
 
 
 def _check_enough(config: RoundConfig, devices: int) -> None:
-    """Reject settings with which every round would be aborted, or a defense would do nothing."""
+    """Reject settings with which every round would be aborted."""
     if devices == 1 and config.mode is Mode.SECURE:
         raise ConfigError("secure aggregation needs at least two devices. Add devices, or set `mode` to 'plain'")
     for name, needed in (
         ("quorum_minimum", config.quorum_minimum),
         ("minimum_cohort", config.minimum_cohort if config.mode is Mode.SECURE else 0),
-        ("defense.minimum", config.defense.minimum if config.defense else 0),
     ):
         if devices < needed:
             raise ConfigError(
@@ -278,9 +275,17 @@ def _check_enough(config: RoundConfig, devices: int) -> None:
             )
 
 
-def _check_executors(
-    given: Executor | Mapping[str, Executor] | None, devices: list[SimulatedDevice], config: RoundConfig
-) -> None:
+def _check_robust(config: RoundConfig, devices: list[SimulatedDevice]) -> None:
+    """Reject a robust rule that would do nothing."""
+    sites = len({device.labels.get(SITE) for device in devices})
+    if config.robust is not Robust.NONE and config.mode is Mode.SECURE and sites < FEWEST:
+        raise ConfigError(
+            f"`robust` compares the sums of sites in secure mode: expected at least {FEWEST} sites, found {sites}. "
+            "Give each device a `site` in `device_labels`, or set `mode` to 'plain'"
+        )
+
+
+def _check_executors(given: Executor | Mapping[str, Executor] | None, devices: list[SimulatedDevice]) -> None:
     for each in given.values() if isinstance(given, Mapping) else filter(None, [given]):
         if not hasattr(each, "submit"):
             kind = type(each).__name__
@@ -289,10 +294,6 @@ def _check_executors(
         return
     if without := {device.id for device in devices} - given.keys():
         raise ConfigError(f"executor: no executor was given for device {min(without)}")
-    if config.robust is not Robust.NONE:
-        raise ConfigError(
-            "`robust` requires all devices to share one executor, because each bucket is summed in a single task"
-        )
 
 
 def _rows(simulated: SimulatedRounds, plans: _Plans, *, first: int) -> Iterator[dict[str, Any]]:

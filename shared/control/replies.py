@@ -112,7 +112,6 @@ class RoundRow(Reply):
     rejected: dict[str, int] = field(default_factory=dict)
     excluded: dict[str, int] = field(default_factory=dict)
     failed_reveals: dict[str, int] = field(default_factory=dict)
-    bucket_lost: int | None = None
     evaluates: int | None = None
     holdout_examples: int | None = None
     holdout_loss: float | None = None

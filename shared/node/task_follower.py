@@ -1,4 +1,4 @@
-"""Make a gateway or a helper serve the tasks that the node above names in its presence."""
+"""Make a gateway serve the tasks that the node above names in its presence."""
 
 from __future__ import annotations
 

@@ -30,8 +30,7 @@ from fleetfed.shared.privacy.clipping import unrounded_norm
 from fleetfed.shared.privacy.cost import check_promise
 from fleetfed.shared.privacy.noise import Integers
 from fleetfed.shared.secure.kdf import KEY_SIZE, Label, derive
-from fleetfed.shared.wire.defense import Rule
-from fleetfed.shared.wire.messages import Mode, Plan, Weighting
+from fleetfed.shared.wire.messages import Mode, Plan, Robust, Weighting
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 LEAST_SIGMA: Final = 4.0
@@ -81,15 +80,10 @@ def check_privacy(plan: Plan) -> None:
         raise ValueError(
             "differential privacy needs uniform weights, because a weight reveals how much data a device has"
         )
-    if plan.defense is not None and (plan.defense.rule is not Rule.SUM or plan.defense.outlier_score):
+    if plan.robust is not Robust.NONE:
         raise ValueError(
-            "differential privacy cannot be combined with a defense that excludes devices based on other devices' "
+            "differential privacy cannot be combined with a robust rule, which drops values based on other devices' "
             "updates"
-        )
-    if plan.defense is not None and 0 < plan.defense.norm_bound < privacy.clip:
-        raise ValueError(
-            "the norm bound is below the clipping norm, so devices would be excluded based on their data, and the "
-            "noise does not hide such exclusions"
         )
     unrounded_norm(privacy.clip, plan.noised_coordinates)
     secure = plan.secure if plan.mode is Mode.SECURE else None

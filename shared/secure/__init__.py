@@ -1,1 +1,1 @@
-"""Split-trust secure aggregation: masks, seals and buckets. Pure; docs/concepts/privacy.md explains the protocol."""
+"""Split-trust secure aggregation: masks and seals. Pure; docs/concepts/privacy.md explains the protocol."""

@@ -1,11 +1,10 @@
-"""Steps of secure aggregation: devices mask their words, gateways decrypt them, and seed holders remove the masks.
+"""Steps of secure aggregation: devices mask their words, gateways decrypt them, and the coordinator removes the masks.
 
 Who holds what::
 
-    device        words + mask(seed C) [+ mask(seed H)]   encrypted with the body key
+    device        words + mask(seed), encrypted with the body key
     gateway       body key -> masked words; adds them
-    coordinator   seed C of every member -> sum of masks C
-    helper        seed H of every member -> sum of masks H
+    coordinator   seed of every member -> sum of masks
 
 Every key is bound to the update's header (`binding`), and every mask is ChaCha20 under a key derived from seed and
 binding. So a box or a body that was moved to another header does not open.
@@ -13,7 +12,7 @@ binding. So a box or a body that was moved to another header does not open.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
@@ -51,7 +50,7 @@ def mask(
     bound: Digest,
     *,
     gateway_key: bytes,
-    seed_keys: Iterable[tuple[Recipient, bytes]],
+    coordinator_key: bytes,
     randomness: Callable[[int], bytes],
     hedge: bytes,
     suite: int = SEALED_BOX,
@@ -62,7 +61,7 @@ def mask(
         words: the packed contribution, uint64 of shape (n_words,); masked in place.
         bound: `binding` of the header that the update will have.
         gateway_key: the leaf gateway's key of the round, from its cosignature.
-        seed_keys: the coordinator and its key of the round; with a second seed holder also the helper and its key.
+        coordinator_key: the coordinator's key of the round, from the plan.
         randomness: returns the given number of unpredictable bytes.
         hedge: the device's own secret, 32 bytes, mixed into every key.
         suite: the plan's cipher suite.
@@ -73,15 +72,14 @@ def mask(
     Raises:
         RemoteProtocolError: `BAD_BOX`: one of the public keys does not belong to the suite; `UNKNOWN_SUITE`.
     """
-    boxes = []
-    for reader, public_key in seed_keys:
-        # Mix in the reader. Otherwise a stuck generator would give the coordinator and the helper the same seed.
-        seed = derive(randomness(KEY_SIZE) + hedge, Label.SEED, bound + reader.value)
-        prg.add_mask(words, mask_key(seed, bound))
-        boxes.append(seal(seed, reader, bound, public_key, suite))
+    seed = derive(randomness(KEY_SIZE) + hedge, Label.SEED, bound)
+    prg.add_mask(words, mask_key(seed, bound))
     key = derive(randomness(KEY_SIZE) + hedge, Label.BODY_KEY, bound)
     body = encrypt(words.astype("<u8", copy=False).data.cast("B"), key, bound)
-    return body, (seal(key, Recipient.GATEWAY, bound, gateway_key, suite), *boxes)
+    return body, (
+        seal(key, Recipient.GATEWAY, bound, gateway_key, suite),
+        seal(seed, Recipient.COORDINATOR, bound, coordinator_key, suite),
+    )
 
 
 def open_words(header: SignedHeader, body: bytes | memoryview, *, secret: SealSecret, n_words: int) -> Words:
@@ -106,13 +104,13 @@ def open_words(header: SignedHeader, body: bytes | memoryview, *, secret: SealSe
     return np.frombuffer(decrypt(body, key, bound), dtype="<u8").astype(np.uint64, copy=False)
 
 
-def open_seed(header: SignedHeader, reader: Recipient, secret: SealSecret) -> bytes:
-    """Return the seed that an update has for one of its seed holders, 32 bytes.
+def open_seed(header: SignedHeader, secret: SealSecret) -> bytes:
+    """Return the seed of an update's mask, 32 bytes.
 
     Raises:
         RemoteProtocolError: `BAD_BOX`, or `MALFORMED` for an update that has no such box.
     """
-    return secret.open(_box(header, reader), reader, binding_of(header))
+    return secret.open(_box(header, Recipient.COORDINATOR), Recipient.COORDINATOR, binding_of(header))
 
 
 def mask_key(seed: bytes, bound: Digest) -> bytes:

@@ -52,14 +52,11 @@ def add_masks(words: Words, keys: Iterable[bytes], *, negate: bool = False) -> N
             _add_batch(words, [_encryptor(key) for key in batch], combine)
 
 
-def sum_masks(groups: Iterable[Iterable[bytes]], n_words: int) -> tuple[bytes, ...]:
-    """Return the sum of the streams of each group of keys, as ``n_words`` little-endian words."""
-    sums = []
-    for keys in groups:
-        words = np.zeros(n_words, dtype=np.uint64)
-        add_masks(words, keys)
-        sums.append(words.astype("<u8", copy=False).tobytes())
-    return tuple(sums)
+def sum_masks(keys: Iterable[bytes], n_words: int) -> Words:
+    """Return the sum of the keys' streams, uint64 of shape (n_words,)."""
+    words = np.zeros(n_words, dtype=np.uint64)
+    add_masks(words, keys)
+    return words
 
 
 def add_mask(words: Words, key: bytes, *, negate: bool = False) -> None:

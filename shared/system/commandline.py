@@ -1,4 +1,4 @@
-"""The ``run`` and ``status`` commands of the gateway and the helper."""
+"""The ``run`` and ``status`` commands of the gateway."""
 
 from __future__ import annotations
 

@@ -18,7 +18,6 @@ from fleetfed.shared.version import FORMAT
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery, StatisticsQuery
 from fleetfed.shared.wire.codec import SPARSE
-from fleetfed.shared.wire.defense import Defense
 from fleetfed.shared.wire.fields import (
     Bytes16,
     Bytes32,
@@ -33,7 +32,7 @@ from fleetfed.shared.wire.fields import (
     Tally,
     Text,
 )
-from fleetfed.shared.wire.masking import Bucket, NonceHash, SecureAggregation
+from fleetfed.shared.wire.masking import SecureAggregation
 from fleetfed.shared.wire.privacy import Privacy
 
 # --- Objects that are fetched by content -----------------------------------------------------------------------------
@@ -167,6 +166,17 @@ class Optimizer(StrEnum):
     ADAM = "adam"
     ADAMW = "adamw"
     NADAM = "nadam"
+
+
+class Robust(StrEnum):
+    """The rule that combines updates, or the sums of sites (`aggregate.robust`)."""
+
+    NONE = "none"
+    """The weighted mean."""
+    TRIMMED_MEAN = "trimmed_mean"
+    """The mean of each coordinate without a fifth of its values, and at least one, at either end."""
+    MEDIAN = "median"
+    """The median of each coordinate."""
 
 
 class Weighting(StrEnum):
@@ -305,7 +315,7 @@ class Quantization:
             an odd but honest sensor has odd ones.
         usual_work: the work that the clips fit: a typical device's examples over all epochs, times its
             weight / weight_cap. A device that does more lowers its weight until its update fits. 0 for no such rule.
-        compared: whether the round compares updates or buckets to detect outliers. If it does not, a device with
+        compared: whether the round compares updates or sites' sums to detect outliers. If it does not, a device with
             much data keeps more of its weight.
     """
 
@@ -363,7 +373,7 @@ class Plan:
         privacy: the differential privacy that devices, gateways and coordinator uphold; None for none.
         sketch: the slots of each tensor's count sketch. If present, updates also have a checksum, and lanes may be too
             narrow for ``cohort_cap`` updates. Empty sends every value.
-        defense: how leaf gateways meet outliers, in plain mode; None for not at all.
+        robust: the rule that replaces the mean, at the gateways of a plain round and at the coordinator.
         policy: version of the pinned policy that it was made under.
         analytics: what else devices measure, to be summed with their updates; None for nothing.
         evaluation: whether devices only measure the model. Their updates then have one zero for each tensor.
@@ -392,7 +402,7 @@ class Plan:
     secure: SecureAggregation | None = None
     privacy: Privacy | None = None
     sketch: Annotated[tuple[Positive, ...], Length(0, limits.MAX_TENSORS)] = ()
-    defense: Defense | None = None
+    robust: Robust = field(default=Robust.NONE, metadata=SPARSE)
     policy: Count = 0
     analytics: AnalyticsQuery | None = None
     evaluation: bool = False
@@ -531,8 +541,7 @@ class Proposal:
     """The signed headers of all updates that a gateway's subtree accepted in a round.
 
     Attributes:
-        nonces: of every leaf gateway in the subtree that assigns masked updates to buckets, the hash of its nonce.
-        outliers: devices whose updates were left out because they do not look like the others', with their scores.
+        outliers: devices whose updates failed the norm check, with their norms in units of the site's median.
         longest: in plain mode, devices whose updates are the longest for their weight, in units of the site's median;
             they count, and are suspected first if the model diverges.
         processor: by site, milliseconds of processor time that its gateway has used since its last proposal.
@@ -542,7 +551,6 @@ class Proposal:
     headers: Annotated[tuple[Annotated[bytes, Length(1, limits.MAX_HEADER)], ...], Length(0, limits.MAX_COHORT)]
     declined: Annotated[dict[Label, Tally], Length(0, 64)] = field(default_factory=dict)
     rejected: Annotated[dict[Label, Tally], Length(0, 64)] = field(default_factory=dict)
-    nonces: Annotated[tuple[NonceHash, ...], Length(0, limits.MAX_COHORT)] = ()
     outliers: Annotated[dict[Id, float], Length(0, limits.MAX_COHORT)] = field(default_factory=dict)
     longest: Annotated[dict[Id, float], Length(0, limits.MAX_COHORT)] = field(default_factory=dict)
     processor: Annotated[dict[Id, Annotated[int, Range(0, limits.MAX_USAGE)]], Length(0, limits.MAX_LISTED)] = field(
@@ -558,7 +566,6 @@ class Commit:
         proposal: header hash of the proposal that it answers.
         members: message ids (16 bytes each) of the updates to add, sorted, end to end.
         excluded: header hash to reason, for what was proposed and is left out.
-        nonce: the coordinator's share of the coin that assigns updates to buckets; drawn after the proposal came.
     """
 
     plan: Bytes32
@@ -566,7 +573,6 @@ class Commit:
     proposal: Bytes32
     members: Annotated[bytes, Length(0, 16 * limits.MAX_COHORT)]
     excluded: Annotated[dict[str, str], Length(0, limits.MAX_COHORT)] = field(default_factory=dict)
-    nonce: Bytes16 = bytes(16)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -577,8 +583,7 @@ class Reveal:
         commit: header hash of the commit.
         count: contributors in the sum; equals the sum's own count word.
         words: the sum's uint64 words: packed and compressed in plain mode (`aggregate.accumulator.encode_words`), the
-            masked words themselves, little-endian, in secure mode; empty where there are buckets.
-        buckets: the sums apart, in secure mode with buckets.
+            masked words themselves, little-endian, in secure mode.
         reason, detail: why a gateway follows the commit in nothing; then there is no sum, and the count is 0.
     """
 
@@ -586,7 +591,6 @@ class Reveal:
     commit: Bytes32
     count: Count
     words: Annotated[bytes, Length(0, limits.MAX_PARTIAL)]
-    buckets: Annotated[tuple[Bucket, ...], Length(0, limits.MAX_COHORT)] = ()
     reason: RejectReason | None = None
     detail: Text = ""
 

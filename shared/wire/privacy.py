@@ -36,7 +36,7 @@ class Privacy:
         noise_multiplier: standard deviation of the noise in the sum over ``clip``.
         max_participations: rounds that one device may take part in, ever, under this guarantee.
         min_separation: fewest rounds from one to the next; 1 allows every round.
-        sums: for `SECURE_CENTRAL`, most sums (of sites, or of their buckets) that gateways add noise to in one round;
+        sums: for `SECURE_CENTRAL`, most sums that gateways add noise to in one round;
             it sizes the lanes, and has no part in the guarantee.
         honest: for `SKELLAM`, devices whose noise is certain to be in the sum; the noise of each is
             ``noise_multiplier * clip / sqrt(honest)``.

@@ -1,4 +1,4 @@
-"""The list of quarantined devices, which gateways, coordinator and helper need and devices do not.
+"""The list of quarantined devices, which gateways and coordinator need and devices do not.
 
 A plan names the list by its digest, so the list needs no separate signature, and the plan does not grow with it.
 """

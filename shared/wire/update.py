@@ -28,7 +28,7 @@ BOX_SIZE: Final = 113
 """Bytes of one sealed key of suite `masking.SEALED_BOX`: tag, key, binding, and 48 of libsodium's."""
 BOX_SIZES: Final = {SEALED_BOX: BOX_SIZE, HYBRID: 1168}
 """Bytes of one sealed key, by suite."""
-_MOST_BOXES: Final = 3
+_MOST_BOXES: Final = 2
 
 
 def box_size(suite: int) -> int:
@@ -63,8 +63,8 @@ class UpdateExtension:
         meta_words: whole words after the lanes, as `aggregate.meta` lays them out.
         plan: header hash of the plan.
         model_sha256: the model file that training began with.
-        boxes: sealed keys of `box_size` bytes each: none in plain mode; the body's key for the gateway, the seed for
-            the coordinator and, with a helper, the seed for the helper in secure mode.
+        boxes: sealed keys of `box_size` bytes each: none in plain mode; the body's key for the gateway and the seed for
+            the coordinator in secure mode.
         usage: for the report of costs; None from a device that keeps it to itself.
     """
 

@@ -17,11 +17,10 @@ FLEET = Inventory(
         "g-north": BrokerMember(MemberKind.GATEWAY, "_"),
         "d-1": BrokerMember(MemberKind.DEVICE, "north"),
         "d-2": BrokerMember(MemberKind.DEVICE, "north"),
-        "h-1": BrokerMember(MemberKind.HELPER, "_"),
     },
 )
-NAMES = ["c-main", "g-north", "o-alice", "d-1", "d-2", "h-1"]
-BRANCHES = [("d", "d-1"), ("d", "d-2"), ("d", "d-12"), ("g", "g-north"), ("o", "o-alice"), ("h", "h-1")]
+NAMES = ["c-main", "g-north", "o-alice", "d-1", "d-2"]
+BRANCHES = [("d", "d-1"), ("d", "d-2"), ("d", "d-12"), ("g", "g-north"), ("o", "o-alice")]
 TOPICS = [
     *(
         f"ff1/{fleet}/{site}/{kind}/{name}/{direction}/{verb}"

@@ -28,7 +28,6 @@ LISTED = Inventory(
         "d-1": BrokerMember(MemberKind.DEVICE, "north"),
         "d-2": BrokerMember(MemberKind.DEVICE, "north"),
         "d-3": BrokerMember(MemberKind.DEVICE, "south"),
-        "h-two": BrokerMember(MemberKind.HELPER, "_"),
     },
 )
 OPEN = replace(
@@ -79,17 +78,6 @@ MATRIX = [
     ("d-1", "ff1/demo/north/g/d-1/up/state", False, False),
     ("o-alice", "ff1/demo/north/d/o-alice/up/update", False, False),
     ("d-9", "ff1/demo/_/b/plan", False, False),
-    ("c-main", "ff1/demo/_/h/h-two/up/masks", False, True),
-    ("c-main", "ff1/demo/_/h/h-two/dn/ask", True, False),
-    ("h-two", "ff1/demo/_/h/h-two/up/key", True, False),
-    ("h-two", "ff1/demo/_/h/h-two/dn/ask", False, True),
-    ("h-two", "ff1/demo/_/b/revoked", False, True),
-    ("h-two", "ff1/demo/_/b/plan", False, True),
-    ("h-two", "ff1/demo/_/h/h-other/dn/ask", False, False),
-    ("h-two", "ff1/demo/_/g/g-north/up/reveal", False, False),
-    ("h-two", "ff1/demo/north/d/d-1/up/update", False, False),
-    ("d-9", "ff1/demo/_/h/d-9/up/key", False, False),
-    ("d-1", "ff1/demo/_/h/h-two/dn/ask", False, False),
 ]
 # Patterns cannot withhold these, exact blocks can.
 ONLY_OPEN = [

@@ -39,7 +39,6 @@ def fleet(pad: int = 0) -> Inventory:
             lower: BrokerMember(MemberKind.GATEWAY, north),
             "d-1": BrokerMember(MemberKind.DEVICE, north),
             "d-12": BrokerMember(MemberKind.DEVICE, south),
-            "h-1": BrokerMember(MemberKind.HELPER, "_"),
         },
         topic_prefix="lab".ljust(pad, "x"),
         client_id_prefix="a-",
@@ -51,8 +50,8 @@ class Certificate:
 
     def __init__(self, name: str, inventory: Inventory, files: Mapping[str, str]) -> None:
         member, role = inventory.members.get(name), f"id-{member_of(name)}"
-        if member is not None:
-            role = {MemberKind.DEVICE: f"devices-{member.site}", MemberKind.HELPER: "helpers"}.get(member.kind, role)
+        if member is not None and member.kind is MemberKind.DEVICE:
+            role = f"devices-{member.site}"
         self.policies = [text for file, text in files.items() if file.partition(".")[0] == role]
         self._statements = [
             statement
@@ -71,7 +70,7 @@ class Certificate:
         )
 
 
-@pytest.mark.parametrize("name", ["c-main", "g-north", "g-south", "d-1", "d-12", "h-1", "alice", "alice@2"])
+@pytest.mark.parametrize("name", ["c-main", "g-north", "g-south", "d-1", "d-12", "alice", "alice@2"])
 def test_a_policy_grants_what_the_access_list_grants(name: str) -> None:
     inventory = fleet()
     certificate, acl = Certificate(name, inventory, render_policies(inventory, ARN)), parse_acl(render_acl(inventory))
@@ -149,8 +148,8 @@ class LoggingMosquitto(MosquittoBroker):
 @pytest.mark.slow
 @pytest.mark.needs("mosquitto")
 async def test_the_policies_allow_everything_that_a_running_fleet_does(tmp_path: Path) -> None:
-    broker, rounds = LoggingMosquitto(), {"mode": "secure", "minimum_cohort": 2, "seed_holders": 2}
-    async with prepared(tmp_path, devices=2, cohort=2, tiers=2, helper=True, engine=broker, rounds=rounds) as running:
+    broker, rounds = LoggingMosquitto(), {"mode": "secure", "minimum_cohort": 2}
+    async with prepared(tmp_path, devices=2, cohort=2, tiers=2, engine=broker, rounds=rounds) as running:
         running.settings = replace(running.settings, broker={"profile": "aws-iot", "topic_prefix": "lab"})
         await running.start()
         await running.begin(1)

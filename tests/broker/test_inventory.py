@@ -50,10 +50,6 @@ def test_an_inventory_is_read(tmp_path: Path) -> None:
         ("fleet = 'demo'\n[sites]\na = 'c'\n[members]\nd = { kind = 'o', site = 'a' }", "kind 'o' is invalid"),
         ("fleet = 'demo'\n[sites]\na = 'c'\n[members]\nd = { kind = ['d'], site = 'a' }", "members.d.kind: "),
         ("fleet = 'demo'\n[sites]\na = 'c'\n[members]\n'#' = { kind = 'd', site = 'a' }", "member '#'"),
-        (
-            "fleet = 'demo'\n[sites]\na = 'c'\n[members]\nh = { kind = 'h', site = 'a' }",
-            "helper must belong to site '_'",
-        ),
         ("fleet = 'demo'\n[sites]\na = 'c'\n[bridges]\nb = 'g'", "bridge b: g is not a gateway"),
         ("fleet = 'demo'\nbridges = 1\n[sites]\na = 'c'", "bridges: expected a table"),
         ("fleet = 'demo'\nuplinks = 1\n[sites]\na = 'c'", "uplinks: expected a table"),

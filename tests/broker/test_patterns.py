@@ -36,7 +36,6 @@ WHOLE_FLEET = Inventory(
         "g-north": BrokerMember(MemberKind.GATEWAY, "_"),
         "g-south": BrokerMember(MemberKind.GATEWAY, "north"),
         "g-east": BrokerMember(MemberKind.GATEWAY, "north"),
-        "h-1": BrokerMember(MemberKind.HELPER, "_"),
     },
     bridges={"b-east": "g-east"},
     denied=("d-revoked", "d-east-0"),

@@ -31,7 +31,7 @@ ALICE = {"o-alice", *slot_names("o-alice")}
         ("ff1/demo/north/d/d-1/up/update", {"d-1"}, {"g-north"}),
         ("ff1/demo/north/d/d-1/dn/receipt", {"g-north"}, {"d-1"}),
         ("ff1/demo/north/b/plan", {"g-north"}, {"g-north", "d-1", "d-2"}),
-        ("ff1/demo/_/b/plan", {"c-main"}, {"c-main", "g-north", "h-1", *ALICE}),
+        ("ff1/demo/_/b/plan", {"c-main"}, {"c-main", "g-north", *ALICE}),
         ("ff1/demo/_/o/o-alice/up/req", ALICE, {"c-main"}),
         ("ff1/other/north/b/plan", set(), set()),
         ("$SYS/broker/uptime", set(), {"c-main", "g-north"}),

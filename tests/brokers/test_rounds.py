@@ -147,13 +147,3 @@ async def test_a_coordinator_and_gateways_that_start_anew_find_each_other(tmp_pa
         await assert_counted_once(fleet, 4)
         await fleet.begin()
         assert (await fleet.finished(2))["contributors"] == 4
-
-
-async def test_a_helper_that_was_there_first_is_found(tmp_path: Path, engine: Engine) -> None:
-    rounds = {**SECURE, "seed_holders": 2}
-    async with running(
-        tmp_path, devices=DEVICES, cohort=2, helper=True, rounds=rounds, engine=engine, without=[COORDINATOR]
-    ) as fleet:
-        await fleet.start_again(COORDINATOR)
-        await fleet.begin()
-        assert (await fleet.finished())["outcome"] == "committed"

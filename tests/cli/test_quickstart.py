@@ -94,7 +94,7 @@ def test_a_fleet_trains_ones_model_and_goes_on_with_one_device_more(directory, m
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("privacy", ["plain", "helper"])
+@pytest.mark.parametrize("privacy", ["plain", "secure"])
 def test_a_fleet_resumes_in_its_privacy_mode(directory, privacy):
     for arguments in (("digits", "recordings", "--privacy", privacy), ()):
         done = fleetfed(directory, "quickstart", *arguments, "--rounds", "1")

@@ -30,7 +30,6 @@ from fleetfed.shared.system import on_demand
 from fleetfed.shared.trust.certificates import Role, issue
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.envelope import MessageKind, SignedHeader
-from fleetfed.shared.wire.masking import SealKey
 from fleetfed.shared.wire.messages import (
     NO_MESSAGE,
     DeclineReason,
@@ -79,14 +78,13 @@ def test_a_round_and_the_patch_after_it(site: Site) -> None:
     assert len(site.gateway.updates) == 1
 
 
-@pytest.mark.parametrize("helper", [False, True])
-def test_a_masked_round_and_a_restart_in_it(site: Site, helper: bool) -> None:
+def test_a_masked_round_and_a_restart_in_it(site: Site) -> None:
     """Nothing leaves before the gateway cosigned; what leaves is masked, and after a restart the same bytes."""
     gateway = site.gateway
     gateway.receipts = "silent"
     stop = site.thread()
     site.publish_model()
-    plan, plan_hash = site.next_plan(secure=gateway.fleet.secure(helper=helper))
+    plan, plan_hash = site.next_plan(secure=gateway.fleet.secure())
     site.wait_status(lambda s: s["state"] == "waiting")
     assert gateway.updates == []
     gateway.publish_cosign(plan, plan_hash)
@@ -97,7 +95,7 @@ def test_a_masked_round_and_a_restart_in_it(site: Site, helper: bool) -> None:
     site.update(2)
     assert gateway.messages[0] == gateway.messages[1]
     ring = derive_scheme(plan, tuple(slot.size for slot in CARD.tensors)).ring
-    values, meta = site.fleet.open_update(header, body, ring, helper=helper)
+    values, meta = site.fleet.open_update(header, body, ring)
     contribution = ring.meta.decode(meta)
     assert (contribution.count, contribution.weight) == (1, 85)
     assert np.count_nonzero(values) > 100
@@ -107,19 +105,18 @@ def test_a_masked_round_and_a_restart_in_it(site: Site, helper: bool) -> None:
 
 
 def test_a_plan_that_is_rejected_is_declined_and_shown(site: Site) -> None:
-    """Its helper's key is signed by a gateway."""
+    """Nothing can be sealed to the coordinator's key."""
     gateway = site.gateway
     site.thread()
     site.publish_model()
-    liar = gateway.signer.sign(MessageKind.SEAL_KEY, SealKey(helper="h", seal_key=bytes(range(32))), now=unix_ms())
-    plan, plan_hash = site.next_plan(secure=dataclasses.replace(gateway.fleet.secure(), helper=liar.encode()))
+    plan, plan_hash = site.next_plan(secure=gateway.fleet.secure(seal_key=bytes(32)))
     gateway.publish_cosign(plan, plan_hash)
     gateway.wait(lambda: gateway.declines)
     _, decline = gateway.declines[0]
     assert (decline.plan, decline.reason) == (plan_hash, DeclineReason.POLICY)
-    assert decline.detail.startswith("wrong_role: the helper's key")
+    assert decline.detail.startswith("bad_box: the coordinator's public key")
     status = site.wait_status(lambda s: s["rounds"] and s["rounds"][0]["outcome"] == "declined:policy")
-    assert status["rejected"] == {"wrong_role": 1}
+    assert status["rejected"] == {"bad_box": 1}
     assert status["rounds"][0]["detail"] == decline.detail
     assert gateway.updates == []
 

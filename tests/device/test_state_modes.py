@@ -23,7 +23,7 @@ from fleetfed.shared.wire.masking import SecureAggregation
 from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Mode, Outcome, RoundEnd
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
-GATEWAY, HELPER = b"g" * 32, b"h" * 32
+GATEWAY = b"g" * 32
 SECURE: dict[str, Any] = {"mode": Mode.SECURE, "secure": SecureAggregation(seal_key=b"c" * 32)}
 OTHER = Digest(b"x" * 32)
 BELOW = events.PlanVerdict(reason=RejectReason.BELOW_POLICY, detail="mode plain is not allowed")
@@ -71,8 +71,8 @@ def test_a_secure_plan_waits_for_its_cosignature(ready: Driver) -> None:
     assert ready.state is DeviceState.WAITING
     assert ready.machine.next_deadline() == 60_000, "it would spin"
     assert kinds(ready(cosign())) == ["Train"]
-    (store,) = ready.train(events.PlanVerdict(helper_key=HELPER))
-    assert (store.gateway_key, store.helper_key) == (GATEWAY, HELPER)
+    (store,) = ready.train(events.PlanVerdict())
+    assert store.gateway_key == GATEWAY
 
 
 def test_the_cosignature_may_come_first(ready: Driver) -> None:

@@ -123,11 +123,8 @@ async def test_who_leaves_right_after_its_update_is_counted(gateway: GatewayHarn
     assert len(gateway.proposals()[0][1].headers) == len(DEVICES)
 
 
-@pytest.mark.parametrize("bucket", [0, 3])
-async def test_a_round_that_ends_while_its_reveal_is_made_takes_nothing_down(
-    gateway: GatewayHarness, bucket: int
-) -> None:
-    site = await (await MaskedGatewayRound(gateway, 6, bucket=bucket).open()).answer()
+async def test_a_round_that_ends_while_its_reveal_is_made_takes_nothing_down(gateway: GatewayHarness) -> None:
+    site = await (await MaskedGatewayRound(gateway, 6).open()).answer()
     gate, waiting = threading.Event(), len(gateway.worker._queue)
     gateway.worker.do(gate.wait, lambda _: None, small=False)
     gateway.commit(site.commit())

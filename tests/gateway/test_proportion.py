@@ -16,7 +16,6 @@ from fleetfed.gateway.modes.plain import compare, measure
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.policy import UNRESTRICTED
-from fleetfed.shared.wire.defense import Defense
 
 SIZES = (60, 40)
 
@@ -31,38 +30,32 @@ def site(**fills: float) -> dict[str, UpdateLength]:
 
 
 def test_one_long_update_is_left_out() -> None:
-    found = compare(site(a=0.06, b=0.07, c=6.0), proportion=5.0)
+    found = compare(site(a=0.06, b=0.07, c=6.0))
     assert found.outliers == {"c": pytest.approx(6.0 / 0.07)}
     assert found.longest == {"b": 1.0, "a": pytest.approx(0.06 / 0.07)}
 
 
 def test_of_two_the_long_one_is_left_out_and_alone_nobody_is() -> None:
-    assert compare(site(a=0.06, b=6.0), proportion=5.0).outliers.keys() == {"b"}
-    assert not compare(site(b=6.0), proportion=5.0).outliers
+    assert compare(site(a=0.06, b=6.0)).outliers.keys() == {"b"}
+    assert not compare(site(b=6.0)).outliers
 
 
 def test_a_device_with_ten_times_the_examples_may_go_further() -> None:
     lengths = site(a=0.06, b=0.07) | {"much": UpdateLength(fills=2.0, weight=1000)}
-    assert not compare(lengths, proportion=5.0).outliers
+    assert not compare(lengths).outliers
 
 
 def test_where_the_others_hardly_move_a_usual_update_counts() -> None:
-    assert not compare(site(a=0.001, b=0.001, c=0.07), proportion=5.0).outliers
+    assert not compare(site(a=0.001, b=0.001, c=0.07)).outliers
 
 
 def test_where_all_grow_because_the_learning_rate_did_all_count() -> None:
-    assert not compare(site(a=40.0, b=70.0, c=90.0), proportion=5.0).outliers
+    assert not compare(site(a=40.0, b=70.0, c=90.0)).outliers
 
 
-def test_it_can_be_turned_off() -> None:
-    found = compare(site(a=0.06, b=0.07, c=6.0), proportion=0.0)
-    assert not found.outliers
-    assert next(iter(found.longest)) == "c"
-
-
-@given(st.lists(st.floats(0, 1e6), max_size=12), st.floats(1, 100))
-def test_at_least_half_of_a_site_counts(fills: list[float], proportion: float) -> None:
-    found = compare(site(**{f"d{number}": each for number, each in enumerate(fills)}), proportion=proportion)
+@given(st.lists(st.floats(0, 1e6), max_size=12))
+def test_at_least_half_of_a_site_counts(fills: list[float]) -> None:
+    found = compare(site(**{f"d{number}": each for number, each in enumerate(fills)}))
     assert 2 * len(found.outliers) <= len(fills)
 
 
@@ -85,23 +78,20 @@ def test_an_update_is_as_long_as_it_shows_or_says(told: float, fills: float) -> 
     assert length.weight == 7
 
 
-@pytest.mark.parametrize(("defense", "counted"), [(None, 4), (Defense(proportion=0.0), 5)])
-async def test_a_plain_round_rejects_it_by_default(
-    gateway: GatewayHarness, defense: Defense | None, counted: int
-) -> None:
+async def test_a_plain_round_rejects_it_by_default(gateway: GatewayHarness) -> None:
     rng = np.random.default_rng(7)
     matrix = rng.integers(-9, 10, (5, sum(SIZES))).astype(np.int8)
     matrix[3] = 127
     names = [f"d-{number:02d}" for number in range(5)]
     gateway.present(*names)
-    plan, hash = gateway.open_round(defense=defense)
+    plan, hash = gateway.open_round()
     for name, row in zip(names, matrix, strict=True):
         gateway.update(name, gateway.fleet.update(name, plan, hash, body=gateway.fleet.body(row)))
     await gateway.quiet()
     gateway.timer(120_000)
     await gateway.quiet()
     _, proposal = gateway.proposals()[-1]
-    assert len(proposal.headers) == counted
-    assert proposal.rejected == ({} if counted == 5 else {RejectReason.OUTLIER: 1})
-    assert ("d-03" in proposal.outliers) == (counted == 4)
-    assert ("d-03" in proposal.longest) == (counted == 5)
+    assert len(proposal.headers) == 4
+    assert proposal.rejected == {RejectReason.OUTLIER: 1}
+    assert "d-03" in proposal.outliers
+    assert "d-03" not in proposal.longest

@@ -91,7 +91,7 @@ async def test_many_updates_that_do_not_count_make_no_list_and_each_device_can_a
         assert answer.rounds[0].left_out == ({} if device == "d-0" else {"duplicate": answer.about})
 
 
-async def test_whose_bucket_was_dropped_above_is_told(gateway: GatewayHarness) -> None:
+async def test_a_device_whose_update_was_left_out_above_is_told(gateway: GatewayHarness) -> None:
     hash, updates = await revealed(gateway)
     gateway.end_round(1, hash)
     lost = pack_ids([updates["d-2"].id, b"somebody else's "])

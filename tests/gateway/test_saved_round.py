@@ -38,9 +38,9 @@ def accepted(*devices: str) -> dict[str, AcceptedUpdate]:
 def test_a_commit_narrows_the_sites_part_and_that_of_each_gateway_below() -> None:
     below = ChildContribution(name_of("proposal"), frozenset({name_of("x/0"), name_of("z/0")}))
     record = SavedRound(plan=PLAN, hash=HASH, accepted=accepted("d0", "d2"), children={"g-1": below})
-    assert (set(record.own_part().values()), record.child_part("g-1")) == ({"d0", "d2"}, frozenset())
+    assert (set(record.own_part()), record.child_part("g-1")) == ({name_of("d0/0"), name_of("d2/0")}, frozenset())
     record.commit = FINAL
-    assert (record.own_part(), record.child_part("g-1")) == ({name_of("d0/0"): "d0"}, frozenset({name_of("x/0")}))
+    assert (record.own_part(), record.child_part("g-1")) == ((name_of("d0/0"),), frozenset({name_of("x/0")}))
 
 
 def test_tallies_add_up_the_subtree_without_declines_that_an_update_replaced() -> None:

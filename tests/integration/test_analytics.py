@@ -33,12 +33,11 @@ async def test_devices_evaluate_and_report_drift(tmp_path: Path, capsys: pytest.
     rounds = {
         "mode": "secure",
         "minimum_cohort": 2,
-        "seed_holders": 2,
         "quorum_fraction": 1.0,
         "drift": {"rounds": 1, "interval": 0},
     }
     async with prepared(
-        tmp_path, devices=2, cohort=2, policy={"exact_statistics": True, "same_work": False}, helper=True, rounds=rounds
+        tmp_path, devices=2, cohort=2, policy={"exact_statistics": True, "same_work": False}, rounds=rounds
     ) as fleet:
         digits(fleet)
         source = DataConfig(path=tmp_path / "data.npz")

@@ -24,14 +24,13 @@ from fleetfed.cloud_coordinator.coordinator.recovery.objects import assemble
 from fleetfed.cloud_coordinator.coordinator.retained import MANIFEST, refs_of
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime, run_coordinator
 from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
-from fleetfed.cloud_coordinator.helper.cli import COMMANDS as HELPER_COMMANDS
 from fleetfed.device import config as device_config
 from fleetfed.device.runtime import DeviceRuntime
 from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.store import DeviceStore
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.gateway.cli import COMMANDS as GATEWAY_COMMANDS
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR, HELPER
+from fleetfed.sdk.local.layout import BROKER, COORDINATOR
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.model.card import ModelCard
@@ -43,7 +42,6 @@ pytestmark = pytest.mark.slow
 
 GATEWAY, DEVICE = "g-north", "d-01"
 ROUNDS = {
-    "seed_holders": 2,
     "privacy": {
         "mechanism": "secure_central",
         "sums": 1,
@@ -52,7 +50,7 @@ ROUNDS = {
         "epsilon": 8.0,
     },
 }
-FLEET: dict[str, Any] = {"devices": 3, "cohort": 3, "helper": True, "rounds": ROUNDS}
+FLEET: dict[str, Any] = {"devices": 3, "cohort": 3, "rounds": ROUNDS}
 KEPT_BY_OPERATORS = {"ledger": "new identity", "coordinator.db": "fleetfed coordinator restore"}
 """The only files of a running fleet whose content cannot be had again, each with its remedy."""
 
@@ -157,7 +155,6 @@ def start_service(commands: Any) -> Callable[[Path], None]:
 STARTS = {
     DEVICE: start_device,
     GATEWAY: start_service(GATEWAY_COMMANDS),
-    HELPER: start_service(HELPER_COMMANDS),
     COORDINATOR: start_coordinator,
 }
 
@@ -179,7 +176,7 @@ def test_a_role_starts_or_names_the_file_and_the_remedy(stopped: LocalFleet, tmp
 async def test_a_fleet_trains_on_after_every_role_had_corrupt_files(tmp_path: Path) -> None:
     async with prepared(tmp_path / "fleet", **FLEET) as fleet:
         await fleet.start()
-        names = [COORDINATOR, GATEWAY, HELPER, *fleet.devices, BROKER]
+        names = [COORDINATOR, GATEWAY, *fleet.devices, BROKER]
         settings, backup = CoordinatorConfig.load(fleet.directory.config(COORDINATOR)), tmp_path / "fleet.tar"
         await fleet.ask(Command.ROUND_STATUS)
         write_backup(settings, backup, now=unix_ms())

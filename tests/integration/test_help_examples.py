@@ -42,7 +42,7 @@ CIRCUMSTANCES = re.compile(
         (
             # What only the user has.
             "needs [Tt]ensor[Ff]low",
-            r"(\.npz|\.zip|\.safetensors|\.key|\.request|\.answer|next\.json|\*/device\.toml|inventory\.toml|helper\.toml"
+            r"(\.npz|\.zip|\.safetensors|\.key|\.request|\.answer|next\.json|\*/device\.toml|inventory\.toml"
             r"|/gateway/identity|fleet\.tar|model\.tflite|camera\.tflite|acme\.pem|viewer\.toml)"
             r"\W+(No such file|is not there|does not exist)",
             "a token has the form OWNER|3b6a…|5e884898da",
@@ -79,7 +79,7 @@ def helps(command: click.Command) -> Iterator[str]:
 
 def examples() -> list[str]:
     texts = [*helps(cli), *helps(enroll_cli)]
-    for program in ("fleetfed-device", "fleetfed-gateway", "fleetfed-helper"):
+    for program in ("fleetfed-device", "fleetfed-gateway"):
         texts.append(shell(f"{program} --help"))
         names = re.findall(r"^    ([a-z-]+)  ", texts[-1], re.MULTILINE)
         texts += [shell(f"{program} {name} --help") for name in names]

@@ -25,8 +25,7 @@ async def test_the_metrics_of_a_fleet_are_those_of_its_pooled_data(tmp_path: Pat
         cohort=2,
         policy={"exact_statistics": True},
         gateways=2,
-        helper=True,
-        rounds=rounds | {"seed_holders": 2},
+        rounds=rounds,
     ) as local:
         local.learn_digits()
         for name, (x, y) in parts.items():

@@ -9,7 +9,7 @@ import pytest
 from fleetfed_testing.local_fleet import LocalFleet, prepared
 from fleetfed_testing.waiting import PATIENCE, eventually
 
-from fleetfed.sdk.local.layout import COORDINATOR, HELPER
+from fleetfed.sdk.local.layout import COORDINATOR
 from fleetfed.sdk.local.processes import Running
 
 pytestmark = pytest.mark.slow
@@ -37,13 +37,13 @@ async def exit_codes(started: list[Running]) -> set[int]:
 
 
 async def test_every_device_counts_in_whichever_order_the_roles_start(tmp_path: Path) -> None:
-    masked = {"mode": "secure", "minimum_cohort": 2, "minimum_owners": 1, "seed_holders": 2, "quorum_fraction": 0.5}
-    async with prepared(tmp_path, devices=4, cohort=2, gateways=2, tiers=2, helper=True, rounds=masked) as fleet:
+    masked = {"mode": "secure", "minimum_cohort": 2, "minimum_owners": 1, "quorum_fraction": 0.5}
+    async with prepared(tmp_path, devices=4, cohort=2, gateways=2, tiers=2, rounds=masked) as fleet:
         fleet.lay_out()
         await fleet.start_broker()
         await fleet.connect()
         gateways = [place.id for place in sorted(fleet.tree.gateways, key=lambda place: place.level)]
-        upward = [*fleet.devices, *gateways, HELPER, COORDINATOR]
+        upward = [*fleet.devices, *gateways, COORDINATOR]
         for number, order in enumerate((upward, upward[::-1]), start=1):
             # The operator's command waits at the broker until the coordinator starts.
             command = asyncio.create_task(fleet.begin())
@@ -73,9 +73,9 @@ async def test_sites_take_turns_below_a_coordinator_that_runs_all_the_time(tmp_p
 
 
 async def test_every_role_fails_without_a_broker(tmp_path: Path) -> None:
-    async with prepared(tmp_path, devices=1, helper=True) as fleet:
+    async with prepared(tmp_path, devices=1) as fleet:
         fleet.lay_out()
-        names = (COORDINATOR, HELPER, fleet.tree.gateways[0].id, *fleet.devices)
+        names = (COORDINATOR, fleet.tree.gateways[0].id, *fleet.devices)
         started = [await start(fleet, name, wait=0) for name in names]
         assert await exit_codes(started) == {1}
         for each in started:

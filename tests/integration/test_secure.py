@@ -72,11 +72,6 @@ async def test_seals_of_suite_3_make_the_same_files(tmp_path: Path, plain: list[
     assert await models(tmp_path, {**SECURE, "suite": HYBRID}, gateways=2, tiers=2) == plain
 
 
-@pytest.mark.slow
-async def test_buckets_make_the_same_files_as_one_sum(tmp_path: Path, plain: list[str]) -> None:
-    assert await models(tmp_path, {**SECURE, "bucket": 2}) == plain
-
-
 async def assert_as_if_nothing_happened(fleet: LocalFleet, plain: list[str]) -> None:
     """The round had everybody in it, once: its model is that of a plain round in which nobody was killed."""
     fact = await fleet.finished()

@@ -14,11 +14,11 @@ from typing import Any
 import pytest
 from fleetfed_testing import random_kills
 from fleetfed_testing.local_fleet import LocalFleet, prepared
-from fleetfed_testing.random_kills import PRIVATE, WITH_HELPER
+from fleetfed_testing.random_kills import PRIVATE, SMALL_COHORT
 from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.device.modes.ledger import Ledger
-from fleetfed.sdk.local.layout import COORDINATOR, HELPER, toml
+from fleetfed.sdk.local.layout import COORDINATOR, toml
 from fleetfed.shared.audit.log import LOG, read_log
 from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.privacy.cost import add_costs, spent_epsilon
@@ -56,9 +56,7 @@ def append(fleet: LocalFleet, device: str, table: dict[str, Any]) -> None:
 
 @pytest.mark.smoke
 async def test_an_operator_adds_trains_and_removes_a_task(tmp_path: Path) -> None:
-    async with prepared(
-        tmp_path, devices=3, cohort=2, tiers=2, helper=True, rounds=WITH_HELPER | {"start_when": 2}
-    ) as fleet:
+    async with prepared(tmp_path, devices=3, cohort=2, tiers=2, rounds=SMALL_COHORT | {"start_when": 2}) as fleet:
         both, also, one = fleet.devices
         await fleet.start(without=fleet.devices)
         for device in (both, also):
@@ -92,7 +90,7 @@ async def test_an_operator_adds_trains_and_removes_a_task(tmp_path: Path) -> Non
         assert "[default]" in shown
         assert "[camera]" in shown
         assert not (fleet.directory.role(one) / "state" / "tasks").exists()
-        for name in (COORDINATOR, HELPER, *(each.id for each in fleet.tree.gateways), both):
+        for name in (COORDINATOR, *(each.id for each in fleet.tree.gateways), both):
             assert not fleet.directory.status(name)["rejected"], name
             assert not camera.directory.status(name)["rejected"], name
 
@@ -168,8 +166,7 @@ async def test_a_backup_holds_every_task(tmp_path: Path) -> None:
 async def train(path: Path, tasks: dict[str, dict[str, Any]]) -> dict[str, str]:
     """Train the digits model for three rounds in each task, all at once; return the SHA-256 of each result."""
     everybody = {
-        **WITH_HELPER,
-        "seed_holders": 1,
+        **SMALL_COHORT,
         "quorum_minimum": 3,
         "quorum_fraction": 1.0,
         "training": {"seconds": 0},
@@ -201,9 +198,7 @@ async def test_each_task_ends_in_the_same_file_as_alone(tmp_path: Path, monkeypa
 
 
 async def test_the_epsilon_of_a_device_is_the_composition_of_its_tasks(tmp_path: Path) -> None:
-    async with prepared(
-        tmp_path, devices=2, cohort=2, rounds=WITH_HELPER | {"seed_holders": 1, "privacy": PRIVATE}
-    ) as fleet:
+    async with prepared(tmp_path, devices=2, cohort=2, rounds=SMALL_COHORT | {"privacy": PRIVATE}) as fleet:
         camera, device = fleet.add_task("camera"), fleet.devices[0]
         await fleet.start()
         for task, rounds in ((fleet, 1), (camera, 2)):

@@ -36,10 +36,8 @@ async def test_statistics_equal_those_of_the_pooled_data_before_a_model_exists(t
     parts = [rng.normal(60 + n, 1 + n, (20 * n + 10, 700)).astype(np.float32) for n in range(5)]
     parts[0][3, 5] = np.nan
     labels = [rng.integers(0, n + 1, len(part)) for n, part in enumerate(parts)]
-    rounds = {"mode": "secure", "seed_holders": 2, "quorum_fraction": 1.0}
-    async with prepared(
-        tmp_path, devices=6, tiers=2, helper=True, rounds=rounds, policy={"exact_statistics": True}
-    ) as local:
+    rounds = {"mode": "secure", "quorum_fraction": 1.0}
+    async with prepared(tmp_path, devices=6, tiers=2, rounds=rounds, policy={"exact_statistics": True}) as local:
         for name, x, y in zip(local.devices, [*parts, np.ones((9, 3))], [*labels, np.ones(9)], strict=True):
             np.savez(tmp_path / f"{name}.npz", x=np.asarray(x), y=np.asarray(y))
         data = {name: {"path": str(tmp_path / f"{name}.npz")} for name in local.devices}

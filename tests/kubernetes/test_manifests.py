@@ -26,7 +26,6 @@ from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole
 from fleetfed.cloud_coordinator.authority.keys.policy import first_policy
 from fleetfed.cloud_coordinator.authority.keys.provision import make_trust
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
-from fleetfed.cloud_coordinator.helper import config as helper_config
 from fleetfed.gateway import config as gateway_config
 
 ROOT = Path(__file__).parents[2]
@@ -37,7 +36,6 @@ VERSIONS = ("1.28", "1.37")
 LOADERS: dict[str, Callable[[Path], Any]] = {
     "coordinator": CoordinatorConfig.load,
     "gateway": gateway_config.load,
-    "helper": helper_config.load,
 }
 
 Document = dict[str, Any]
@@ -248,7 +246,6 @@ def test_the_secrets_that_are_packed_are_those_that_pods_unpack(tmp_path: Path) 
         NewMember(id="north-broker", role=MemberRole.BROKER, hosts=("broker",)),
         NewMember(id="g-north", role=MemberRole.GATEWAY, site="north"),
         NewMember(id="b-north", role=MemberRole.BRIDGE, site="north"),
-        NewMember(id="h-two", role=MemberRole.HELPER),
     ]
     keyring.issue(wanted, now=now)
     make_trust(keyring, now=now)

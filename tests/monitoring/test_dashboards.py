@@ -124,7 +124,7 @@ def scraped(tmp_path: Path) -> Iterator[Prometheus]:
         fleet = subprocess.Popen(
             [
                 *(sys.executable, "-m", "fleetfed.cli", "demo", "--metrics", "--keep"),
-                *("--devices", "6", "--gateways", "2", "--rounds", str(_ROUNDS), "--privacy", "helper"),
+                *("--devices", "6", "--gateways", "2", "--rounds", str(_ROUNDS)),
                 *("--dir", str(demo)),
             ],
             stdout=log,

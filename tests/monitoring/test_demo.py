@@ -46,7 +46,7 @@ def assert_no_secrets(directory: Path) -> None:
 @pytest.mark.slow
 def test_a_demo_with_metrics(tmp_path: Path) -> None:
     directory = tmp_path / "demo"
-    options = ["--devices", "4", "--gateways", "2", "--rounds", "2", "--privacy", "helper", "--metrics", "--keep"]
+    options = ["--devices", "4", "--gateways", "2", "--rounds", "2", "--metrics", "--keep"]
     command = [sys.executable, "-P", "-m", "fleetfed.cli", "demo", "--dir", str(directory), *options]
     demo = subprocess.Popen([*command, "--target", "0.05", "--json"], stdout=subprocess.PIPE, stderr=subprocess.PIPE)
     try:
@@ -60,7 +60,7 @@ def test_a_demo_with_metrics(tmp_path: Path) -> None:
         demo.send_signal(signal.SIGINT)
         _, log = demo.communicate(timeout=PATIENCE)
     assert_no_secrets(directory)
-    assert set(pages) == {MetricSource.COORDINATOR, MetricSource.GATEWAY, MetricSource.HELPER}, log.decode()
+    assert set(pages) == {MetricSource.COORDINATOR, MetricSource.GATEWAY}, log.decode()
     for role, page in pages.items():
         assert set(of_role(role)) - set(page.kinds) <= _ONLY_WHEN_IT_HAPPENS, role
         assert page.value("fleetfed_ready") == 1
@@ -69,5 +69,4 @@ def test_a_demo_with_metrics(tmp_path: Path) -> None:
     assert coordinator.value("fleetfed_dropouts_total") == 0
     assert coordinator.value("fleetfed_rounds_to_target") == 1
     assert coordinator.value("fleetfed_masked_sums_total", result="revealed") == 2
-    assert coordinator.value("fleetfed_helper_available") == 1
     assert len(pages[MetricSource.GATEWAY].labeled("fleetfed_device_cpu_seconds_total", "device")) == 2

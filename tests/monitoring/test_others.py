@@ -1,10 +1,9 @@
-"""Covers helper and enrollment service as Prometheus, systemd and containers see them."""
+"""Covers the enrollment service's metrics, and services whose metrics port is taken."""
 
 from __future__ import annotations
 
 import asyncio
 import dataclasses
-import json
 import ssl
 import sys
 import urllib.request
@@ -21,9 +20,6 @@ from fleetfed_testing.waiting import eventually
 
 from fleetfed.cloud_coordinator.authority.enrollment.config import BrokerFiles
 from fleetfed.cloud_coordinator.authority.enrollment.service import EnrollService
-from fleetfed.cloud_coordinator.helper import cli
-from fleetfed.cloud_coordinator.helper.config import load
-from fleetfed.cloud_coordinator.helper.runtime import Helper
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, RejectReason
 from fleetfed.shared.monitoring.catalog import MetricSource, of_role
@@ -48,45 +44,6 @@ def ports(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 def missing(seen: Scrape, role: MetricSource) -> set[str]:
     return {name for name in of_role(role) if name not in seen.kinds and not name.startswith("fleetfed_trust_")}
-
-
-async def test_a_helper(
-    embedded_broker: Callable[..., Embedded], tmp_path: Path, ports: list[int], capsys: pytest.CaptureFixture[str]
-) -> None:
-    broker = embedded_broker(tls=False)
-    path = tmp_path / "helper.toml"
-    path.write_text(
-        'identity = "identity"\nstate = "state"\n[monitoring]\nlisten = "127.0.0.1:0"\n'
-        f'[broker]\nhost = "127.0.0.1"\nport = {broker.port}\ntls = false\nreconnect_cap = 0.1\n'
-    )
-
-    async def healthy() -> tuple[int, str]:
-        code = await asyncio.to_thread(cli.main, ["status", "--config", str(path), "--healthy"])
-        return code, capsys.readouterr().out
-
-    def not_ready_reason() -> str:
-        status = tmp_path / "state" / "status.json"
-        return str(json.loads(status.read_text())["not_ready_reason"]) if status.exists() else "not yet"
-
-    assert (await healthy())[0] == 1
-    helper = Helper(load(path), SignedFleet(now=unix_ms()).identity("h-main", certificates.Role.HELPER, "_"))
-    running = asyncio.create_task(helper.run())
-    await eventually(lambda: ports and not not_ready_reason())
-    assert await healthy() == (0, "")
-    helper.counters.add("bad_box")
-    seen = await asyncio.to_thread(scrape, ports[0])
-    assert missing(seen, MetricSource.HELPER) == set()
-    assert seen.value("fleetfed_rejected_total", reason="bad_box", failure="poisoning") == 1
-    assert seen.value("fleetfed_failures_total", failure="poisoning") == 1
-    await asyncio.to_thread(broker.stop)
-    await eventually(not_ready_reason)
-    # The cause follows once a new connection has failed.
-    code, told = await healthy()
-    assert (code, told.startswith("not healthy: not connected to the broker")) == (1, True)
-    code, told = await asyncio.to_thread(get, ports[0], "/readyz")
-    assert (code, told.startswith("not connected to the broker")) == (503, True)
-    helper.stop()
-    await running
 
 
 async def test_the_enrollment_service(tmp_path: Path, ports: list[int]) -> None:
@@ -126,18 +83,14 @@ async def test_whose_port_is_taken_does_not_start(embedded_broker: Callable[...,
     taken = f'[monitoring]\nlisten = "127.0.0.1:{broker.port}"\n'
     rest = f'{taken}[broker]\nhost = "127.0.0.1"\nport = {broker.port}\ntls = false\n'
     fleet = SignedFleet(now=unix_ms())
-    for name, role, site, module in (
-        ("helper", certificates.Role.HELPER, "_", "fleetfed.cloud_coordinator.helper"),
-        ("gateway", certificates.Role.GATEWAY, "north", "fleetfed.gateway"),
-    ):
-        fleet.identity(f"x-{name}", role, site).save(tmp_path / name)
-        path = tmp_path / f"{name}.toml"
-        path.write_text(f'identity = "{name}"\nstate = "state-{name}"\n{rest}')
-        process = [sys.executable, "-m", module, "run", "--config", str(path)]
-        made = await asyncio.create_subprocess_exec(*process, stderr=asyncio.subprocess.PIPE)
-        _, errors = await made.communicate()
-        assert made.returncode == 2
-        assert f"cannot listen on 127.0.0.1:{broker.port}" in errors.decode()
+    fleet.identity("g-north", certificates.Role.GATEWAY, "north").save(tmp_path / "identity")
+    path = tmp_path / "gateway.toml"
+    path.write_text(f'identity = "identity"\nstate = "state"\n{rest}')
+    process = [sys.executable, "-m", "fleetfed.gateway", "run", "--config", str(path)]
+    made = await asyncio.create_subprocess_exec(*process, stderr=asyncio.subprocess.PIPE)
+    _, errors = await made.communicate()
+    assert made.returncode == 2
+    assert f"cannot listen on 127.0.0.1:{broker.port}" in errors.decode()
     enrollment = EnrollmentHarness(tmp_path / "enroll")
     settings = dataclasses.replace(enrollment.settings, monitoring=MonitoringConfig(listen=f"127.0.0.1:{broker.port}"))
     service = EnrollService(enrollment.enroller, settings)

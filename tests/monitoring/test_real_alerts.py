@@ -34,13 +34,13 @@ from fleetfed_testing.monitored_fleet import (
 )
 from fleetfed_testing.prometheus import ALERTS
 from fleetfed_testing.proxies import Proxy
-from fleetfed_testing.trainers import DRIFTED
+from fleetfed_testing.trainers import DRIFTED, GARBAGE
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import DEFAULT_DAYS, Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.owners import TARGETS_DAYS
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR, HELPER, HOST, toml
+from fleetfed.sdk.local.layout import BROKER, COORDINATOR, HOST, toml
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.topics import Verb
@@ -60,21 +60,18 @@ _ROUNDS: Final[dict[str, Any]] = {"deadline": 5.0, "expires": 8.0, "start_when":
 
 
 async def test_a_healthy_fleet_is_quiet(tmp_path: Path) -> None:
-    rounds = {"mode": "secure", "minimum_cohort": 2, "seed_holders": 2, "start_when": 4, "interval": 0.5}
+    rounds = {"mode": "secure", "minimum_cohort": 2, "start_when": 4, "interval": 0.5}
     shape: dict[str, Any] = {
         "devices": 4,
         "cohort": 2,
         "gateways": 2,
         "trainer": "misbehaving",
         "rounds": rounds,
-        "helper": True,
     }
     async with prepared(tmp_path / "fleet", metrics=True, **shape) as fleet:
         digits(fleet)
         await fleet.start()
         async with monitored(fleet) as prometheus:
-            # Else the first round waits for the helper's key, and says so.
-            await prometheus.holds("fleetfed_helper_available == 1")
             await fleet.begin(0)
             # A busy machine starts the fleet more slowly than the shortened rules allow.
             await prometheus.holds("absent(ALERTS)")
@@ -162,7 +159,7 @@ async def test_messages_that_do_not_belong(tmp_path: Path) -> None:
 
 
 async def test_rounds_and_models_that_go_wrong(tmp_path: Path) -> None:
-    rounds = {"start_when": 4, "defense": {"outlier_score": 50.0, "minimum": 3}}
+    rounds = {"start_when": 4}
     policy = {"same_work": False, "largest_step": 0.0}
     async with prepared(
         tmp_path / "fleet", metrics=True, devices=4, plain=True, policy=policy, trainer="misbehaving", rounds=rounds
@@ -223,11 +220,11 @@ async def test_data_that_drift(tmp_path: Path) -> None:
             await prometheus.until(firing={"FleetfedDrift": [{}]})
 
 
-async def test_papers_that_end_and_a_helper_that_is_gone(tmp_path: Path) -> None:
-    rounds = {**_ROUNDS, "mode": "secure", "minimum_cohort": 2, "seed_holders": 2, "deadline": 20.0, "expires": 30.0}
-    shape: dict[str, Any] = {"devices": 2, "cohort": 2, "trainer": "repeatable", "rounds": rounds, "helper": True}
+async def test_expiring_trust_and_failing_sums_raise_alerts(tmp_path: Path) -> None:
+    rounds = {**_ROUNDS, "mode": "secure", "minimum_cohort": 2, "deadline": 20.0, "expires": 30.0}
+    shape: dict[str, Any] = {"devices": 2, "cohort": 2, "trainer": "misbehaving", "rounds": rounds}
     async with running(tmp_path / "fleet", metrics=True, **shape) as fleet, monitored(fleet) as prometheus:
-        everybody = [instance(fleet, name) for name in (COORDINATOR, "g-north", HELPER)]
+        everybody = [instance(fleet, name) for name in (COORDINATOR, "g-north")]
         keyring = Keyring.load(fleet.directory.keys)
         await reissue(fleet, keyring, "g-north", days=3)
         await publish(fleet, days=10)
@@ -242,24 +239,13 @@ async def test_papers_that_end_and_a_helper_that_is_gone(tmp_path: Path) -> None
         await publish(fleet, days=TARGETS_DAYS)
         await prometheus.until(quiet=("FleetfedTrustExpires", "FleetfedCertificateExpires"))
 
-        # The plan names a key whose secret is lost: nobody can take its masks off any more.
-        fleet.hold("d-02")
+        set_behavior(fleet, GARBAGE, "d-02")
         await fleet.begin()
-        await fleet.answered(1)
-        await fleet.kill(HELPER)
-        await prometheus.until(firing={"FleetfedHelperMissing": [{}]})
-        shutil.rmtree(fleet.directory.role(HELPER) / "state")
-        slow = fleet.directory.config(HELPER)
-        slow.write_text("rotate_hours = 0.4\n" + slow.read_text())
-        fleet.release("d-02")
-        await fleet.start_again(HELPER)
-        await prometheus.until(firing={"FleetfedMaskedSumsFail": [{}]}, quiet=("FleetfedHelperMissing",))
-        await fleet.kill(HELPER)
-        await fleet.begin()
-        await prometheus.until(firing={"FleetfedRoundsWait": [instance(fleet, COORDINATOR)]})
+        await prometheus.until(firing={"FleetfedMaskedSumsFail": [{}]})
 
         await publish(fleet, days=0, seconds=5)
-        await prometheus.until(firing={"FleetfedTrustStale": everybody[:2]})
+        # The failed round is due again, and cannot open with stale trust metadata.
+        await prometheus.until(firing={"FleetfedTrustStale": everybody, "FleetfedRoundsWait": everybody[:1]})
         await publish(fleet, days=TARGETS_DAYS)
         await prometheus.until(quiet=("FleetfedTrustStale",))
 

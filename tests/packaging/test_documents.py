@@ -17,7 +17,6 @@ from fleetfed_testing.sources import sources
 
 from fleetfed.cli.app import cli
 from fleetfed.cli.enroll.commands import cli as enroll
-from fleetfed.cloud_coordinator.helper.cli import COMMANDS as HELPER
 from fleetfed.device.cli import _parser as device_parser
 from fleetfed.gateway.cli import COMMANDS as GATEWAY
 
@@ -27,7 +26,6 @@ PROGRAMS: Final[dict[str, Callable[[list[str]], object]]] = {
     "fleetfed-enroll": lambda words: enroll.main(words, standalone_mode=False),
     "fleetfed-device": lambda words: device_parser().parse_args(words),
     "fleetfed-gateway": lambda words: GATEWAY.parser().parse_args(words),
-    "fleetfed-helper": lambda words: HELPER.parser().parse_args(words),
 }
 _UNKNOWN: Final = ("No such command", "No such option", "invalid choice", "unrecognized arguments")
 

@@ -61,7 +61,6 @@ def test_every_program_starts_from_the_wheel(wheel: zipfile.ZipFile, tmp_path: P
         ("fleetfed.device", "fleetfed-device"),
         ("fleetfed.gateway", "fleetfed-gateway"),
         ("fleetfed.cli", "fleetfed"),
-        ("fleetfed.cloud_coordinator.helper", "fleetfed-helper"),
     ):
         code = (
             f"import sys; sys.path.insert(0, {str(tmp_path)!r}); sys.argv = [{module!r}, '--help']; "

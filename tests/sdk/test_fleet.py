@@ -63,8 +63,8 @@ async def test_a_fleet_and_a_simulation_make_the_same_file(tmp_path: Path, capsy
         simulated: Any = "digits"
         kinds: list[dict[str, Any]] = [{}, {"mode": "secure", "minimum_cohort": 3}, {"seconds": 60, "epochs": 4}]
         kinds += [{"mode": "secure", "minimum_cohort": 3, "update_bytes": 3000}]
-        kinds += [{"effective_steps": 7, "defense": {"rule": "median", "minimum": 3}}]
-        kinds += [{"seconds": 60, "epochs": 4, "defense": {"outlier_score": 0.1, "minimum": 3}}]
+        kinds += [{"effective_steps": 7, "robust": "median"}]
+        kinds += [{"seconds": 60, "epochs": 4, "robust": "trimmed_mean"}]
         for settings in kinds:
             real = fleet.fit(1, **settings)
             same: dict[str, Any] = {"mode": "plain", "time_budget_factor": 0, **settings}

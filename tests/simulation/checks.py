@@ -52,8 +52,7 @@ def check(world: World) -> None:
         exchanges = coordinator.store.exchanges(record.number)
         for each in exchanges:
             # Nobody here lies, so no sum is garbage.
-            assert not each.result.failed, f"round {record.number}: {each.gateway}: {each.result.failed}"
-            assert not each.result.lost, f"round {record.number}: {each.gateway} loses buckets"
+            assert not each.failed, f"round {record.number}: {each.gateway}: {each.failed}"
         if record.outcome == "committed":
             _check_sum(world, record.number, exchanges)
     latest = coordinator.versions.latest

@@ -2,10 +2,10 @@
 
 A failure is:
 
-- two different plans, ends, cosignatures, proposals, commits, reveals, sums of masks or updates where the protocol
+- two different plans, ends, cosignatures, proposals, commits, reveals or updates where the protocol
   knows one: whoever restarts says the same bytes again, or nothing;
 - a reason that only a liar, or a bug, gives occasion to, in a receipt or a commit;
-- in secure mode, a commit with fewer than the minimum of a site's devices, a sum or a bucket over fewer, or masks that
+- in secure mode, a commit with fewer than the minimum of a site's devices, a sum over fewer, or masks that
   are taken away for another set than a commit that was sent.
 """
 
@@ -22,7 +22,6 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.chunks import Assembler
 from fleetfed.shared.wire.delta import decode_reply
 from fleetfed.shared.wire.envelope import MessageKind, SignedHeader, open_body, parse_header
-from fleetfed.shared.wire.masking import MaskSums
 from fleetfed.shared.wire.messages import Commit, Receipt, Response, Reveal
 from fleetfed.shared.wire.topics import Broadcast, BroadcastTopic, MemberKind, MemberTopic, Verb, parse
 from tests.simulation.network import Message
@@ -32,7 +31,6 @@ _LIMIT = 1 << 20
 _NEVER = frozenset(
     {
         RejectReason.BAD_BOX,
-        RejectReason.BAD_NONCE,
         RejectReason.BODY_MISMATCH,
         RejectReason.CONFLICT,
         RejectReason.NOT_PROPOSED,
@@ -133,14 +131,7 @@ class Ledger:
     def _reveal(self, topic: MemberTopic, header: SignedHeader, body: bytes) -> None:
         self._once(header.encode() + body, topic.verb, topic.member, header.fields.round)
         reveal = codec.decode(Reveal, open_body(header.fields, body), limit=_LIMIT)
-        for count in (reveal.count, *(bucket.count for bucket in reveal.buckets)):
-            assert count >= self._setting.minimum, f"{topic.member} reveals a sum of {count}"
-
-    def _masks(self, topic: MemberTopic, header: SignedHeader, body: bytes) -> None:
-        masks = codec.decode(MaskSums, open_body(header.fields, body), limit=_LIMIT)
-        assert masks.reason not in _NEVER, f"{topic.member} gives no masks: {masks.reason}: {masks.detail}"
-        if masks.reason is None:
-            self._once(header.encode() + body, topic.verb, masks.gateway, header.fields.round)
+        assert reveal.count >= self._setting.minimum, f"{topic.member} reveals a sum of {reveal.count}"
 
     def _receipt(self, topic: MemberTopic, payload: bytes) -> None:
         named = (each for each in self.headers if each[:4] == payload[4:8])
@@ -160,5 +151,4 @@ class Ledger:
         Verb.PROPOSE: _proposal,
         Verb.COMMIT: _commit,
         Verb.REVEAL: _reveal,
-        Verb.MASKS: _masks,
     }

@@ -16,8 +16,6 @@ from fleetfed_testing.trainers import OneHot
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime
-from fleetfed.cloud_coordinator.helper.config import HelperConfig
-from fleetfed.cloud_coordinator.helper.runtime import Helper
 from fleetfed.device.config import DeviceConfig
 from fleetfed.device.runtime import DeviceRuntime
 from fleetfed.device.session import ConnectionLost, ConnectionOpened, LinkProbed, PublishDone, ReceivedMessage
@@ -123,25 +121,6 @@ class GatewayProcess(Process):
     @property
     def machine(self) -> Any:
         return self.gateway.machine
-
-
-class HelperProcess(Process):
-    """A whole `Helper`."""
-
-    def __init__(
-        self, name: str, loop: VirtualLoop, network: Network, config: HelperConfig, identity: Identity
-    ) -> None:
-        super().__init__(name, loop, network)
-        self._config = config
-        self._identity = identity
-
-    def _program(self) -> Any:
-        self.helper = Helper(self._config, self._identity, clock=self.loop.clock)
-        return self.helper.run()
-
-    @property
-    def machine(self) -> Any:
-        return self.helper.machine
 
 
 class SimulatedDeviceSession:

@@ -107,13 +107,6 @@ class CrashCoordinator:
 
 
 @dataclass(frozen=True)
-class CrashHelper:
-    """The helper dies, where there is one."""
-
-    after: After = After.NOTHING
-
-
-@dataclass(frozen=True)
 class Restart:
     """Whoever is dead or asleep starts on the disk as it is."""
 
@@ -220,7 +213,6 @@ Op = (
     | CrashDevice
     | CrashGateway
     | CrashCoordinator
-    | CrashHelper
     | Restart
     | BrokerCrash
     | BrokerStops
@@ -244,14 +236,12 @@ def operations(setting: Setting = PLAIN) -> st.SearchStrategy[list[Op]]:
     """
     devices = st.integers(1, setting.size)
     gateways = st.integers(1, GATEWAYS)
-    helper = ["h-main"] if setting.helper else []
-    members = st.sampled_from(["c-main", *SITES, *setting.devices, *helper])
+    members = st.sampled_from(["c-main", *SITES, *setting.devices])
     seeds = st.integers(0, 1000)
     messages = st.integers(0, 10_000)
     crashes = [
         st.builds(CrashGateway, gateways, st.sampled_from(After)),
         st.builds(CrashCoordinator, st.sampled_from(After)),
-        *([st.builds(CrashHelper, st.sampled_from(After))] if helper else []),
     ]
     progress = st.one_of(
         st.builds(Deliver, st.integers(1, 12), seeds),

@@ -14,7 +14,6 @@ import sqlalchemy
 
 from fleetfed.cloud_coordinator.coordinator import runtime as coordinator_runtime
 from fleetfed.cloud_coordinator.coordinator.secure import updates
-from fleetfed.cloud_coordinator.coordinator.secure.unmask import subtract_masks
 from fleetfed.cloud_coordinator.coordinator.storage import store
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
@@ -23,7 +22,7 @@ from fleetfed.device import update
 from fleetfed.device.events import SignUpdate
 from fleetfed.gateway import relay as gateway_relay
 from fleetfed.gateway import runtime as gateway_runtime
-from fleetfed.gateway.modes.secure import RoundSecrets
+from fleetfed.gateway.modes.secure import MaskedRules
 from fleetfed.shared.machine import Machine
 from fleetfed.shared.mqtt import fetcher, task_session
 from fleetfed.shared.system import service
@@ -72,7 +71,8 @@ def watched(world: World) -> Iterator[Patch]:
         return name + message_of(record)
 
     handle, of_round, sign = Machine.handle, Versions.of_round, update.sign
-    add_seal, new = store.CoordinatorStore.add_seal, RoundSecrets.new
+    add_seal, new = store.CoordinatorStore.add_seal, MaskedRules.new_secrets
+    unmask = updates.MaskedUpdates._unmask
 
     def handle_and_validate(machine: Any, event: object, now: int) -> Any:
         instructions = handle(machine, event, now)
@@ -80,7 +80,7 @@ def watched(world: World) -> Iterator[Patch]:
         return instructions
 
     def note_sum(versions: Any, total: Any, *, plan: Any, **others: Any) -> Any:
-        # The coordinator adds buckets in wider lanes than those that the devices packed.
+        # The coordinator may add sums in wider lanes than those that the devices packed.
         world.sums[plan.round] = Sum.of(total.in_ring(ring_of(plan, versions.card(versions.recent[0]))))
         return of_round(versions, total, plan=plan, **others)
 
@@ -92,10 +92,9 @@ def watched(world: World) -> Iterator[Patch]:
             ledger.contributions[message.id] = words
         return message
 
-    def note_unmasking(sums: Any, *arguments: Any) -> None:
-        sums = tuple(sums)
-        ledger.unmasking(member.message_id for each in sums for member in each.members)
-        subtract_masks(sums, *arguments)
+    def note_unmasking(masked: Any, words: bytes, record: Any) -> Any:
+        ledger.unmasking(member.message_id for member in record.members)
+        return unmask(masked, words, record)
 
     def note_seal(database: Any, number: int, secret: bytes) -> None:
         ledger.secrets.append(secret)
@@ -103,13 +102,13 @@ def watched(world: World) -> Iterator[Patch]:
 
     def note_secrets(*arguments: Any) -> Any:
         made = new(*arguments)
-        ledger.secrets.append(made.seal.encode())
+        ledger.secrets.append(made)
         return made
 
     yield logging.LogRecord, "getMessage", name_program
     yield Machine, "handle", handle_and_validate
     yield Versions, "of_round", note_sum
     yield update, "sign", note_contribution
-    yield updates, "subtract_masks", note_unmasking
+    yield updates.MaskedUpdates, "_unmask", note_unmasking
     yield store.CoordinatorStore, "add_seal", note_seal
-    yield RoundSecrets, "new", note_secrets
+    yield MaskedRules, "new_secrets", note_secrets

@@ -48,20 +48,12 @@ class Setting:
         """Fewest contributors to any sum that is revealed."""
         return int(self.rounds.get("minimum_cohort", 1))
 
-    @property
-    def helper(self) -> bool:
-        """Whether there is a second seed holder."""
-        return self.rounds.get("seed_holders", 1) == 2
-
 
 _SECURE = {"mode": Mode.SECURE, "minimum_cohort": 2}
 PLAIN = Setting(5)
 """A site of one device among them."""
 SECURE = Setting(7, _SECURE)
 """Two sites fall below the minimum when one of their devices is missing, the third when two are."""
-BUCKETS = Setting(8, {**_SECURE, "bucket": 2})
-"""The third site has two buckets when all are there."""
-HELPED = Setting(7, {**_SECURE, "seed_holders": 2})
 
 SOAK = bool(os.environ.get("FLEETFED_SOAK"))
 """Whether the slow searches are exhaustive, which takes hours (`make soak`). Otherwise they take a sample."""

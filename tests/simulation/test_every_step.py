@@ -1,6 +1,4 @@
-"""Covers one round with one death at every step of it: of a gateway, the coordinator or the helper, before and after
-a write.
-"""
+"""Covers one round with one death at every step of it: of a gateway or the coordinator, before and after a write."""
 
 from __future__ import annotations
 
@@ -14,17 +12,16 @@ from tests.simulation.ops import (
     After,
     CrashCoordinator,
     CrashGateway,
-    CrashHelper,
     Deliver,
     DeliverAll,
     Op,
     StartRound,
     all_train,
 )
-from tests.simulation.setting import BUCKETS, HELPED, PLAIN, SECURE, SOAK, Setting
+from tests.simulation.setting import PLAIN, SECURE, SOAK, Setting
 from tests.simulation.world import world
 
-STEPS = {PLAIN: 170, SECURE: 180, BUCKETS: 190, HELPED: 200}
+STEPS = {PLAIN: 170, SECURE: 180}
 """Messages, writes and other work from the end of training to the end of the round, at most; fewer where the dice have
 it."""
 
@@ -36,7 +33,6 @@ def deaths(setting: Setting, stride: int, offset: int = 0) -> Iterator[tuple[Op,
     trained = (StartRound(), DeliverAll(), *all_train(setting))
     who: list[Op] = [CrashGateway(number + 1, after) for number in range(GATEWAYS) for after in After]
     who += [CrashCoordinator(after) for after in After]
-    who += [CrashHelper(after) for after in After if setting.helper]
     every = itertools.product(range(STEPS[setting]), who)
     for step, death in itertools.islice(every, offset, None, stride):
         yield (*trained, Deliver(step, seed=step % 5), death, DeliverAll(seed=step))
@@ -49,7 +45,7 @@ def check(setting: Setting, operations: tuple[Op, ...]) -> None:
         assert {number: total.count for number, total in made.sums.items()} == {1: setting.size}, operations
 
 
-@pytest.mark.parametrize("setting", STEPS, ids=["plain", "secure", "buckets", "helped"])
+@pytest.mark.parametrize("setting", STEPS, ids=["plain", "secure"])
 def test_the_round_has_no_more_steps(setting: Setting) -> None:
     with world(setting) as made:
         made.run([StartRound(), DeliverAll(), *all_train(setting), Deliver(STEPS[setting])])
@@ -59,7 +55,7 @@ def test_the_round_has_no_more_steps(setting: Setting) -> None:
 # The strides are primes, so that they meet different members and both kinds of death.
 @pytest.mark.slow
 @pytest.mark.smoke
-@pytest.mark.parametrize("setting", STEPS, ids=["plain", "secure", "buckets", "helped"])
+@pytest.mark.parametrize("setting", STEPS, ids=["plain", "secure"])
 def test_death_at_some_steps(setting: Setting) -> None:
     for operations in deaths(setting, 499):
         check(setting, operations)
@@ -67,7 +63,7 @@ def test_death_at_some_steps(setting: Setting) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize("setting", STEPS, ids=["plain", "secure", "buckets", "helped"])
+@pytest.mark.parametrize("setting", STEPS, ids=["plain", "secure"])
 def test_death_at_many_steps(setting: Setting) -> None:
     for operations in deaths(setting, (1 if setting is PLAIN else 3) * (1 if SOAK else 29)):
         check(setting, operations)

@@ -6,7 +6,7 @@ import pytest
 
 from fleetfed.shared.wire.bulletin import Bulletin
 from tests.simulation.ops import DeliverAll, SleepDevice, StartRound, WakeDevice, all_train
-from tests.simulation.setting import HELPED
+from tests.simulation.setting import SECURE
 from tests.simulation.world import world
 
 _FRAMING = 3 * 22 + 2 * 40 + 4
@@ -18,8 +18,8 @@ _FRAMING = 3 * 22 + 2 * 40 + 4
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("restart", [False, True])
 def test_a_round_takes_two_messages_and_at_most_1200_bytes_without_the_patch(restart: bool) -> None:
-    one_round = [*all_train(HELPED), DeliverAll()]
-    with world(HELPED) as made:
+    one_round = [*all_train(SECURE), DeliverAll()]
+    with world(SECURE) as made:
         made.run([StartRound(5), DeliverAll(), *one_round, *one_round])
         if restart:
             made.run([SleepDevice(4), WakeDevice(4), DeliverAll()])

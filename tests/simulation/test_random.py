@@ -7,10 +7,10 @@ from hypothesis import HealthCheck, Phase, given, note, settings
 from hypothesis import strategies as st
 
 from tests.simulation.ops import Op, StartRound, operations
-from tests.simulation.setting import BUCKETS, HELPED, PLAIN, SECURE, SOAK
+from tests.simulation.setting import PLAIN, SECURE, SOAK
 from tests.simulation.world import simulate
 
-_SETTINGS = {"plain": PLAIN, "secure": SECURE, "buckets": BUCKETS, "helped": HELPED}
+_SETTINGS = {"plain": PLAIN, "secure": SECURE}
 _QUIET = [HealthCheck.too_slow, HealthCheck.data_too_large, HealthCheck.large_base_example]
 
 

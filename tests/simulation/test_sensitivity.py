@@ -17,14 +17,12 @@ from fleetfed.cloud_coordinator.coordinator import plain_updates
 from fleetfed.cloud_coordinator.coordinator.round_state import SiteRules
 from fleetfed.cloud_coordinator.coordinator.storage import tables
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.cloud_coordinator.helper.request import CheckedRequest
-from fleetfed.cloud_coordinator.helper.store import HelperStore
 from fleetfed.device.store import DeviceStore
 from fleetfed.gateway import journal
 from fleetfed.gateway.events import MemberMessage
 from fleetfed.gateway.executor import InstructionExecutor
 from fleetfed.gateway.modes.base import Summation
-from fleetfed.gateway.modes.secure import RoundSecrets
+from fleetfed.gateway.modes.secure import MaskedRules
 from fleetfed.gateway.round_state import RoundMachine
 from fleetfed.gateway.state_machine import GatewayMachine
 from fleetfed.shared.aggregate.accumulator import decode_words
@@ -38,7 +36,6 @@ from tests.simulation.ops import (
     CrashCoordinator,
     CrashDevice,
     CrashGateway,
-    CrashHelper,
     Deliver,
     DeliverAll,
     DeviceTrains,
@@ -49,7 +46,7 @@ from tests.simulation.ops import (
     StartRound,
     all_train,
 )
-from tests.simulation.setting import BUCKETS, HELPED, PLAIN, SECURE, Setting
+from tests.simulation.setting import PLAIN, SECURE, Setting
 from tests.simulation.world import simulate
 
 
@@ -154,15 +151,9 @@ def _retained_once() -> AbstractContextManager[Any]:
 # --- In rounds of masked updates -------------------------------------------------------------------------------------
 
 
-def _new_secrets_after_restart(*, seal: bool) -> Callable[[], AbstractContextManager[Any]]:
-    decode = RoundSecrets.decode
-
-    def other(stored: bytes) -> RoundSecrets:
-        old = decode(stored)
-        new = RoundSecrets.new(os.urandom, old.seal.suite)
-        return RoundSecrets(new.seal, old.nonce) if seal else RoundSecrets(old.seal, new.nonce)
-
-    return lambda: mock.patch.object(RoundSecrets, "decode", other)
+def _new_seal_key_of_gateway() -> AbstractContextManager[Any]:
+    summation = MaskedRules.summation
+    return mock.patch.object(MaskedRules, "summation", lambda self, stored: summation(self, os.urandom(len(stored))))
 
 
 def _new_seal_key_of_coordinator() -> AbstractContextManager[Any]:
@@ -202,30 +193,6 @@ def _minimum_ignored() -> AbstractContextManager[Any]:
     return mock.patch.object(SiteRules, "judge", return_value=None)
 
 
-def _helper_adds_another_set() -> AbstractContextManager[Any]:
-    add_up = CheckedRequest.add_up
-    return mock.patch.object(
-        CheckedRequest,
-        "add_up",
-        lambda self: add_up(dataclasses.replace(self, sums=tuple(keys[1:] for keys in self.sums))),
-    )
-
-
-def _helper_forgets_its_answers() -> AbstractContextManager[Any]:
-    return mock.patch.multiple(HelperStore, claims=lambda _: [], add_answer=_add_or_replace_answer)
-
-
-def _add_or_replace_answer(self: HelperStore, claim: Any, message: bytes) -> None:
-    self._file.execute("DELETE FROM answers WHERE round = ? AND gateway = ?", (claim.round, claim.gateway))
-    self._file.executemany(
-        "DELETE FROM devices WHERE round = ? AND device = ?", [(claim.round, each) for each in claim.devices]
-    )
-    _add_answer(self, claim, message)
-
-
-_add_answer = HelperStore.add_answer
-
-
 def _round(setting: Setting, step: int = 0, *trouble: Op, seed: int = 0) -> tuple[Setting, tuple[Op, ...]]:
     """Return a round in which ``trouble`` happens ``step`` steps after all devices have trained."""
     trained = (StartRound(), DeliverAll(), *all_train(setting))
@@ -239,7 +206,6 @@ def _open_round(*trouble: Op) -> tuple[Setting, tuple[Op, ...]]:
 _G1_DIES, _G3_DIES = CrashGateway(1, After.WRITE), CrashGateway(3, After.WRITE)
 _COORDINATOR_DIES = CrashCoordinator(After.WRITE)
 _DEVICE_RESTARTS = (CrashDevice(1), Restart("d-1"), DeliverAll(), DeviceTrains(1))
-_BOTH_RESTART = (CrashHelper(), CrashCoordinator(), Restart("c-main"), Restart("h-main"))
 
 FAULTS: dict[str, tuple[Callable[[], AbstractContextManager[Any]], tuple[Setting, tuple[Op, ...]]]] = {
     "a receipt leaves before the journal is written": (_receipt_before_journal, _round(PLAIN, 8, CrashGateway(3))),
@@ -263,9 +229,8 @@ FAULTS: dict[str, tuple[Callable[[], AbstractContextManager[Any]], tuple[Setting
     ),
     "the commit of a masked round is not stored": (_fact_not_stored("commit"), _round(SECURE, 73, _G3_DIES, seed=73)),
     "the coordinator's commit is not stored": (_commits_forgotten, _round(SECURE, 50, _COORDINATOR_DIES)),
-    "a gateway's seal key changes": (_new_secrets_after_restart(seal=True), _round(SECURE, 40, _G1_DIES)),
+    "a gateway's seal key changes": (_new_seal_key_of_gateway, _round(SECURE, 40, _G1_DIES)),
     "the coordinator's seal key changes": (_new_seal_key_of_coordinator, _round(SECURE, 20, _COORDINATOR_DIES)),
-    "the nonce of the buckets changes": (_new_secrets_after_restart(seal=False), _round(BUCKETS, 40, _G3_DIES)),
     "a masked reveal is not stored": (_reveal_made_anew, _round(SECURE)),
     "a masked update is added twice after a restart": (_doubled_after_restart, _round(SECURE, 40, _G1_DIES)),
     "a repeated masked update counts again": (_duplicate_counts, _round(SECURE, 20, _G1_DIES)),
@@ -273,10 +238,8 @@ FAULTS: dict[str, tuple[Callable[[], AbstractContextManager[Any]], tuple[Setting
     "a device masks two updates for one plan": (_trained_twice, _round(SECURE, 0, *_DEVICE_RESTARTS)),
     "a sum over too few is committed": (_minimum_ignored, _round(SECURE, 14, RevokeDevice(1))),
     "the coordinator keeps its seal key": (_key_of_coordinator_kept, _round(SECURE)),
-    "a gateway keeps its seal key": (_key_of_gateway_kept, _round(BUCKETS)),
+    "a gateway keeps its seal key": (_key_of_gateway_kept, _round(SECURE)),
     "the coordinator's log keeps its seal key": (_log_not_emptied, _round(SECURE)),
-    "the helper adds up another set": (_helper_adds_another_set, _round(HELPED)),
-    "the helper forgets what it answered": (_helper_forgets_its_answers, _round(HELPED, 98, *_BOTH_RESTART)),
 }
 """Each fault with a history that exposes it. If a change of the protocol moves a step, `deaths` finds the new one."""
 

@@ -1,5 +1,4 @@
-"""A whole fleet (`setting`) in one process and on no clock but its own: coordinator, gateways, devices, brokers, and a
-helper where updates have two seed holders.
+"""A whole fleet (`setting`) in one process and on no clock but its own: coordinator, gateways, devices and brokers.
 
 The roles run as they are, with their databases, journals and files; what is simulated is what lies outside of them:
 time, threads (`loop`), brokers and connections (`network`), power and kill -9 (`members`). The trainer moves one
@@ -60,7 +59,6 @@ from fleetfed_testing.small_models import write_model
 from fleetfed_testing.trust_repository import save_online_keys
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, ModelConfig
-from fleetfed.cloud_coordinator.helper.config import HelperConfig
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint, RunConfig
 from fleetfed.gateway.config import GatewayConfig, UpstreamConfig
 from fleetfed.shared.control.states import State
@@ -80,7 +78,6 @@ from tests.simulation.members import (
     CoordinatorProcess,
     DeviceProcess,
     GatewayProcess,
-    HelperProcess,
     SimulatedDeviceSession,
 )
 from tests.simulation.network import Message, Move, Network, SimulatedSession
@@ -94,7 +91,7 @@ DEADLINE, EXPIRES = 60_000, 120_000
 _MEMORY = Path("/dev/shm")
 _PATIENCE = 3_600_000
 """Milliseconds of trouble-free time after which nothing may be open."""
-_SIGNED = frozenset({Verb.UPDATE, Verb.DECLINE, Verb.PROPOSE, Verb.REVEAL, Verb.RECEIPT, Verb.COMMIT, Verb.MASKS})
+_SIGNED = frozenset({Verb.UPDATE, Verb.DECLINE, Verb.PROPOSE, Verb.REVEAL, Verb.RECEIPT, Verb.COMMIT})
 
 
 def _key(name: str) -> SigningKey:
@@ -219,11 +216,6 @@ class World:
             identity = fleet.identity(name, Role.DEVICE, site)
             self.devices[name] = DeviceProcess(name, loop, self.network, settings, identity)
         self.members = {"c-main": self.coordinator, **self.gateways, **self.devices}
-        self.helper: HelperProcess | None = None
-        if self.setting.helper:
-            directory = HelperConfig(identity=root / "h-main", state=root / "h-main" / "state", broker=cloud)
-            identity = fleet.identity("h-main", Role.HELPER, "_")
-            self.helper = self.members["h-main"] = HelperProcess("h-main", loop, self.network, directory, identity)
 
     # --- Time and messages --------------------------------------------------------------------------------------------
 
@@ -321,9 +313,6 @@ class World:
             case ops.CrashCoordinator(after):
                 if self.coordinator.alive:
                     self.coordinator.crash(write=after is ops.After.WRITE)
-            case ops.CrashHelper(after):
-                if self.helper is not None and self.helper.alive:
-                    self.helper.crash(write=after is ops.After.WRITE)
             case ops.Restart(member):
                 self.start(member)
             case ops.WakeDevice(device):

@@ -23,7 +23,7 @@ RECORD = Path(__file__).with_name("formats.txt")
 _PACKAGES = ("shared", "device", "gateway", "broker", "cloud_coordinator", "models", "sdk")
 _DECODED = re.compile(r"(?:codec\.decode|decoded_document|Encoded|config\.build)\((?:\w+, )?(_?[A-Z]\w+)[,)]")
 _STORED = re.compile(r"struct\.Struct\(|CREATE TABLE|MetaData\(\)|codec\.decode\(cls")
-_CONFIGS = {"BrokerConfig", "DeviceConfig", "GatewayConfig", "CoordinatorConfig", "HelperConfig", "EnrollConfig"}
+_CONFIGS = {"BrokerConfig", "DeviceConfig", "GatewayConfig", "CoordinatorConfig", "EnrollConfig"}
 
 
 def _describe(hint: object, lines: set[str]) -> str:

@@ -18,9 +18,8 @@ import numpy as np
 from fleetfed.shared.aggregate.lanes import LaneLayout
 from fleetfed.shared.secure import masking
 from fleetfed.shared.secure.box import Recipient, SealSecret
-from fleetfed.shared.secure.buckets import assign_buckets, commit_nonce
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.wire.envelope import HeaderFields, MessageId, MessageKind
+from fleetfed.shared.wire.envelope import HeaderFields, MessageKind
 from fleetfed.shared.wire.masking import HYBRID, SEALED_BOX
 from fleetfed.shared.wire.update import EXTENSION_SIZE, SECURE, UpdateExtension, box_size
 
@@ -43,10 +42,9 @@ RANDOMNESS = bytes(range(32))
 SECRETS = {reader: SealSecret.from_bytes(reader.value * 32) for reader in Recipient}
 HYBRID_SECRETS = {reader: SealSecret.from_bytes(reader.value * 32, HYBRID) for reader in Recipient}
 LAYOUTS = {
-    "16-bit, h = 1": (16, 1, SEALED_BOX),
-    "16-bit, h = 2": (16, 2, SEALED_BOX),
-    "21-bit, h = 2": (21, 2, SEALED_BOX),
-    "16-bit, h = 2, suite 3": (16, 2, HYBRID),
+    "16-bit": (16, SEALED_BOX),
+    "21-bit": (21, SEALED_BOX),
+    "16-bit, suite 3": (16, HYBRID),
 }
 DEVICES = 3
 DIMENSION, META = 10, 3
@@ -60,7 +58,7 @@ def meta(device: int) -> Any:
     return np.array([1, 3 + device, 1000 * device], dtype=np.uint64)
 
 
-def update(device: int, lane_bits: int, holders: int, suite: int) -> bytes:
+def update(device: int, lane_bits: int, suite: int) -> bytes:
     """A signed and masked update of fixed keys."""
     secrets = HYBRID_SECRETS if suite == HYBRID else SECRETS
     layout = LaneLayout(DIMENSION, lane_bits, META)
@@ -75,14 +73,13 @@ def update(device: int, lane_bits: int, holders: int, suite: int) -> bytes:
         plan=make_wire.PLAN,
         model_sha256=b"s" * 32,
     )
-    readers = (Recipient.COORDINATOR, Recipient.HELPER)[:holders]
 
     def fill(header: HeaderFields) -> tuple[bytes, bytes]:
         body, boxes = masking.mask(
             words,
             masking.binding(header, extension.fixed()),
             gateway_key=secrets[Recipient.GATEWAY].public,
-            seed_keys=[(reader, secrets[reader].public) for reader in readers],
+            coordinator_key=secrets[Recipient.COORDINATOR].public,
             randomness=lambda size: RANDOMNESS[:size],
             hedge=HEDGE,
             suite=suite,
@@ -96,29 +93,12 @@ def update(device: int, lane_bits: int, holders: int, suite: int) -> bytes:
         MessageKind.UPDATE,
         fill,
         body_size=masking.body_size(layout.n_words),
-        extension_size=EXTENSION_SIZE + box_size(suite) * (1 + holders),
+        extension_size=EXTENSION_SIZE + box_size(suite) * len(Recipient),
         now=make_wire.NOW,
         round=4,
         lifetime=60_000,
     )
     return bytes(message.encode())
-
-
-def dealt() -> list[dict[str, Any]]:
-    found = []
-    for count, size, minimum in ((1, 4, 1), (7, 4, 1), (8, 4, 1), (11, 3, 1), (30, 3, 2), (12, 2, 3)):
-        owners = {MessageId(bytes([i]) * 16): "big" if i % 4 else f"o{i}" for i in range(count)}
-        coin = {"gateway_nonce": b"g" * 16, "coordinator_nonce": b"c" * 16}
-        buckets = assign_buckets(owners, size, minimum_owners=minimum, **coin)
-        found.append(
-            {
-                "size": size,
-                "minimum_owners": minimum,
-                "owners": {member.hex(): owner for member, owner in owners.items()},
-                "buckets": [[member.hex() for member in bucket] for bucket in buckets],
-            }
-        )
-    return found
 
 
 def make() -> dict[str, Any]:
@@ -127,18 +107,15 @@ def make() -> dict[str, Any]:
         "hedge": HEDGE.hex(),
         "randomness": RANDOMNESS.hex(),
         "secrets": {reader.value.decode(): secret.encode().hex() for reader, secret in SECRETS.items()},
-        "nonce": {"nonce": (b"g" * 16).hex(), "hash": commit_nonce(b"g" * 16).hex()},
-        "dealt": dealt(),
         "rounds": {
             name: {
                 "lane_bits": lane_bits,
-                "holders": holders,
                 "suite": suite,
-                "updates": [update(device, lane_bits, holders, suite).hex() for device in range(DEVICES)],
+                "updates": [update(device, lane_bits, suite).hex() for device in range(DEVICES)],
                 "values": [values(device).tolist() for device in range(DEVICES)],
                 "meta": [meta(device).tolist() for device in range(DEVICES)],
             }
-            for name, (lane_bits, holders, suite) in LAYOUTS.items()
+            for name, (lane_bits, suite) in LAYOUTS.items()
         },
     }
 

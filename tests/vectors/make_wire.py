@@ -49,7 +49,6 @@ MEMBERS = {
     Role.GATEWAY: identity(Role.GATEWAY, "g-north", "north", 3),
     Role.DEVICE: identity(Role.DEVICE, "d-07", "north", 4),
     Role.OPERATOR: identity(Role.OPERATOR, "o-ann", "_", 5),
-    Role.HELPER: identity(Role.HELPER, "h-two", "_", 6),
 }
 
 BLOB = make_publishable(b"a model file" * 40, chunk=32).ref
@@ -142,17 +141,6 @@ BODIES: dict[MessageKind, tuple[Role, Any]] = {
     MessageKind.STATUS: (Role.COORDINATOR, m.Status(state="collecting", round=4, version=3)),
     MessageKind.REVOCATIONS: (Role.AUTHORITY, m.Revocations(version=2, serials=(9, 70_000, 5_000_000_000))),
     MessageKind.COSIGN: (Role.GATEWAY, masking.Cosign(plan=PLAN, seal_key=b"k" * 32)),
-    MessageKind.SEAL_KEY: (Role.HELPER, masking.SealKey(helper="h-two", seal_key=b"k" * 32)),
-    MessageKind.MASK_REQUEST: (
-        Role.COORDINATOR,
-        masking.MaskRequest(
-            plan=b"a plan", proposal=b"a proposal", commit=b"a commit", nonces={"north": b"n" * 16, "east": b"e" * 16}
-        ),
-    ),
-    MessageKind.MASK_SUMS: (
-        Role.HELPER,
-        masking.MaskSums(plan=PLAN, commit=b"c" * 32, gateway="g-north", sums=(bytes(range(8)), bytes(range(8, 16)))),
-    ),
     MessageKind.RESULTS: (
         Role.GATEWAY,
         results.Results(
@@ -170,9 +158,7 @@ SECURE_MODE: dict[str, tuple[MessageKind, Role, Any]] = {
         m.Plan(
             **_ROUND,
             mode=m.Mode.SECURE,
-            secure=masking.SecureAggregation(
-                seal_key=b"k" * 32, helper=b"a seal key", minimum_cohort=3, minimum_owners=2, bucket=4
-            ),
+            secure=masking.SecureAggregation(seal_key=b"k" * 32, minimum_cohort=3, minimum_owners=2),
             privacy=Privacy(
                 mechanism=Mechanism.SECURE_CENTRAL,
                 clip=100.0,
@@ -186,25 +172,6 @@ SECURE_MODE: dict[str, tuple[MessageKind, Role, Any]] = {
         ),
     ),
     "update_secure": (MessageKind.UPDATE, Role.DEVICE, b"masked words"),
-    "propose_buckets": (
-        MessageKind.PROPOSE,
-        Role.GATEWAY,
-        m.Proposal(plan=PLAN, headers=(b"header one",), nonces=(masking.NonceHash(site="north", hash=b"h" * 32),)),
-    ),
-    "reveal_buckets": (
-        MessageKind.REVEAL,
-        Role.GATEWAY,
-        m.Reveal(
-            plan=PLAN,
-            commit=b"c" * 32,
-            count=5,
-            words=b"",
-            buckets=tuple(
-                masking.Bucket(site="north", nonce=b"n" * 16, index=index, count=2 + index, words=bytes(range(8)))
-                for index in (0, 1)
-            ),
-        ),
-    ),
     "reveal_rejected": (
         MessageKind.REVEAL,
         Role.GATEWAY,
@@ -244,7 +211,7 @@ def make() -> dict[str, Any]:
                 meta_words=9,
                 plan=PLAN,
                 model_sha256=b"s" * 32,
-                boxes=tuple(bytes([reader]) * BOX_SIZE for reader in b"GCH") if masked else (),
+                boxes=tuple(bytes([reader]) * BOX_SIZE for reader in b"GC") if masked else (),
             ).encode()
         elif kind is MessageKind.MICRO_RELEASE:
             extension = micro.encode_extension(version=7, decided=NOW)

@@ -30,14 +30,11 @@ KINDS = {
     13: "status",
     14: "revocations",
     15: "cosign",
-    16: "seal_key",
-    17: "mask_request",
-    18: "mask_sums",
     19: "results",
     20: "devices",
     21: "micro_release",
 }
-ROLES = {1: "authority", 2: "coordinator", 3: "gateway", 4: "device", 5: "operator", 6: "helper", 7: "enroller"}
+ROLES = {1: "authority", 2: "coordinator", 3: "gateway", 4: "device", 5: "operator", 7: "enroller"}
 
 
 def blake(data: bytes) -> bytes:

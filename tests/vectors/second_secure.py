@@ -178,7 +178,7 @@ def update(message: bytes, secrets: dict[str, bytes], *, randomness: bytes, hedg
 
     Args:
         message: header, extension, signature, certificate, body.
-        secrets: of `G`, `C` and perhaps `H`, 32 bytes each.
+        secrets: of `G` and `C`, 32 bytes each.
         randomness, hedge: what the device made its keys of, to derive them a second time.
     """
     extension_end = 132 + int.from_bytes(message[96:98], "little")
@@ -196,12 +196,11 @@ def update(message: bytes, secrets: dict[str, bytes], *, randomness: bytes, hedg
         assert plain[33:] == bound
         keys[tag] = plain[1:33]
     assert keys["G"] == kdf(randomness + hedge, "S/body-key", bound)
-    holders = [tag for tag in keys if tag != "G"]
-    assert all(keys[tag] == kdf(randomness + hedge, "S/seed", bound + tag.encode()) for tag in holders)
+    assert keys["C"] == kdf(randomness + hedge, "S/seed", bound)
     masked = open_aead(keys["G"], body, bound)
     words = list(struct.unpack(f"<{len(masked) // 8}Q", masked))
-    masks = {tag: stream_words(kdf(keys[tag], "S/mask", bound), len(words)) for tag in holders}
-    return {"binding": bound, "keys": keys, "masked": words, "masks": masks}
+    mask = stream_words(kdf(keys["C"], "S/mask", bound), len(words))
+    return {"binding": bound, "keys": keys, "masked": words, "mask": mask}
 
 
 def add(*vectors: list[int]) -> list[int]:
@@ -210,13 +209,3 @@ def add(*vectors: list[int]) -> list[int]:
 
 def subtract(a: list[int], *others: list[int]) -> list[int]:
     return [(first - sum(rest)) & U64 for first, *rest in zip(a, *others, strict=True)]
-
-
-def deal(owners: dict[bytes, str], size: int, minimum: int, ours: bytes, theirs: bytes) -> list[list[bytes]]:
-    order = sorted(owners, key=lambda member: blake(b"ff-deal" + ours + theirs + member))
-    count = max(1, len(order) // size)
-    while True:
-        found = [order[i * len(order) // count : (i + 1) * len(order) // count] for i in range(count)]
-        if count == 1 or min(len({owners[member] for member in bucket}) for bucket in found) >= minimum:
-            return found
-        count -= 1

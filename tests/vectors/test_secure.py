@@ -15,8 +15,7 @@ import pytest
 from fleetfed.shared.aggregate.lanes import LaneLayout
 from fleetfed.shared.secure import masking, prg
 from fleetfed.shared.secure.box import Recipient, SealSecret
-from fleetfed.shared.secure.buckets import assign_buckets, commit_nonce
-from fleetfed.shared.wire.envelope import MessageId, digest, parse_header
+from fleetfed.shared.wire.envelope import parse_header
 
 HERE = Path(__file__).parent
 
@@ -49,18 +48,13 @@ def updates(rnd: dict[str, Any]) -> list[bytes]:
     return [bytes.fromhex(update) for update in rnd["updates"]]
 
 
-def held(rnd: dict[str, Any]) -> dict[str, bytes]:
-    """The secrets of those whom the round's updates have boxes for."""
-    return dict(list(SECRETS.items())[: 1 + rnd["holders"]])
-
-
 def test_the_second_implementation_unmasks_the_sum(rnd: dict[str, Any]) -> None:
     masked, masks = [], []
     for raw in updates(rnd):
         assert second_decoder.message(raw, bytes.fromhex(STORED["authority"]))["kind"] == "update"
-        seen = second.update(raw, held(rnd), **PARTS)
+        seen = second.update(raw, SECRETS, **PARTS)
         masked.append(seen["masked"])
-        masks += seen["masks"].values()
+        masks.append(seen["mask"])
     total = second.subtract(second.add(*masked), *masks)
     dimension, meta = len(rnd["values"][0]), len(rnd["meta"][0])
     found = second_numbers.lanes(struct.pack(f"<{len(total)}Q", *total), dimension, rnd["lane_bits"], meta)
@@ -70,22 +64,17 @@ def test_the_second_implementation_unmasks_the_sum(rnd: dict[str, Any]) -> None:
 
 def test_both_see_the_same_in_every_update(rnd: dict[str, Any]) -> None:
     layout = LaneLayout(len(rnd["values"][0]), rnd["lane_bits"], len(rnd["meta"][0]))
-    secrets = {
-        Recipient(tag.encode()): SealSecret.from_bytes(secret, rnd["suite"]) for tag, secret in held(rnd).items()
-    }
+    secrets = {Recipient(tag.encode()): SealSecret.from_bytes(secret, rnd["suite"]) for tag, secret in SECRETS.items()}
     for raw in updates(rnd):
-        header, seen = parse_header(raw), second.update(raw, held(rnd), **PARTS)
+        header, seen = parse_header(raw), second.update(raw, SECRETS, **PARTS)
         assert masking.binding_of(header) == seen["binding"]
         body = memoryview(raw)[header.size :]
         opened = masking.open_words(header, body, secret=secrets[Recipient.GATEWAY], n_words=layout.n_words)
         assert opened.tolist() == seen["masked"]
-        for reader in list(secrets)[1:]:
-            tag = reader.value.decode()
-            seed = masking.open_seed(header, reader, secrets[reader])
-            assert seed == seen["keys"][tag]
-            mask = layout.zeros()
-            prg.add_masks(mask, [masking.mask_key(seed, masking.binding_of(header))])
-            assert mask.tolist() == seen["masks"][tag]
+        seed = masking.open_seed(header, secrets[Recipient.COORDINATOR])
+        assert seed == seen["keys"]["C"]
+        mask = prg.sum_masks([masking.mask_key(seed, masking.binding_of(header))], layout.n_words)
+        assert mask.tolist() == seen["mask"]
 
 
 def test_our_device_still_makes_these_bodies() -> None:
@@ -95,23 +84,6 @@ def test_our_device_still_makes_these_bodies() -> None:
             header, before = parse_header(new), parse_header(old)
             assert masking.binding_of(header) == masking.binding_of(before)
             assert new[header.size :] == old[before.size :]
-
-
-def test_buckets() -> None:
-    for case in STORED["dealt"]:
-        buckets = [[bytes.fromhex(member) for member in bucket] for bucket in case["buckets"]]
-        owners = {bytes.fromhex(member): owner for member, owner in case["owners"].items()}
-        assert second.deal(owners, case["size"], case["minimum_owners"], b"g" * 16, b"c" * 16) == buckets
-        ours = assign_buckets(
-            {MessageId(member): owner for member, owner in owners.items()},
-            case["size"],
-            minimum_owners=case["minimum_owners"],
-            gateway_nonce=b"g" * 16,
-            coordinator_nonce=b"c" * 16,
-        )
-        assert [list(bucket) for bucket in ours] == buckets
-    nonce, hashed = (bytes.fromhex(STORED["nonce"][name]) for name in ("nonce", "hash"))
-    assert commit_nonce(nonce) == hashed == second.blake(b"ff-nonce" + nonce) == digest(b"ff-nonce" + nonce)
 
 
 def test_the_second_implementation_knows_rfc_8439() -> None:
@@ -130,4 +102,4 @@ def test_the_second_implementation_rejects_what_was_changed(rnd: dict[str, Any])
         raw = bytearray(updates(rnd)[0])
         raw[at] ^= 1
         with pytest.raises(ValueError, match="wrong tag"):
-            second.update(bytes(raw), held(rnd), **PARTS)
+            second.update(bytes(raw), SECRETS, **PARTS)

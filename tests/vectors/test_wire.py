@@ -84,7 +84,7 @@ def test_our_decoder_reads_them_and_encodes_the_same_bytes_again(name: str) -> N
     if kind is MessageKind.UPDATE:
         extension = UpdateExtension.decode(header)
         assert extension.encode() == header.extension
-        assert [box[:1] for box in extension.boxes] == ([b"G", b"C", b"H"] if name == "update_secure" else [])
+        assert [box[:1] for box in extension.boxes] == ([b"G", b"C"] if name == "update_secure" else [])
     elif kind is MessageKind.MICRO_RELEASE:
         assert open_body(header.fields, data[header.size :]) == body
     else:

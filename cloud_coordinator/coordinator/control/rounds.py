@@ -173,7 +173,7 @@ class RoundCommands:
         """Return the configured settings with an operator's overrides."""
         table = {name: value for name, value in to_table(self.defaults).items() if value is not None}
         for name, value in overrides.items():
-            if isinstance(value, dict) and name in ("training", "privacy", "defense", "quarantine", "drift"):
+            if isinstance(value, dict) and name in ("training", "privacy", "quarantine", "drift"):
                 table[name] = table.get(name, {}) | value
             else:
                 table[name] = value

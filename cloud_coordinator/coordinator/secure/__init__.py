@@ -1,1 +1,1 @@
-"""Secure aggregation at the coordinator: seal secrets, mask seeds, unmasking and communication with helpers."""
+"""Secure aggregation at the coordinator: seal secrets, mask seeds and unmasking."""

@@ -51,7 +51,12 @@ EXCHANGE: Final = sa.select(exchanges).where(
 ADD_REVEAL: Final = sa.insert(reveals)
 UPDATE_REVEALS: Final = sa.update(reveals).where(reveals.c.round == _parameter())
 REVEALS: Final = (
-    sa.select(exchanges.c.gateway, reveals.c.reveal_header, reveals.c.receipt, reveals.c.result)
+    sa.select(
+        exchanges.c.gateway,
+        reveals.c.reveal_header,
+        reveals.c.receipt,
+        sa.func.coalesce(reveals.c.failed, "").label("failed"),
+    )
     .outerjoin(reveals, sa.and_(reveals.c.round == exchanges.c.round, reveals.c.gateway == exchanges.c.gateway))
     .where(exchanges.c.round == _parameter())
     .order_by(exchanges.c.gateway)

@@ -25,7 +25,7 @@ from sqlalchemy.exc import ArgumentError, NoSuchModuleError, StatementError
 from sqlalchemy.pool import NullPool
 
 from fleetfed.cloud_coordinator.coordinator.config import TASK_SCHEMA
-from fleetfed.cloud_coordinator.coordinator.gateway_messages import GOOD, RevealResult, UpdateHeader
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import UpdateHeader
 from fleetfed.cloud_coordinator.coordinator.storage import statements, tables
 from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     DeviceRecord,
@@ -512,14 +512,14 @@ class CoordinatorStore:
         header: bytes,
         words: bytes,
         receipt: bytes,
-        result: RevealResult = GOOD,
+        failed: str = "",
     ) -> None:
         """Store a partial sum, or its failure, together with its receipt."""
         if len(words) <= _INLINE:
             kept: dict[str, bytes] = {"reveal_words": words}
         else:
             kept = {"reveal_blob": self._blobs.put(words)[0]}
-        row = {"round": round, "gateway": gateway, "reveal_header": header, "receipt": receipt, "result": result}
+        row = {"round": round, "gateway": gateway, "reveal_header": header, "receipt": receipt, "failed": failed}
         self._write(statements.ADD_REVEAL, [row | kept])
 
     def words(self, round: int, gateway: str) -> bytes:

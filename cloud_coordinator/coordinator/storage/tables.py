@@ -25,7 +25,7 @@ from sqlalchemy import (
     TypeDecorator,
 )
 
-from fleetfed.cloud_coordinator.coordinator.gateway_messages import GOOD, RevealResult, UpdateHeader
+from fleetfed.cloud_coordinator.coordinator.gateway_messages import UpdateHeader
 from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
 from fleetfed.shared import schema
 from fleetfed.shared.control.replies import PrivacyStatement
@@ -190,7 +190,7 @@ class ExchangeRecord:
         processor: The processor milliseconds of the subtree's gateways, by site.
         reveal_header: Hash of the reveal's header, or None until it arrives.
         receipt: The signed receipt of the reveal.
-        result: The outcome of the reveal.
+        failed: The `RejectReason` for which the reveal does not count, or empty.
     """
 
     round: int
@@ -206,7 +206,7 @@ class ExchangeRecord:
     processor: dict[str, int] = field(default_factory=dict)
     reveal_header: bytes | None = None
     receipt: bytes | None = None
-    result: RevealResult = GOOD
+    failed: str = ""
 
     @property
     def answered(self) -> int:
@@ -218,10 +218,7 @@ class ExchangeRecord:
     @property
     def contributors(self) -> tuple[UpdateHeader, ...]:
         """The members whose updates are in the stored partial sum."""
-        if self.reveal_header is None or self.result.failed:
-            return ()
-        lost = frozenset(self.result.lost)
-        return tuple(member for member in self.members if member.message_id not in lost) if lost else self.members
+        return () if self.reveal_header is None or self.failed else self.members
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -322,18 +319,6 @@ def _members(plain: list[Any]) -> tuple[UpdateHeader, ...]:
     )
 
 
-def _plain_result(result: RevealResult) -> list[Any] | None:
-    return None if result == GOOD else [result.failed, result.buckets, result.buckets_lost, b"".join(result.lost)]
-
-
-def _result(plain: list[Any] | None) -> RevealResult:
-    if plain is None:
-        return GOOD
-    failed, buckets, buckets_lost, lost = plain
-    ids = tuple(lost[i : i + 16] for i in range(0, len(lost), 16))
-    return RevealResult(failed=failed, buckets=buckets, buckets_lost=buckets_lost, lost=ids)
-
-
 metadata = MetaData()
 
 documents = Table(
@@ -413,7 +398,7 @@ reveals = Table(
     Column("gateway", String(48), primary_key=True),
     Column("reveal_header", LargeBinary(32), nullable=False),
     Column("receipt", LargeBinary, nullable=False),
-    Column("result", Packed(_plain_result, _result)),
+    Column("failed", Text, nullable=False),
     Column("reveal_words", LargeBinary),
     Column("reveal_blob", LargeBinary(32)),
 )

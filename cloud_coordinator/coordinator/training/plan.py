@@ -17,7 +17,6 @@ from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
 from fleetfed.shared.aggregate.analytics import COMPARISON_WORDS
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.meta import meta_words
-from fleetfed.shared.aggregate.robust import Robust
 from fleetfed.shared.aggregate.scheme import NO_TENSORS
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE, ModelCard
@@ -30,6 +29,7 @@ from fleetfed.shared.wire.messages import (
     Plan,
     Quantization,
     Quorum,
+    Robust,
     Training,
     Weighting,
 )
@@ -128,7 +128,7 @@ def make_plan(
         training=replace(training, live_statistics=live, seconds=seconds or config.training.seconds),
         training_for=config.training_for,
         sketch=sketch,
-        defense=config.defense,
+        robust=config.robust,
         analytics=analytics,
         evaluation=evaluation,
         **_frame(config, devices=devices, **frame),
@@ -207,9 +207,7 @@ def _largest_sum(config: RoundConfig, devices: int, last_sum: int) -> int:
     """
     selected = config.fraction * devices
     likely = math.ceil(selected + 3 * math.sqrt(selected * (1 - config.fraction)))
-    count = min(max(likely, last_sum, config.minimum_cohort), config.cohort_cap) if devices else config.cohort_cap
-    # A site's last few devices join its other buckets.
-    return min(count, 2 * config.bucket - 1) if config.bucket and config.minimum_owners == 1 else count
+    return min(max(likely, last_sum, config.minimum_cohort), config.cohort_cap) if devices else config.cohort_cap
 
 
 def _quantization(config: RoundConfig, base: PlanBase, card: ModelCard, *, live: bool) -> Quantization:

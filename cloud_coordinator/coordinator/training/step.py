@@ -159,7 +159,7 @@ class Step:
 
 
 class MeanRule(Protocol):
-    """An aggregation rule that replaces the weighted mean, such as `RobustRule`."""
+    """An aggregation rule that replaces the weighted mean, such as `RobustMean`."""
 
     def mean(self, grid: Grid) -> Vector:
         """Return the delta, float64 of shape (grid.dimension,)."""

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-import numpy as np
-
 from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum, Ring
 from fleetfed.shared.aggregate.meta import MetaSum, Report
+from fleetfed.shared.aggregate.robust import FEWEST, RobustMean
 from fleetfed.shared.model.metric import UNCONFIRMED, Metric
+from fleetfed.shared.wire.messages import Robust
 
 
 class RoundSum:
@@ -17,40 +17,42 @@ class RoundSum:
     Args:
         ring: The ring of the plan.
         capacity: The plan's cohort limit. A total that exceeds it, or that could overflow a lane, gets wider lanes.
+        robust: The plan's rule. A rule needs the memory of one vector per gateway.
     """
 
-    def __init__(self, ring: Ring, *, capacity: int) -> None:
+    def __init__(self, ring: Ring, *, capacity: int, robust: Robust = Robust.NONE) -> None:
         self._total = Accumulator(ring, capacity=capacity)
-        self._metas: dict[str, list[MetaSum]] = {}
-        self._gateways: dict[str, MetaSum] = {}
-        self._parts: dict[str, tuple[PartialSum, ...]] = {}
+        self._robust = robust
+        self._metas: dict[str, MetaSum] = {}
+        self._parts: list[PartialSum] = []
 
-    def add(self, gateway: str, parts: tuple[PartialSum, ...], *, apart: bool = False) -> None:
-        """Add a gateway's checked sums; also keep each of them ``apart``, which takes the memory of one vector."""
-        for part in parts:
-            if self._total.count + part.count > min(self._total.capacity, self._total.ring.safe_count):
-                wide = part.ring.widened()
-                before = self._total.report().in_ring(wide)
-                self._total = Accumulator(wide, capacity=wide.capacity, words=before.words, count=before.count)
-            self._total.merge(part.in_ring(self._total.ring))
-        self._metas[gateway] = [part.meta() for part in parts if not part.ring.meta.private]
-        if self._metas[gateway]:
-            words = np.sum([part.words[part.ring.layout.value_words :] for part in parts], axis=0)
-            self._gateways[gateway] = parts[0].ring.meta.decode(words)
-        if apart:
-            self._parts[gateway] = parts
+    def add(self, gateway: str, part: PartialSum) -> None:
+        """Add a gateway's checked sum."""
+        if self._total.count + part.count > min(self._total.capacity, self._total.ring.safe_count):
+            wide = part.ring.widened()
+            before = self._total.report().in_ring(wide)
+            self._total = Accumulator(wide, capacity=wide.capacity, words=before.words, count=before.count)
+        self._total.merge(part.in_ring(self._total.ring))
+        if not part.ring.meta.private:
+            self._metas[gateway] = part.meta()
+        if self._robust is not Robust.NONE:
+            self._parts.append(part)
 
     def metas(self) -> tuple[MetaSum, ...]:
         """Return the meta words of each sum, ordered by gateway; none in a DP round, where they lack noise."""
-        return tuple(meta for _, metas in sorted(self._metas.items()) for meta in metas)
+        return tuple(meta for _, meta in sorted(self._metas.items()))
 
     def by_gateway(self) -> Mapping[str, MetaSum]:
-        """Return the meta words of each gateway's sums together; none in a DP round."""
-        return self._gateways
+        """Return the meta words of each gateway's sum; none in a DP round."""
+        return self._metas
 
-    def report(self) -> tuple[PartialSum, tuple[PartialSum, ...]]:
-        """Return the total and, if they are kept, its parts ordered by gateway, whatever order they arrived in."""
-        return self._total.report(), tuple(part for _, parts in sorted(self._parts.items()) for part in parts)
+    def total(self) -> PartialSum:
+        """Return the sum of all gateways' sums."""
+        return self._total.report()
+
+    def robust_mean(self) -> RobustMean | None:
+        """Return what replaces the weighted mean. It is None without a rule, or with too few sums for one."""
+        return RobustMean(self._robust, tuple(self._parts)) if len(self._parts) >= FEWEST else None
 
 
 def holdout_metrics(meta: MetaSum, metric: Metric) -> dict[str, float]:

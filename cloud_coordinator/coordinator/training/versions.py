@@ -19,7 +19,7 @@ from fleetfed.cloud_coordinator.coordinator.training.probe import check_runs
 from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, ServerState, take_step
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.aggregate.meta import MetaSum
-from fleetfed.shared.aggregate.robust import RobustRule
+from fleetfed.shared.aggregate.robust import RobustMean
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.file_patch import make_file_patch
@@ -313,7 +313,7 @@ class Versions:
     # --- Made by a round ----------------------------------------------------------------------------------------------
 
     def of_round(
-        self, total: PartialSum, *, plan: Plan, robust: RobustRule | None = None, sums: ExactSums = _EXACT
+        self, total: PartialSum, *, plan: Plan, robust: RobustMean | None = None, sums: ExactSums = _EXACT
     ) -> RoundVersion:
         """Compute a round's step from the latest version, evaluate it, and store its objects.
 

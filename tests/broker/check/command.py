@@ -26,7 +26,6 @@ MEMBERS = {
     "coordinator": (Role.COORDINATOR, "_"),
     "g-1": (Role.GATEWAY, "north"),
     "d-1": (Role.DEVICE, "north"),
-    "h-1": (Role.HELPER, "_"),
     "alice": (Role.OPERATOR, "_"),
 }
 ACL = render_acl(
@@ -36,7 +35,6 @@ ACL = render_acl(
         operators=("alice",),
         members={
             "g-1": BrokerMember(MemberKind.GATEWAY, "_"),
-            "h-1": BrokerMember(MemberKind.HELPER, "_"),
             "d-1": BrokerMember(MemberKind.DEVICE, "north"),
             "d-2": BrokerMember(MemberKind.DEVICE, "north"),
         },

@@ -20,7 +20,6 @@ NEEDS_ECHO = {"wills", "retained size"}
         ("g-1", set()),
         ("coordinator", {"allowed: receive"}),
         ("d-1", NEEDS_ECHO),
-        ("h-1", NEEDS_ECHO),
         ("alice", NEEDS_ECHO | {"message size", "allowed: publish", "denied: receive"}),
     ],
 )

@@ -75,12 +75,8 @@ SECURE = '[rounds]\nmode = "secure"\n'
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("bucket = 4\n", r"`bucket` \(4\) must be at least minimum_cohort \(5\), .* Raise `bucket`"),
         ("minimum_cohort = 6\ncohort_cap = 5\nquorum_minimum = 5\n", r"exceeds cohort_cap \(5\), .* Raise cohort_cap"),
         ("minimum_owners = 6\n", r"minimum_owners \(6\) exceeds minimum_cohort \(5\), .* Raise minimum_cohort"),
-        ("bucket = 200\ncohort_cap = 100\n", r"`bucket` \(200\) exceeds cohort_cap \(100\)"),
-        ('robust = "trimmed_mean"\n', "`bucket` is 0. Set `bucket` to at least 5"),
-        ("seed_holders = 3\n", "not between 1 and 2"),
         ("suite = 2\n", "suite 2 is unknown. Set `suite` to 1"),
         ("minimum_cohort = 1\n", "not between 2 and"),
         ('robust = "mean"\n', "robust"),
@@ -91,16 +87,13 @@ def test_split_settings_that_cannot_work_are_rejected_with_what_to_do(tmp_path: 
         load(tmp_path, BASE + SECURE + text)
 
 
-@pytest.mark.parametrize(
-    "text", ["bucket = 64\n", "seed_holders = 2\n", "suite = 3\n", 'robust = "geometric_median"\n']
-)
+@pytest.mark.parametrize("text", ["update_bytes = 4000\n", "suite = 3\n"])
 def test_what_only_secure_mode_has_is_rejected_in_plain_mode(tmp_path: Path, text: str) -> None:
     with pytest.raises(ConfigError, match=r"needs secure aggregation. Set .* = .*, or set mode = 'secure'"):
         load(tmp_path, BASE + '[rounds]\nmode = "plain"\n' + text)
 
 
 def test_split_settings_load(tmp_path: Path) -> None:
-    text = 'minimum_cohort = 20\nbucket = 64\nseed_holders = 2\nrobust = "trimmed_mean"\n'
+    text = 'minimum_cohort = 20\nrobust = "trimmed_mean"\n'
     rounds = load(tmp_path, BASE + SECURE + text).rounds
-    assert rounds.seed_holders == 2
-    assert (rounds.minimum_cohort, rounds.bucket, rounds.robust.value) == (20, 64, "trimmed_mean")
+    assert (rounds.minimum_cohort, rounds.robust.value) == (20, "trimmed_mean")

@@ -13,7 +13,6 @@ import pytest
 from fleetfed_testing.coordinator_deaths import Crash, Fuse, fused, round_is_open
 from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
-from fleetfed_testing.scripted_helper import ScriptedHelper
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.cloud_coordinator.coordinator.config import OptimizerConfig, OptimizerName, StorageConfig
@@ -49,15 +48,14 @@ class Stubborn:
 
 
 PLAIN = {"rounds": 2}
-MASKED = {"rounds": 1, "mode": Mode.SECURE, "minimum_cohort": 2, "bucket": 2, "seed_holders": 2}
+MASKED = {"rounds": 1, "mode": Mode.SECURE, "minimum_cohort": 2}
 
 
 async def drive(directory: Path, fuse: Fuse, settings: dict[str, Any]) -> tuple[list[tuple[bytes, int]], int]:
     """Run all rounds; returns each version's hash with its contributors, and how often the coordinator died."""
     store, blobs = fused(fuse)
     fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
-    rounds, masked = settings["rounds"], "mode" in settings
-    helper = ScriptedHelper(fleet) if masked else None
+    rounds = settings["rounds"]
     gateways = [
         Stubborn(ScriptedGateway(fleet, "north", ["a", "b", "c", "f"])),
         Stubborn(ScriptedGateway(fleet, "south", ["d", "e"])),
@@ -79,8 +77,6 @@ async def drive(directory: Path, fuse: Fuse, settings: dict[str, Any]) -> tuple[
             if not running:
                 world.open()
                 running = True
-                if helper is not None:
-                    await helper.join(world, session=deaths)
                 await world.join(*(each.gateway for each in gateways))
             if world.store.made_since(1) == rounds:
                 break
@@ -88,8 +84,6 @@ async def drive(directory: Path, fuse: Fuse, settings: dict[str, Any]) -> tuple[
                 for gateway in gateways:
                     if round_is_open(world):
                         await getattr(gateway, act)(world)
-            if helper is not None and round_is_open(world):
-                await helper.answer_all(world)
         except Crash:
             deaths += 1
             running = False

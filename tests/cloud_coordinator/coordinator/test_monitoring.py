@@ -14,7 +14,6 @@ from prometheus_client import generate_latest
 
 from fleetfed.cloud_coordinator.coordinator import monitoring
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, RoundConfig
-from fleetfed.cloud_coordinator.coordinator.gateway_messages import RevealResult
 from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime
 from fleetfed.shared.errors import RejectReason
@@ -151,7 +150,7 @@ async def test_masked_sums_that_were_revealed_and_that_failed(worlds: Callable[.
     await world.deliver("a", Verb.REVEAL, gateways[0].reveal(plan, ring, commit, commit_hash))
     commit, commit_hash, _ = world.commits("b")[-1]
     rejection = gateways[1].reveal(
-        plan, ring, commit, commit_hash, reason=RejectReason.BELOW_OWNERS, count=0, words=b"", buckets=()
+        plan, ring, commit, commit_hash, reason=RejectReason.BELOW_OWNERS, count=0, words=b""
     )
     await world.deliver("b", Verb.REVEAL, rejection)
     seen = look(world)
@@ -188,7 +187,7 @@ async def test_everything_in_the_catalog_is_shown(worlds: Callable[..., World]) 
     await world.deliver("north", Verb.PROPOSE, proposal)
     commit, commit_hash, _ = world.commits("north")[-1]
     await world.deliver("north", Verb.REVEAL, gateway.reveal(plan, ring, commit, commit_hash))
-    world.coordinator.counters.count_reveal(RevealResult(failed="bad_box"))
+    world.coordinator.counters.count_reveal(failed=True)
     world.coordinator.counters.aborts["late", MODES[0]] += 1
     world.coordinator.rejected.add("late")
     seen = set(parsed(generate_latest(look(world)).decode()).kinds)

@@ -2,14 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
-
-from fleetfed.cloud_coordinator.coordinator.config import QuarantineConfig, RoundConfig
+from fleetfed.cloud_coordinator.coordinator.config import QuarantineConfig
 from fleetfed.cloud_coordinator.coordinator.quarantine import Quarantine, QuarantinedDevice
-from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire import codec, limits
-from fleetfed.shared.wire.defense import Defense
-from fleetfed.shared.wire.messages import Mode
 
 CONFIG = QuarantineConfig(strikes=3, window=10)
 
@@ -58,8 +53,3 @@ def test_it_survives_the_database() -> None:
     known = struck(1, 2, 3, device="d-2")
     raw = codec.encode(known)
     assert codec.decode(Quarantine, raw, limit=len(raw)) == known
-
-
-def test_what_does_not_go_together_is_rejected() -> None:
-    with pytest.raises(ConfigError, match="`bucket` and `robust`"):
-        RoundConfig(mode=Mode.SECURE, defense=Defense())

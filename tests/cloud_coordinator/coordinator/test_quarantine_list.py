@@ -10,13 +10,10 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.cloud_coordinator.coordinator.config import QuarantineConfig, RoundConfig
 from fleetfed.shared.control.tables import to_table
-from fleetfed.shared.wire.defense import Defense
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.topics import Verb
 
-SETTINGS = plain_rounds(
-    weight_cap=50, start_when=3, defense=Defense(outlier_score=6.0), quarantine=QuarantineConfig(strikes=2, window=5)
-)
+SETTINGS = plain_rounds(weight_cap=50, start_when=3, quarantine=QuarantineConfig(strikes=2, window=5))
 
 
 @pytest.fixture
@@ -49,7 +46,6 @@ async def test_an_outlier_again_and_again_is_left_out_of_plans(world: World, nor
     await world.ask(Command.ROUND_START, rounds=4)
     await one_round(world, north, {"b": 9.0})
     assert not world.quarantined()
-    assert world.plan()[0].defense == SETTINGS.defense
     await one_round(world, north, {"b": 7.5})
     assert [row["device"] for row in aside(world)] == ["b"]
     assert "scores 9.0, 7.5" in aside(world)[0]["reason"]

@@ -14,9 +14,6 @@ from hypothesis import strategies as st
 from fleetfed.cloud_coordinator.coordinator import events
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.events import DesiredState, Event, RunRequest
-from fleetfed.cloud_coordinator.coordinator.gateway_messages import (
-    RevealResult,
-)
 from fleetfed.cloud_coordinator.coordinator.round_state import Round
 from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
 from fleetfed.shared.control.states import State
@@ -24,7 +21,6 @@ from fleetfed.shared.errors import IllegalTransitionError, RejectReason
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.model.metric import Metric, Score
 from fleetfed.shared.system.on_demand import Workload
-from fleetfed.shared.wire.messages import Mode
 from tests.cloud_coordinator.coordinator.verified import PLAN, commit_hash, proposal, reveal
 
 
@@ -554,9 +550,9 @@ def test_a_round_that_cannot_be_opened_is_tried_again_if_that_may_pass() -> None
     (opening,) = state_machine.handle(TimerFired(), driver.now + 1_000)
     assert isinstance(opening, events.OpenRound)
     driver.now += 1_000
-    driver.feed(events.OpenRejected(reason="no helper", passing=True))
+    driver.feed(events.OpenRejected(reason="stale trust", passing=True))
     assert (state_machine.state, state_machine.last_round) == (State.WAITING, 0)
-    assert state_machine.run.problem == "no helper"
+    assert state_machine.run.problem == "stale trust"
     deadline = state_machine.next_deadline()
     assert deadline is not None
     driver.tick(deadline - driver.now)
@@ -577,20 +573,11 @@ def test_a_round_that_nobody_would_obey_pauses_the_rounds() -> None:
     assert driver.machine.run.problem == ""
 
 
-def test_without_a_helper_no_round_with_two_seed_holders_opens() -> None:
-    driver = Driver(machine(mode=Mode.SECURE, seed_holders=2))
-    driver.feed(fleet("a"))
-    driver.tick(10_000)
-    assert (driver.machine.state, driver.machine.next_deadline()) == (State.WAITING, None)
-    driver.feed(replace(fleet("a"), helper=True))
-    assert driver.state() is State.COLLECTING
-
-
 def test_a_failed_reveal_ends_its_gateways_part_and_counts_nothing() -> None:
-    driver = Driver(machine(quorum_minimum=2))
+    driver = Driver(machine(quorum_minimum=3))
     driver.open("a", "b")
     driver.feed(proposal("a", "d1", "d2", "d3"), proposal("b", "d4", "d5"))
-    done = driver.feed(replace(reveal("a", 3), result=RevealResult(failed=RejectReason.OUT_OF_RANGE)))
+    done = driver.feed(replace(reveal("a", 3), failed=RejectReason.OUT_OF_RANGE))
     assert [type(each) for each in done] == [events.StorePartialSum, events.SendRevealReceipt]
-    done = driver.feed(replace(reveal("b", 2), result=RevealResult(buckets=2, buckets_lost=1, lost=(b"d4",))))
+    done = driver.feed(reveal("b", 2))
     assert any(isinstance(each, events.StoreAbort) for each in done)

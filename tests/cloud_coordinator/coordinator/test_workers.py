@@ -38,7 +38,7 @@ _SPY = """(
 
 async def masked_round(directory: Path, config: WorkerConfig) -> bytes:
     """Return the hash of the version that two gateways make."""
-    world = World(directory, rounds=secure_settings(rounds=1, bucket=3), workers=config)
+    world = World(directory, rounds=secure_settings(rounds=1), workers=config)
     gateways = ScriptedGateway(world.fleet, "a", DEVICES[:6]), ScriptedGateway(world.fleet, "b", DEVICES[6:])
     await world.join(*gateways)
     await world.run_round(*gateways)

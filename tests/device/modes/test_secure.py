@@ -28,13 +28,12 @@ from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure import hybrid, masking
-from fleetfed.shared.secure.box import Recipient
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.policy import UNRESTRICTED, Policy, PrivacyFloor
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.envelope import Digest, MessageKind
 from fleetfed.shared.wire.masking import HYBRID, Cosign
-from fleetfed.shared.wire.messages import DeclineReason, Mode, Plan, Revocations
+from fleetfed.shared.wire.messages import DeclineReason, Mode, Plan
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 from fleetfed.shared.wire.update import BOX_SIZE, UpdateExtension
 
@@ -48,9 +47,7 @@ COORDINATOR = FLEET.signer("coordinator", Role.COORDINATOR, "_")
 GATEWAY_IDENTITY = FLEET.identity("g-north", Role.GATEWAY)
 GATEWAY = FLEET.signer("g-north")
 SITE = FLEET
-HELPED = replace(FLEET, helper=True)
 HYBRID_SITE = replace(FLEET, suite=HYBRID)
-HELPED_HYBRID = replace(FLEET, helper=True, suite=HYBRID)
 COSIGN_TOPIC, PLAN_TOPIC = "ff1/demo/north/b/cosign", "ff1/demo/north/b/plan"
 PLAN_HASH = Digest(b"p" * 32)
 SMALL_ORDER = bytes(32)
@@ -81,9 +78,8 @@ def judged(asked: Plan, policy: Policy | None = None) -> PlanVerdict:
 # --- Plans ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_good_secure_plan_brings_the_helpers_key() -> None:
+def test_a_good_secure_plan_is_accepted() -> None:
     assert judged(plan()) == PlanVerdict()
-    assert judged(plan(HELPED)) == PlanVerdict(helper_key=HELPED.seal("h-main").public)
 
 
 @pytest.mark.parametrize(
@@ -96,7 +92,6 @@ def test_a_good_secure_plan_brings_the_helpers_key() -> None:
         ),
         (replace(UNRESTRICTED, minimum_cohort=5), {}, "minimum_cohort is 2"),
         (replace(UNRESTRICTED, minimum_owners=2), {}, "minimum_owners is 1"),
-        (replace(UNRESTRICTED, seed_holders=2), {}, "seed_holders is 1"),
         (
             replace(UNRESTRICTED, version=3),
             {"policy": 2},
@@ -122,7 +117,6 @@ def test_the_default_policy_holds_against_a_stolen_coordinator_key() -> None:
     for hostile in (
         replace(good, mode=Mode.PLAIN, secure=None),
         replace(good, secure=replace(good.secure, minimum_cohort=4)),
-        replace(good, secure=replace(good.secure, bucket=2)),
         replace(good, training=replace(good.training, keep_state=True)),
     ):
         assert judged(hostile, Policy()).reason is RejectReason.BELOW_POLICY
@@ -158,7 +152,7 @@ def test_a_plan_that_falls_back_to_a_suite_which_the_owners_forbid() -> None:
     only_hybrid = replace(UNRESTRICTED, suites=(HYBRID,))
     verdict = judged(plan(), only_hybrid)
     assert (verdict.reason, verdict.detail[:7]) == (RejectReason.BELOW_POLICY, "suite 1")
-    assert judged(plan(HELPED_HYBRID), only_hybrid) == PlanVerdict(helper_key=HELPED_HYBRID.seal("h-main").public)
+    assert judged(plan(HYBRID_SITE), only_hybrid) == PlanVerdict()
 
 
 def test_a_device_without_the_library_of_a_suite_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -175,10 +169,8 @@ def test_a_device_without_the_library_of_a_suite_says_what_to_install(monkeypatc
     assert (decline.reason, decline.detail) == (DeclineReason.SUITE, f"unknown_suite: {verdict.detail}")
 
 
-@pytest.mark.parametrize("whose", ["seal_key", "helper"])
-def test_keys_of_another_suite_than_the_plans(whose: str) -> None:
-    weak = {"seal_key": SITE.seal().public, "helper": HELPED.seal_key()}[whose]
-    assert judged(plan(secure=HELPED_HYBRID.secure(**{whose: weak}))).reason is RejectReason.BAD_BOX
+def test_keys_of_another_suite_than_the_plans() -> None:
+    assert judged(plan(secure=HYBRID_SITE.secure(seal_key=SITE.seal().public))).reason is RejectReason.BAD_BOX
 
 
 def test_a_cosignature_with_a_key_of_another_suite_is_none() -> None:
@@ -195,49 +187,6 @@ def test_a_cosignature_with_a_key_of_another_suite_is_none() -> None:
 
 def test_a_coordinators_key_of_small_order() -> None:
     assert judged(plan(secure=SITE.secure(seal_key=SMALL_ORDER))).reason is RejectReason.BAD_BOX
-
-
-def _helper_words() -> dict[str, tuple[bytes, RejectReason]]:
-    stranger = SignedFleet(live=True).signer("h-main", Role.HELPER, "_")
-    foreign = SignedFleet("other", authority=FLEET.authority)
-    word = HELPED.seal_key()
-    return {
-        "of a gateway": (HELPED.seal_key(signer=GATEWAY), RejectReason.WRONG_ROLE),
-        "of the coordinator": (HELPED.seal_key(signer=COORDINATOR), RejectReason.WRONG_ROLE),
-        "of another authority": (HELPED.seal_key(signer=stranger), RejectReason.BAD_CERTIFICATE),
-        "of another fleet": (
-            HELPED.seal_key(signer=foreign.signer("h-main", Role.HELPER, "_")),
-            RejectReason.WRONG_FLEET,
-        ),
-        "of another helper": (HELPED.seal_key(helper="h-2"), RejectReason.WRONG_SENDER),
-        "expired": (HELPED.seal_key(now=NOW - 10_000, lifetime=1000), RejectReason.EXPIRED),
-        "of small order": (HELPED.seal_key(seal_key=SMALL_ORDER), RejectReason.BAD_BOX),
-        "cut": (word[:-1], RejectReason.TRUNCATED),
-        "changed": (word[:-1] + bytes([word[-1] ^ 1]), RejectReason.BODY_MISMATCH),
-        "noise": (b"x" * 300, RejectReason.MALFORMED),
-    }
-
-
-HELPER_WORDS = _helper_words()
-
-
-@pytest.mark.parametrize("name", HELPER_WORDS)
-def test_a_helpers_key_that_is_not_to_be_trusted(name: str) -> None:
-    word, reason = HELPER_WORDS[name]
-    verdict = judged(plan(secure=SITE.secure(helper=word)))
-    assert verdict.reason is reason
-    assert "helper" in verdict.detail
-    assert verdict.helper_key == b""
-
-
-def test_a_revoked_helper_and_a_helper_that_expires_while_the_device_trains() -> None:
-    asked = plan(secure=SITE.secure(helper=HELPED.seal_key(now=NOW, lifetime=1000)))
-    device = receiver()
-    signed = SignedPlan(asked, PLAN_HASH)
-    assert device.check_plan(signed, NOW).reason is None
-    assert device.check_plan(signed, NOW + 1001).reason is RejectReason.EXPIRED
-    device._verifier.revoke(Revocations(version=2, serials=(HELPED.signer("h-main").certificate.serial,)))
-    assert device.check_plan(signed, NOW).reason is RejectReason.REVOKED
 
 
 # --- Cosignatures -----------------------------------------------------------------------------------------------------
@@ -261,7 +210,7 @@ def test_cosignatures_of_others() -> None:
     asked = plan()
     south = FLEET.signer("g-south", Role.GATEWAY, "south")
     assert rejected(SITE.cosign(asked, PLAN_HASH, south).encode()) is RejectReason.WRONG_SITE
-    for role in (Role.COORDINATOR, Role.DEVICE, Role.HELPER, Role.OPERATOR):
+    for role in (Role.COORDINATOR, Role.DEVICE, Role.OPERATOR):
         liar = FLEET.signer(f"x-{role.name.lower()}", role)
         assert rejected(SITE.cosign(asked, PLAN_HASH, liar).encode()) is RejectReason.WRONG_ROLE
     stranger = SignedFleet(live=True).signer("g-north", Role.GATEWAY)
@@ -295,7 +244,6 @@ def order(site: SignedFleet, asked: Plan, made: PreparedUpdate | None = None) ->
         SignedPlan(asked, PLAN_HASH),
         made or prepared(asked),
         site.seal("g-north").public,
-        site.seal("h-main").public if site.helper else b"",
     )
 
 
@@ -319,13 +267,12 @@ def signed(
         return update.sign(made, signer=signer, now=NOW, hedge=lambda: hedge)
 
 
-@pytest.mark.parametrize("site", [SITE, HELPED], ids=["one seed holder", "two"])
-def test_the_update_opens_to_exactly_the_plain_values(site: SignedFleet) -> None:
-    asked = plan(site)
-    message = signed(site, asked)
+def test_the_update_opens_to_exactly_the_plain_values() -> None:
+    asked = plan()
+    message = signed(SITE, asked)
     FLEET.verifier().header(message.header, kind=MessageKind.UPDATE, now=NOW, sender="d-1")
     ring = derive_scheme(asked, SIZES).ring
-    values, meta = site.open_update(message.header, message.body, ring)
+    values, meta = SITE.open_update(message.header, message.body, ring)
     plain = prepared(dataclasses.replace(asked, mode=Mode.PLAIN, secure=None))
     assert isinstance(plain.body, bytes)
     wanted, wanted_meta = decode_body(
@@ -339,7 +286,7 @@ def test_the_update_opens_to_exactly_the_plain_values(site: SignedFleet) -> None
 
 
 def test_the_header_says_what_a_gateway_checks() -> None:
-    for site, boxes in ((SITE, 2), (HELPED, 3)):
+    for site, boxes in ((SITE, 2), (SITE, 3)):
         asked = plan(site)
         message = signed(site, asked)
         extension = UpdateExtension.decode(message.header)
@@ -370,17 +317,11 @@ def test_the_masked_words_are_all_that_is_left_of_the_words() -> None:
 
 
 def test_a_generator_that_repeats_itself_makes_other_seeds_with_another_hedge() -> None:
-    asked = plan(HELPED)
-    ones, others = signed(HELPED, asked), signed(HELPED, asked, hedge=b"f" * 32)
+    asked = plan(SITE)
+    ones, others = signed(SITE, asked), signed(SITE, asked, hedge=b"f" * 32)
     assert ones.header.fields.message_id == others.header.fields.message_id, "everything else is the same"
 
-    def seeds(message: SignedMessage) -> set[bytes]:
-        return {
-            masking.open_seed(message.header, Recipient.COORDINATOR, HELPED.seal()),
-            masking.open_seed(message.header, Recipient.HELPER, HELPED.seal("h-main")),
-        }
-
-    assert len(seeds(ones) | seeds(others)) == 4
+    assert masking.open_seed(ones.header, SITE.seal()) != masking.open_seed(others.header, SITE.seal())
 
 
 def test_a_generator_that_repeats_itself_makes_other_seeds_for_another_header() -> None:
@@ -389,7 +330,7 @@ def test_a_generator_that_repeats_itself_makes_other_seeds_for_another_header() 
     signer = DEVICE.signer(sequence=itertools.count(1).__next__, randomness=lambda size: bytes(size))
     with mock.patch.object(os, "urandom", lambda size: bytes(size)):
         made = [update.sign(order(SITE, asked), signer=signer, now=NOW, hedge=lambda: hedge) for _ in range(2)]
-    seeds = {masking.open_seed(each.header, Recipient.COORDINATOR, SITE.seal()) for each in made}
+    seeds = {masking.open_seed(each.header, SITE.seal()) for each in made}
     assert len(seeds) == 2
 
 

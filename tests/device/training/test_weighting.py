@@ -68,7 +68,9 @@ def test_a_device_with_sixty_times_the_data_counts_and_the_model_learns(weightin
         seconds=batches,
         time_budget_factor=0,
         weighting=weighting,
-        defense={"minimum": 3},
+        # With two sites of two, the rule trims nothing, and only turns on the simulated norm check.
+        robust="median",
+        device_labels={"d-01": {"site": "north"}, "d-02": {"site": "north"}},
     )
     assert [row["contributors"] for row in run.history] == [4] * 6
     assert run.history[-1]["accuracy"] > 0.8

@@ -1,4 +1,4 @@
-"""Plain rounds with a defense in the plan: rejected updates, outliers, and the sum of the others."""
+"""Plain rounds: rejected updates, outliers and robust rules."""
 
 from __future__ import annotations
 
@@ -13,12 +13,10 @@ from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed.gateway.modes import plain
 from fleetfed.shared.aggregate import robust
 from fleetfed.shared.aggregate.accumulator import decode_words
-from fleetfed.shared.aggregate.outliers import norm
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.policy import UNRESTRICTED
-from fleetfed.shared.wire.defense import Defense, Rule
 from fleetfed.shared.wire.envelope import parse_header
-from fleetfed.shared.wire.messages import Eligibility
+from fleetfed.shared.wire.messages import Eligibility, Robust
 from fleetfed.shared.wire.quarantine import encode_quarantine, quarantine_digest
 from fleetfed.shared.wire.topics import DEVICE_BROADCASTS, Broadcast
 
@@ -32,17 +30,15 @@ def fleet() -> SignedFleet:
 
 def honest(count: int) -> np.ndarray:
     rng = np.random.default_rng(7)
-    common = rng.normal(0, 20, sum(SIZES))
-    return np.clip(np.rint(common + rng.normal(0, 15, (count, sum(SIZES)))), -127, 127).astype(np.int8)
+    common = rng.normal(0, 10, sum(SIZES))
+    return np.clip(np.rint(common + rng.normal(0, 8, (count, sum(SIZES)))), -127, 127).astype(np.int8)
 
 
-async def site(
-    gateway: GatewayHarness, matrix: np.ndarray, defense: Defense, **plan_settings: Any
-) -> tuple[Any, Any, dict[str, Any]]:
+async def site(gateway: GatewayHarness, matrix: np.ndarray, **plan_settings: Any) -> tuple[Any, Any, dict[str, Any]]:
     """Send one row from each device; return plan, hash and the updates by device."""
     names = [f"d-{number:02d}" for number in range(len(matrix))]
     gateway.present(*names)
-    plan, hash = gateway.open_round(defense=defense, **plan_settings)
+    plan, hash = gateway.open_round(**plan_settings)
     updates = {}
     for name, row in zip(names, matrix, strict=True):
         updates[name] = gateway.fleet.update(name, plan, hash, body=gateway.fleet.body(row))
@@ -62,10 +58,10 @@ async def revealed(gateway: GatewayHarness, hash: Any) -> np.ndarray:
     return decode_words(reveal.words, gateway.fleet.ring, count=len(members)).values()
 
 
-async def test_a_flipped_update_is_left_out_and_named(gateway: GatewayHarness) -> None:
+async def test_an_update_with_an_outlying_norm_is_left_out_and_named(gateway: GatewayHarness) -> None:
     matrix = honest(9)
-    matrix[3] = -matrix[3]
-    _, hash, updates = await site(gateway, matrix, Defense(outlier_score=6.0))
+    matrix[3] = 127
+    _, hash, updates = await site(gateway, matrix)
     _, proposal = gateway.proposals()[-1]
     assert list(proposal.outliers) == ["d-03"]
     assert proposal.outliers["d-03"] > 6.0
@@ -74,37 +70,26 @@ async def test_a_flipped_update_is_left_out_and_named(gateway: GatewayHarness) -
     assert np.array_equal(await revealed(gateway, hash), np.delete(matrix, 3, axis=0).sum(axis=0, dtype=np.int64))
 
 
-async def test_an_update_beyond_the_norm_bound_is_rejected_on_arrival(gateway: GatewayHarness) -> None:
-    matrix = honest(5)
-    matrix[2] = 127
-    bound = max(norm(row) for row in np.delete(matrix, 2, axis=0)) + 1
-    await site(gateway, matrix, Defense(norm_bound=bound))
-    assert [each.reason for each in gateway.receipts("d-02")] == [RejectReason.OUTLIER]
-    assert len(gateway.proposals()[-1][1].headers) == 4
-
-
-@pytest.mark.parametrize("rule", [Rule.TRIMMED_MEAN, Rule.MEDIAN])
+@pytest.mark.parametrize("rule", [Robust.TRIMMED_MEAN, Robust.MEDIAN])
 @pytest.mark.parametrize("on_disk", [False, True])
 async def test_a_rule_takes_the_place_of_the_sum(
-    gateway: GatewayHarness, rule: Rule, on_disk: bool, monkeypatch: pytest.MonkeyPatch
+    gateway: GatewayHarness, rule: Robust, on_disk: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if on_disk:
         monkeypatch.setattr(plain, "_IN_MEMORY", 0)
-    matrix, defense = honest(7), Defense(rule=rule, byzantine_fraction=0.2, proportion=0.0)
-    matrix[5] = 127
-    _, hash, _ = await site(gateway, matrix, defense)
+    matrix = honest(7)
+    matrix[5] = -3 * matrix[5]
+    _, hash, _ = await site(gateway, matrix, robust=rule)
     assert len(gateway.proposals()[-1][1].headers) == 7
-    expected = robust.combine(matrix, defense)
-    assert expected is not None
-    assert np.array_equal(await revealed(gateway, hash), expected)
+    assert np.array_equal(await revealed(gateway, hash), robust.robust_sum(matrix, rule))
 
 
 async def test_a_restart_comes_to_the_same_judgment(gateway: GatewayHarness) -> None:
     matrix = honest(9)
-    matrix[3] = -matrix[3]
+    matrix[3] = 127
     names = [f"d-{number:02d}" for number in range(9)]
     gateway.present(*names)
-    plan, hash = gateway.open_round(defense=Defense(outlier_score=6.0))
+    plan, hash = gateway.open_round()
     for name, row in zip(names, matrix, strict=True):
         gateway.update(name, gateway.fleet.update(name, plan, hash, body=gateway.fleet.body(row)))
     await gateway.quiet()
@@ -167,10 +152,7 @@ async def test_what_a_device_receives_does_not_grow_with_the_quarantine(gateway:
 async def test_the_statistics_of_an_odd_sensor_make_no_outlier(gateway: GatewayHarness) -> None:
     matrix = honest(9)
     matrix[3, 60:] = np.where(matrix[3, 60:] > 0, -127, 127)
-    bound = max(norm(row[:60]) for row in matrix) + 1
     quantization = replace(gateway.fleet.plan()[0].quantization, statistics=(1,))
-    _, hash, _ = await site(
-        gateway, matrix, Defense(outlier_score=6.0, norm_bound=bound, proportion=1.5), quantization=quantization
-    )
+    _, hash, _ = await site(gateway, matrix, quantization=quantization)
     assert not gateway.proposals()[-1][1].outliers
     assert np.array_equal(await revealed(gateway, hash), matrix.sum(axis=0, dtype=np.int64))

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any, Self
 
 import numpy as np
-import pytest
 from fleetfed_testing.gateway_harness import GatewayHarness
 from fleetfed_testing.masked_gateway_round import MaskedGatewayRound
 from fleetfed_testing.signed_fleet import SignedFleet
@@ -60,14 +59,11 @@ def noise_in(site: PrivateRound, words: bytes, *names: str) -> Any:
     return values - sum(site.names.index(name) + 1 for name in names or site.names)
 
 
-@pytest.mark.parametrize("bucket", [0, 2])
-async def test_a_gateway_whose_disk_is_put_back_reveals_the_same_bytes(
-    fleet: SignedFleet, tmp_path: Path, bucket: int
-) -> None:
+async def test_a_gateway_whose_disk_is_put_back_reveals_the_same_bytes(fleet: SignedFleet, tmp_path: Path) -> None:
     """Two noised copies of one sum would average out, and a backup, or a snapshot of the machine, makes two of them."""
     gateway = GatewayHarness(fleet, tmp_path / "first")
     await gateway.start()
-    site = await (await PrivateRound(gateway, 4, bucket=bucket, minimum_cohort=2).open()).answer()
+    site = await (await PrivateRound(gateway, 4, minimum_cohort=2).open()).answer()
     commit = site.commit()
     await gateway.close()
     shutil.copytree(gateway.state, tmp_path / "second")
@@ -80,10 +76,9 @@ async def test_a_gateway_whose_disk_is_put_back_reveals_the_same_bytes(
         revealed.append(again.reveals()[0][1])
         await again.close()
     assert revealed[0] == revealed[1]
-    if not bucket:
-        noise = noise_in(site, revealed[0].words)
-        assert np.abs(noise).max() > LEAST_SIGMA
-        assert len(set(noise.tolist())) > 5
+    noise = noise_in(site, revealed[0].words)
+    assert np.abs(noise).max() > LEAST_SIGMA
+    assert len(set(noise.tolist())) > 5
 
 
 async def test_another_set_on_a_disk_that_was_put_back_gets_other_noise(fleet: SignedFleet, tmp_path: Path) -> None:

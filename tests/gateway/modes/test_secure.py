@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import itertools
-import os
 import random
 from dataclasses import replace
 from pathlib import Path
@@ -17,7 +16,7 @@ from fleetfed_testing.signed_fleet import SignedFleet, opened
 
 from fleetfed.gateway import events as ev
 from fleetfed.gateway.modes.base import Summation
-from fleetfed.gateway.modes.secure import RoundSecrets
+from fleetfed.gateway.modes.select import rules_of
 from fleetfed.gateway.round_state import GatewayContext
 from fleetfed.gateway.saved_round import RoundState
 from fleetfed.gateway.state_machine import GatewayMachine
@@ -26,20 +25,16 @@ from fleetfed.shared.errors import RejectReason, StorageError
 from fleetfed.shared.secure.masking import body_size
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.envelope import MessageKind, parse_header
-from fleetfed.shared.wire.masking import HYBRID, SEALED_BOX, Cosign
-from fleetfed.shared.wire.messages import MemberState, Mode, Reveal
+from fleetfed.shared.wire.masking import Cosign
+from fleetfed.shared.wire.messages import MemberState, Mode
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
 
-HELPERS = pytest.mark.parametrize("helper", [False, True], ids=["h1", "h2"])
 
-
-@HELPERS
-async def test_a_round_of_one_sum(gateway: GatewayHarness, helper: bool) -> None:
-    site = await (await MaskedGatewayRound(gateway, 5, helper=helper).open()).answer()
+async def test_a_round_of_one_sum(gateway: GatewayHarness) -> None:
+    site = await (await MaskedGatewayRound(gateway, 5).open()).answer()
     assert all(gateway.receipts(name)[0].reason is None for name in site.names)
     header, proposal = gateway.proposals()[0]
     assert sorted(proposal.headers) == sorted(update.header.encode() for update in site.updates.values())
-    assert proposal.nonces == ()
     commit = await site.committed()
     header, reveal = gateway.reveals()[0]
     assert (header.fields.kind, reveal.commit, reveal.count) == (MessageKind.REVEAL, commit.header.hash, 5)
@@ -75,48 +70,8 @@ async def test_what_the_commit_leaves_out_is_not_in_the_sum(gateway: GatewayHarn
     assert np.array_equal(site.unmasked(reveal, "d-0", "d-2", "d-4"), site.sum("d-0", "d-2", "d-4"))
 
 
-@HELPERS
-async def test_a_round_of_buckets(gateway: GatewayHarness, helper: bool) -> None:
-    site = await (await MaskedGatewayRound(gateway, 11, bucket=3, minimum_cohort=3, helper=helper).open()).answer()
-    ((_, proposal),) = gateway.proposals()
-    assert [nonce.site for nonce in proposal.nonces] == [gateway.site.site]
-    names = [name for name in site.names if name != "d-7"]
-    await site.committed(*names)
-    reveal = gateway.reveals()[0][1]
-    assert (reveal.words, reveal.count) == (b"", 10)
-    assert [bucket.count for bucket in reveal.buckets] == [3, 3, 4]
-    found = site.unmasked_buckets(reveal, proposal.nonces[0].hash, *names)
-    assert np.array_equal(sum(found), site.sum(*names))
-
-
-async def test_a_part_smaller_than_two_buckets_makes_one(gateway: GatewayHarness) -> None:
-    site = await (await MaskedGatewayRound(gateway, 5, bucket=3, minimum_cohort=2).open()).answer()
-    await site.committed()
-    reveal = gateway.reveals()[0][1]
-    assert [bucket.count for bucket in reveal.buckets] == [5]
-    await gateway.close()
-    await gateway.start()
-
-
-async def test_a_gateway_without_updates_has_no_share_in_the_coin(gateway: GatewayHarness) -> None:
-    await MaskedGatewayRound(gateway, 2, bucket=2).open()
-    gateway.timer(60_000)
-    await gateway.quiet()
-    assert gateway.proposals()[0][1].nonces == ()
-
-
-async def test_the_deal_depends_on_both_shares_of_the_coin(gateway: GatewayHarness) -> None:
-    site = await (await MaskedGatewayRound(gateway, 12, bucket=3).open()).answer()
-    nonce = RoundSecrets.decode(gateway.journal.load().secrets).nonce
-    await site.committed()
-    reveal = gateway.reveals()[0][1]
-    assert {bucket.nonce for bucket in reveal.buckets} == {nonce}
-    assert nonce not in b"".join(gateway.above.on(gateway.upstream.up(MemberKind.GATEWAY, gateway.name, Verb.PROPOSE)))
-
-
-@pytest.mark.parametrize("bucket", [0, 3])
 async def test_own_contributions_are_released_once_for_each_sum(
-    gateway: GatewayHarness, bucket: int, monkeypatch: pytest.MonkeyPatch
+    gateway: GatewayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whatever a gateway adds to what its devices sent, such as noise, is in the sums that leave, once in each."""
     asked: list[tuple[int, frozenset[bytes]]] = []
@@ -127,25 +82,22 @@ async def test_own_contributions_are_released_once_for_each_sum(
         return PartialSum(own.ring, own.words + np.uint64(1), own.count)
 
     monkeypatch.setattr(Summation, "release", release)
-    site = await (await MaskedGatewayRound(gateway, 6, bucket=bucket).open()).answer()
+    site = await (await MaskedGatewayRound(gateway, 6).open()).answer()
     await site.committed()
     reveal = gateway.reveals()[0][1]
-    assert [count for count, _ in asked] == ([3, 3] if bucket else [6])
+    assert [count for count, _ in asked] == [6]
     assert frozenset().union(*(members for _, members in asked)) == set(site.ids())
-    sums = [bucket.words for bucket in reveal.buckets] or [reveal.words]
-    total = np.stack([np.frombuffer(words, dtype="<u8") for words in sums]).sum(axis=0, dtype=np.uint64)
-    values, _ = gateway.fleet.unmask(site.headers(), total - np.uint64(len(sums)))
+    values, _ = gateway.fleet.unmask(site.headers(), np.frombuffer(reveal.words, dtype="<u8") - np.uint64(1))
     assert np.array_equal(values, site.sum())
 
 
 # --- Order, repetition, absence --------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("bucket", [0, 2])
 @pytest.mark.parametrize("seed", range(4))
-async def test_no_order_and_no_repetition_changes_the_sum(gateway: GatewayHarness, bucket: int, seed: int) -> None:
+async def test_no_order_and_no_repetition_changes_the_sum(gateway: GatewayHarness, seed: int) -> None:
     rng = random.Random(seed)
-    site = await MaskedGatewayRound(gateway, 6, bucket=bucket).open()
+    site = await MaskedGatewayRound(gateway, 6).open()
     order = [name for name in site.names for _ in range(rng.randint(1, 3))]
     rng.shuffle(order)
     for name in order:
@@ -162,11 +114,7 @@ async def test_no_order_and_no_repetition_changes_the_sum(gateway: GatewayHarnes
     reveals = gateway.reveals()
     assert len({header.hash for header, _ in reveals}) == 1, "the stored one, sent again"
     reveal = reveals[0][1]
-    if bucket:
-        found = site.unmasked_buckets(reveal, gateway.proposals()[0][1].nonces[0].hash)
-        assert np.array_equal(sum(found), site.sum())
-    else:
-        assert np.array_equal(site.unmasked(reveal), site.sum())
+    assert np.array_equal(site.unmasked(reveal), site.sum())
 
 
 async def test_who_drops_out_is_simply_not_there(gateway: GatewayHarness) -> None:
@@ -248,16 +196,14 @@ async def tiers(fleet: SignedFleet, tmp_path: Path) -> Any:
     await made.close()
 
 
-@pytest.mark.parametrize("bucket", [0, 2])
-async def test_two_tiers_come_to_the_sum_of_all(tiers: TwoTiers, bucket: int) -> None:
-    await tiers.start(5, bucket=bucket)
+async def test_two_tiers_come_to_the_sum_of_all(tiers: TwoTiers) -> None:
+    await tiers.start(5)
     assert tiers.top.cosigns()[0].seal_key != tiers.low.cosigns()[0].seal_key, "each has a key of its own"
     await tiers.below.answer()
     await tiers.carry(Verb.PROPOSE)
     await tiers.above.answer()
     ((_, proposal),) = tiers.top.proposals()
     assert len(proposal.headers) == 10
-    assert sorted(nonce.site for nonce in proposal.nonces) == (["low", "north"] if bucket else [])
     kept_above, kept_below = tiers.above.names[1:], tiers.below.names[:4]
     await tiers.above.committed(*kept_above, more=tiers.below.ids(*kept_below))
     assert tiers.top.reveals() == []
@@ -265,17 +211,10 @@ async def test_two_tiers_come_to_the_sum_of_all(tiers: TwoTiers, bucket: int) ->
     await tiers.carry(Verb.REVEAL)
     ((_, low),), ((_, top),) = tiers.low.reveals(), tiers.top.reveals()
     assert (low.count, top.count) == (4, 8)
-    if not bucket:
-        headers = tiers.above.headers(*kept_above) + tiers.below.headers(*kept_below)
-        values, meta = tiers.top.fleet.unmask(headers, top.words)
-        assert int(meta[0]) == 8
-        assert np.array_equal(values, tiers.above.sum(*kept_above) + tiers.below.sum(*kept_below))
-        return
-    assert top.buckets[2:] == low.buckets, "byte for byte"
-    hashes = {nonce.site: nonce.hash for nonce in proposal.nonces}
-    found = tiers.above.unmasked_buckets(top, hashes["north"], *kept_above)
-    found += tiers.below.unmasked_buckets(top, hashes["low"], *kept_below)
-    assert np.array_equal(sum(found), tiers.above.sum(*kept_above) + tiers.below.sum(*kept_below))
+    headers = tiers.above.headers(*kept_above) + tiers.below.headers(*kept_below)
+    values, meta = tiers.top.fleet.unmask(headers, top.words)
+    assert int(meta[0]) == 8
+    assert np.array_equal(values, tiers.above.sum(*kept_above) + tiers.below.sum(*kept_below))
 
 
 async def test_the_part_of_a_site_below_is_that_sites_business(tiers: TwoTiers) -> None:
@@ -301,46 +240,6 @@ async def test_the_part_of_a_site_below_is_that_sites_business(tiers: TwoTiers) 
     assert rejection.detail.startswith("g-low: the sum has only 2 of 3")
 
 
-def lie(reveal: Reveal, index: int = 0, **changes: Any) -> Reveal:
-    buckets = list(reveal.buckets)
-    buckets[index] = replace(buckets[index], **changes)
-    return replace(reveal, buckets=tuple(buckets))
-
-
-@pytest.mark.parametrize(
-    ("change", "reason"),
-    [
-        (lambda r: replace(r, words=bytes(8)), RejectReason.WRONG_SHAPE),
-        (lambda r: lie(r, words=r.buckets[0].words[:-8]), RejectReason.WRONG_SHAPE),
-        (lambda r: lie(r, words=r.buckets[0].words + bytes(8)), RejectReason.WRONG_SHAPE),
-        (lambda r: lie(r, count=1), RejectReason.BELOW_MINIMUM),
-        (lambda r: lie(r, count=3), RejectReason.OUT_OF_RANGE),
-        (lambda r: replace(r, buckets=r.buckets[:1]), RejectReason.OUT_OF_RANGE),
-        (lambda r: replace(r, count=2, buckets=r.buckets[:1]), RejectReason.OUT_OF_RANGE),
-        (lambda r: replace(r, buckets=r.buckets * 3), RejectReason.TOO_LARGE),
-        (lambda r: lie(r, site="north"), RejectReason.WRONG_SITE),
-    ],
-    ids=["words", "short", "long", "one", "count", "half", "fewer", "many", "ours"],
-)
-async def test_buckets_from_below_that_do_not_fit(tiers: TwoTiers, change: Any, reason: RejectReason) -> None:
-    tiers.top.fleet.sizes = (600, 4)
-    await tiers.start(4, bucket=2)
-    await tiers.below.answer()
-    await tiers.carry(Verb.PROPOSE)
-    await tiers.above.answer()
-    await tiers.above.committed(more=[*tiers.above.ids(), *tiers.below.ids()])
-    await tiers.down()
-    before = tiers.top.facts()
-    honest = tiers.low.reveals()[0][1]
-    wrong = tiers.top.fleet.reveal("g-low", tiers.above.plan, change(honest), site="low")
-    tiers.top.say(MemberKind.GATEWAY, "g-low", Verb.REVEAL, wrong)
-    await tiers.top.quiet()
-    assert tiers.top.facts() == before
-    assert tiers.top.receipts("g-low", MemberKind.GATEWAY)[-1].reason is reason
-    await tiers.carry(Verb.REVEAL)
-    assert tiers.top.reveals()[0][1].count == 8, "the honest one still counts"
-
-
 async def test_a_masked_sum_from_below_of_another_size(tiers: TwoTiers) -> None:
     await tiers.start(3)
     await tiers.below.answer()
@@ -354,20 +253,6 @@ async def test_a_masked_sum_from_below_of_another_size(tiers: TwoTiers) -> None:
         tiers.top.say(MemberKind.GATEWAY, "g-low", Verb.REVEAL, message)
         await tiers.top.quiet()
         assert tiers.top.receipts("g-low", MemberKind.GATEWAY)[-1].reason is RejectReason.WRONG_SHAPE
-
-
-async def test_nobody_below_commits_to_a_nonce_in_our_name(gateway: GatewayHarness) -> None:
-    fleet = gateway.fleet
-    gateway.present("g-low", kind=MemberKind.GATEWAY)
-    site = await MaskedGatewayRound(gateway, 2, bucket=2, tiers=2).open()
-    below = [site.update(f"e-{number}", site="low", gateway_key=fleet.seal("g-low").public) for number in range(2)]
-    nonces = tuple((name, bytes([number]) * 32) for number, name in enumerate(("low", gateway.site.site)))
-    proposal = fleet.proposal("g-low", site.plan, site.hash, below, site="low", nonces=nonces)
-    gateway.say(MemberKind.GATEWAY, "g-low", Verb.PROPOSE, proposal)
-    await site.answer()
-    found = {nonce.site: nonce.hash for nonce in gateway.proposals()[0][1].nonces}
-    assert found["low"] == bytes(32)
-    assert found["north"] != bytes([1]) * 32
 
 
 # --- What the gateway can see ----------------------------------------------------------------------------------------
@@ -413,19 +298,13 @@ async def test_the_gateway_never_holds_what_a_device_has(fleet: SignedFleet, tmp
 
 async def test_large_rounds_are_opened_and_revealed_off_the_loop(fleet: SignedFleet, tmp_path: Path) -> None:
     fleet.sizes = (300_000, 10)
-    for bucket in (0, 2):
-        gateway = GatewayHarness(fleet, tmp_path / f"state-{bucket}")
-        gateway.budget = 1 << 26
-        await gateway.start()
-        site = await (await MaskedGatewayRound(gateway, 4, bucket=bucket).open()).answer()
-        await site.committed()
-        reveal = gateway.reveals()[0][1]
-        if bucket:
-            found = sum(site.unmasked_buckets(reveal, gateway.proposals()[0][1].nonces[0].hash))
-        else:
-            found = site.unmasked(reveal)
-        assert np.array_equal(found, site.sum())
-        await gateway.close()
+    gateway = GatewayHarness(fleet, tmp_path / "state")
+    gateway.budget = 1 << 26
+    await gateway.start()
+    site = await (await MaskedGatewayRound(gateway, 4).open()).answer()
+    await site.committed()
+    assert np.array_equal(site.unmasked(gateway.reveals()[0][1]), site.sum())
+    await gateway.close()
 
 
 # --- Plans -----------------------------------------------------------------------------------------------------------
@@ -450,9 +329,8 @@ async def test_a_plan_below_the_policy_is_not_passed_on(gateway: GatewayHarness)
     [
         ({"suite": 7}, RejectReason.UNKNOWN_SUITE),
         ({"suite": 3}, RejectReason.BAD_BOX),
-        ({"bucket": 3, "minimum_cohort": 4}, RejectReason.WRONG_SHAPE),
     ],
-    ids=["suite", "key", "bucket"],
+    ids=["suite", "key"],
 )
 def test_a_plan_that_contradicts_itself_or_is_too_new(
     fleet: SignedFleet, change: dict[str, Any], reason: RejectReason
@@ -470,14 +348,11 @@ def test_a_plan_that_contradicts_itself_or_is_too_new(
     machine.validate()
 
 
-@pytest.mark.parametrize("suite", [SEALED_BOX, HYBRID])
-def test_a_rounds_secrets_come_back_from_the_journal_with_their_suite(suite: int) -> None:
-    made = RoundSecrets.new(os.urandom, suite)
-    again = RoundSecrets.decode(made.encode())
-    assert (again.seal.suite, again.seal.public, again.nonce) == (suite, made.seal.public, made.nonce)
-    for corrupt in (made.encode()[:-1], made.encode()[:-1] + b"\x09"):
-        with pytest.raises(StorageError):
-            RoundSecrets.decode(corrupt)
+@pytest.mark.parametrize("size", [0, 31, 33])
+def test_a_round_key_of_another_length_in_the_journal_is_corrupt(fleet: SignedFleet, size: int) -> None:
+    rules = rules_of(fleet.plan(secure=fleet.secure())[0], fleet.ring)
+    with pytest.raises(StorageError):
+        rules.summation(bytes(size))
 
 
 async def test_rounds_of_both_modes_follow_each_other(gateway: GatewayHarness) -> None:

@@ -53,10 +53,10 @@ class Scene:
         assert [answer.reason for answer in gateway.receipts(device)[receipts:]] == ([reason] if receipt else [])
 
 
-@pytest.fixture(params=[0, 2], ids=["one sum", "buckets"])
-async def scene(gateway: GatewayHarness, request: pytest.FixtureRequest) -> Scene:
+@pytest.fixture
+async def scene(gateway: GatewayHarness) -> Scene:
     gateway.present(EVIL, "d-silent")
-    site = await MaskedGatewayRound(gateway, 2, bucket=request.param).open()
+    site = await MaskedGatewayRound(gateway, 2).open()
     await site.answer()
     return Scene(site)
 
@@ -273,24 +273,3 @@ async def test_g5_another_number_of_words_reserves_nothing(scene: Scene, words: 
     await scene.gateway.quiet()
     assert scene.gateway.receipts(EVIL)[-1].reason is RejectReason.WRONG_SHAPE
     assert scene.gateway.facts() == scene.before
-
-
-async def test_garbage_under_a_mask_is_taken_and_costs_its_bucket_alone(gateway: GatewayHarness) -> None:
-    """Nobody can see it: that is what buckets are for."""
-    site = await MaskedGatewayRound(gateway, 6, bucket=3).open()
-    garbage = np.full(gateway.fleet.ring.layout.n_words, 0x7F7F7F7F7F7F7F7F, dtype=np.uint64)
-    site.updates["d-2"] = gateway.masked("d-2", site.plan, site.hash, words=garbage)
-    await site.answer()
-    await site.committed()
-    reveal = gateway.reveals()[0][1]
-    headers = {header.fields.message_id: header for header in site.headers()}
-    spoiled = []
-    for members, bucket in zip(site.dealt(reveal.buckets[0].nonce), reveal.buckets, strict=True):
-        values, meta = gateway.fleet.unmask([headers[i] for i in members], bucket.words)
-        if site.updates["d-2"].id in members:
-            spoiled.append(bucket.index)
-            assert int(meta[0]) != bucket.count
-        else:
-            names = [name for name, update in site.updates.items() if update.id in members]
-            assert np.array_equal(values, site.sum(*names))
-    assert len(spoiled) == 1

@@ -35,11 +35,8 @@ def alarms(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
 
 
-@pytest.mark.parametrize("bucket", [0, 2])
-async def test_g6_a_second_commit_with_another_set(
-    gateway: GatewayHarness, bucket: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    site = await _proposed(gateway, 4, bucket=bucket)
+async def test_g6_a_second_commit_with_another_set(gateway: GatewayHarness, caplog: pytest.LogCaptureFixture) -> None:
+    site = await _proposed(gateway, 4)
     first, second = site.commit(), site.commit("d-0", "d-1", "d-2")
     gateway.commit(first)
     gateway.commit(second)
@@ -50,18 +47,6 @@ async def test_g6_a_second_commit_with_another_set(
     assert gateway.rejections.snapshot() == {"conflict": 2}
     assert len(alarms(caplog)) == 2
     assert "keeps the first" in alarms(caplog)[0]
-
-
-async def test_g6_a_second_commit_with_another_coin(gateway: GatewayHarness, caplog: pytest.LogCaptureFixture) -> None:
-    """Dealt again, the same members would make other buckets: their differences are sums of fewer."""
-    site = await _proposed(gateway, 8, bucket=2)
-    first, second = site.commit(), site.commit(nonce=b"another coordina")
-    for commit in (first, second, second):
-        gateway.commit(commit)
-        await gateway.quiet()
-    assert {reveal.commit for _, reveal in gateway.reveals()} == {first.header.hash}
-    assert gateway.rejections.snapshot() == {"conflict": 2}
-    assert alarms(caplog)
 
 
 async def test_g6_the_same_commit_again_gets_the_same_reveal(
@@ -105,7 +90,7 @@ async def aborted(gateway: GatewayHarness, reason: RejectReason, caplog: pytest.
     assert (stored.secrets, stored.record.state(), stored.record.aborted) == (b"", RoundState.REVEALED, str(reason))
     ((header, rejection),) = gateway.rejected_commits()
     assert record.commit is not None
-    assert (rejection.reason, rejection.count, rejection.words, rejection.buckets) == (reason, 0, b"", ())
+    assert (rejection.reason, rejection.count, rejection.words) == (reason, 0, b"")
     assert (rejection.plan, rejection.commit) == (record.hash, record.commit.header)
     gateway.receiver.receive(
         gateway.upstream.down(MemberKind.GATEWAY, gateway.name, Verb.RECEIPT), gateway.fleet.receipt(header)
@@ -119,11 +104,8 @@ async def aborted(gateway: GatewayHarness, reason: RejectReason, caplog: pytest.
     assert "reveals no sum" in alarm
 
 
-@pytest.mark.parametrize("bucket", [0, 3])
-async def test_g7_a_cohort_below_the_minimum(
-    gateway: GatewayHarness, bucket: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    site = await _proposed(gateway, 4, minimum_cohort=3, bucket=bucket)
+async def test_g7_a_cohort_below_the_minimum(gateway: GatewayHarness, caplog: pytest.LogCaptureFixture) -> None:
+    site = await _proposed(gateway, 4, minimum_cohort=3)
     await site.committed("d-0", "d-3")
     await aborted(gateway, RejectReason.BELOW_MINIMUM, caplog)
 
@@ -139,18 +121,6 @@ async def test_g7_a_cohort_of_one_owner(gateway: GatewayHarness, caplog: pytest.
     site = await _proposed(gateway, 4, minimum_owners=3)
     await site.committed()
     await aborted(gateway, RejectReason.BELOW_OWNERS, caplog)
-
-
-async def test_g7_the_coin_leaves_no_victim_alone_with_the_devices_of_one_owner(gateway: GatewayHarness) -> None:
-    """The site has three owners, but of two buckets one at least has fewer: its sum less theirs would be the victim."""
-    gateway.fleet.owners = dict.fromkeys((f"d-{number}" for number in range(2, 8)), "mallory")
-    gateway.fleet.owners |= {"d-0": "victim", "d-1": "another"}
-    site = await _proposed(gateway, 8, minimum_owners=3, bucket=4)
-    await site.committed()
-    (bucket,) = gateway.reveals()[0][1].buckets
-    assert bucket.count == 8
-    (values,) = site.unmasked_buckets(gateway.reveals()[0][1], gateway.proposals()[-1][1].nonces[0].hash)
-    assert np.array_equal(values, site.sum())
 
 
 async def test_g7_devices_without_an_owner_are_one_owners(
@@ -183,12 +153,11 @@ async def test_g7_two_left_out_are_not_too_many(gateway: GatewayHarness, caplog:
     assert alarms(caplog) == []
 
 
-@pytest.mark.parametrize("bucket", [0, 5])
 async def test_g7_a_commit_that_leaves_out_one_of_twenty_twice(
-    gateway: GatewayHarness, bucket: int, caplog: pytest.LogCaptureFixture
+    gateway: GatewayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The two sums would differ in two devices, and a third one would tell them apart: there is one sum."""
-    site = await _proposed(gateway, 20, bucket=bucket)
+    site = await _proposed(gateway, 20)
     first, second = site.commit(*site.names[1:]), site.commit(*site.names[:-1])
     gateway.commit(first)
     await gateway.quiet()
@@ -272,16 +241,6 @@ def test_g7_the_bounds_of_a_part(fleet: SignedFleet, part: int, proposed: int, r
     with pytest.raises(RemoteProtocolError) as error:
         rules.check_part(["o"] * part, proposed=proposed)
     assert error.value.reason is reason
-
-
-def test_g7_more_buckets_than_a_message_can_hold(fleet: SignedFleet) -> None:
-    plan, _ = fleet.plan(secure=fleet.secure(bucket=2))
-    fleet.sizes = (6_000_000,)
-    rules = rules_of(plan, fleet.ring)
-    rules.check_part(["o"] * 44, proposed=44)
-    with pytest.raises(RemoteProtocolError) as error:
-        rules.check_part(["o"] * 46, proposed=46)
-    assert error.value.reason is RejectReason.TOO_LARGE
 
 
 # --- G8: once ever ---------------------------------------------------------------------------------------------------

@@ -97,7 +97,7 @@ async def test_a_rejected_commit_shows_in_the_status(site: Site, capsys: pytest.
     coordinator = await site.coordinator()
     gateway = site.gateway("g-north", "north")
     task = await site.start(gateway.run())
-    _, hash, updates, header = await _answered(site, coordinator, bucket=2)
+    _, hash, updates, header = await _answered(site, coordinator)
     commit = fleet.commit(hash, header.hash, [updates[0].id], gateway="g-north")
     await site.send(coordinator, site.up.down(MemberKind.GATEWAY, "g-north", Verb.COMMIT), commit)
     await eventually(lambda: gateway.status()["aborted"])

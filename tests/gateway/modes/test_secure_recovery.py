@@ -13,7 +13,6 @@ from fleetfed_testing.masked_gateway_round import MaskedGatewayRound
 from fleetfed_testing.signed_fleet import SignedFleet, opened
 
 from fleetfed.gateway.journal import Journal
-from fleetfed.gateway.modes.secure import RoundSecrets
 from fleetfed.gateway.round_state import KEPT
 from fleetfed.gateway.saved_round import RoundState
 from fleetfed.shared.errors import RejectReason, StorageError
@@ -48,18 +47,17 @@ class MortalJournal(Journal):
 class Story:
     """A whole round in which members repeat the same bytes until they are answered."""
 
-    def __init__(self, fleet: SignedFleet, directory: Path, bucket: int) -> None:
+    def __init__(self, fleet: SignedFleet, directory: Path) -> None:
         self.gateway = GatewayHarness(fleet, directory)
         self.gateway.make_journal = MortalJournal
-        self.bucket = bucket
         self.deaths = 0
 
     async def run(self, death: int, *, after: bool) -> None:
         """Run the round with one crash; `MortalJournal.writes` counts the possible ones."""
         MortalJournal.writes, MortalJournal.death, MortalJournal.after = 0, death, after
         await self._start()
-        site = self.site = MaskedGatewayRound(self.gateway, 4, bucket=self.bucket)
-        plan, message = self.gateway.fleet.plan(1, secure=self.gateway.fleet.secure(bucket=self.bucket))
+        site = self.site = MaskedGatewayRound(self.gateway, 4)
+        plan, message = self.gateway.fleet.plan(1, secure=self.gateway.fleet.secure())
         site.plan, site.hash = plan, message.header.hash
         self._plan = message.encode()
         self._commit: Any = None
@@ -115,26 +113,19 @@ class Story:
             assert len(answers) == 1
             assert gateway.receipts(name)[0].reason is None
         reveal = gateway.reveals()[0][1]
-        if self.bucket:
-            found = sum(site.unmasked_buckets(reveal, gateway.proposals()[0][1].nonces[0].hash, *kept))
-        else:
-            found = site.unmasked(reveal, *kept)
-        assert np.array_equal(found, site.sum(*kept))
+        assert np.array_equal(site.unmasked(reveal, *kept), site.sum(*kept))
         assert set(gateway.rejections.snapshot()) <= {"conflict"}
 
 
-@pytest.mark.parametrize("bucket", [0, 2])
-async def test_a_death_at_every_write_of_the_journal_changes_nothing(
-    fleet: SignedFleet, tmp_path: Path, bucket: int
-) -> None:
-    whole = Story(fleet, tmp_path / "whole", bucket)
+async def test_a_death_at_every_write_of_the_journal_changes_nothing(fleet: SignedFleet, tmp_path: Path) -> None:
+    whole = Story(fleet, tmp_path / "whole")
     await whole.run(-1, after=False)
     whole.check()
     chances = MortalJournal.writes
     assert chances >= 9, "round, four updates, proposal, commit, reveal, answer, end"
     for death in range(chances):
         for after in (False, True):
-            story = Story(fleet, tmp_path / f"{death}-{after}", bucket)
+            story = Story(fleet, tmp_path / f"{death}-{after}")
             await story.run(death, after=after)
             assert story.deaths == 1
             story.check()
@@ -174,28 +165,25 @@ def on_disk(gateway: GatewayHarness) -> bytes:
     return b"".join(path.read_bytes() for path in gateway.state.glob("journal.db*"))
 
 
-async def _secrets(gateway: GatewayHarness, **secure: Any) -> tuple[MaskedGatewayRound, RoundSecrets]:
+async def _secrets(gateway: GatewayHarness, **secure: Any) -> tuple[MaskedGatewayRound, bytes]:
     site = await (await MaskedGatewayRound(gateway, 4, **secure).open()).answer()
-    stored = RoundSecrets.decode(gateway.journal.load().secrets)
-    assert stored.seal.encode() in on_disk(gateway), "so that the rest means something"
-    assert stored.nonce in on_disk(gateway)
+    stored = gateway.journal.load().secrets
+    assert stored in on_disk(gateway), "so that the rest means something"
     return site, stored
 
 
-def gone(gateway: GatewayHarness, stored: RoundSecrets) -> None:
+def gone(gateway: GatewayHarness, stored: bytes) -> None:
     content = on_disk(gateway)
-    assert stored.seal.encode() not in content
+    assert stored not in content
     for start in range(0, 32, 8):
-        assert stored.seal.encode()[start : start + 8] not in content
+        assert stored[start : start + 8] not in content
     assert gateway.journal.load().secrets == b""
 
 
-@pytest.mark.parametrize("bucket", [0, 2])
-async def test_the_key_is_gone_from_the_disk_once_the_reveal_is_durable(gateway: GatewayHarness, bucket: int) -> None:
-    site, stored = await _secrets(gateway, bucket=bucket)
+async def test_the_key_is_gone_from_the_disk_once_the_reveal_is_durable(gateway: GatewayHarness) -> None:
+    site, stored = await _secrets(gateway)
     await site.committed()
     gone(gateway, stored)
-    assert (stored.nonce in on_disk(gateway)) == bool(bucket), "with buckets it is opened in the reveal"
     ids = site.ids()
     assert {body for _, body in gateway.journal.updates(ids)} == {b""}
     assert gateway.journal.fact("reveal") is not None
@@ -241,8 +229,8 @@ async def test_the_key_is_gone_when_the_next_round_begins(gateway: GatewayHarnes
     gateway.open_round(2, secure=gateway.fleet.secure())
     await gateway.quiet()
     content = on_disk(gateway)
-    assert stored.seal.encode() not in content
-    assert RoundSecrets.decode(gateway.journal.load().secrets).seal.encode() in content
+    assert stored not in content
+    assert gateway.journal.load().secrets in content
 
 
 async def test_a_log_that_a_reader_kept_from_being_cut_is_cut_at_the_next_write(gateway: GatewayHarness) -> None:
@@ -253,7 +241,7 @@ async def test_a_log_that_a_reader_kept_from_being_cut_is_cut_at_the_next_write(
     gateway.journal._writer.execute("PRAGMA busy_timeout = 1")
     await site.committed()
     assert gateway.reveals()[0][1].count == 4, "nobody waits for it"
-    assert stored.seal.encode() in on_disk(gateway)
+    assert stored in on_disk(gateway)
     reader.close()
     site.acknowledge()
     await gateway.quiet()
@@ -266,7 +254,7 @@ async def test_a_log_that_a_dead_process_left_is_cut_at_the_start(
     site, stored = await _secrets(gateway)
     monkeypatch.setattr(gateway.journal, "_cut_log", lambda: False)
     await site.committed()
-    assert stored.seal.encode() in on_disk(gateway)
+    assert stored in on_disk(gateway)
     await gateway.crash()
     await gateway.start()
     gone(gateway, stored)
@@ -278,10 +266,9 @@ async def test_secrets_are_in_no_log_line_and_no_repr(
     caplog.set_level(0)
     site, stored = await _secrets(gateway)
     await site.committed()
-    text = f"{caplog.text} {stored!r} {gateway.executor.__dict__!r}"
-    for secret in (stored.seal.encode(), stored.nonce):
-        assert secret.hex() not in text
-        assert repr(secret) not in text
+    text = f"{caplog.text} {gateway.executor.__dict__!r}"
+    assert stored.hex() not in text
+    assert repr(stored) not in text
 
 
 # --- The journal alone -----------------------------------------------------------------------------------------------

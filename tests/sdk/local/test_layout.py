@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 
 from fleetfed.broker.config import load_config as load_broker
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
-from fleetfed.cloud_coordinator.helper.config import load as load_helper
 from fleetfed.device.config import load as load_device
 from fleetfed.gateway.config import load as load_gateway
 from fleetfed.sdk.client.control import OperatorConfig
@@ -77,11 +76,11 @@ async def test_who_is_to_answer_prometheus_is_in_its_settings_and_in_one_file(tm
     directory = FleetDirectory(tmp_path / "run")
     directory.prepare()
     tree = topology.plan(devices=2, gateways=1, tiers=1)
-    fleet = FleetProcesses(directory, tree, broker="embedded", helper=True, metrics=True)
-    assert set(fleet.listens) == {"coordinator", "helper", "g-north"}
-    assert len(set(fleet.listens.values())) == 3
+    fleet = FleetProcesses(directory, tree, broker="embedded", metrics=True)
+    assert set(fleet.listens) == {"coordinator", "g-north"}
+    assert len(set(fleet.listens.values())) == 2
     assert not FleetProcesses(directory, tree, broker="embedded").listens
-    layout.make_keys(directory, tree, now=unix_ms(), helper=True)
+    layout.make_keys(directory, tree, now=unix_ms())
     (directory.path / "model.tflite").write_bytes(b"x")
     settings = Settings(
         model=directory.path / "model.tflite",
@@ -90,13 +89,12 @@ async def test_who_is_to_answer_prometheus_is_in_its_settings_and_in_one_file(tm
         rounds={"rounds": 2},
         listens=fleet.listens,
     )
-    layout.write_roles(directory, tree, settings, port=4242, helper=True)
+    layout.write_roles(directory, tree, settings, port=4242)
     assert load_gateway(directory.config("g-north")).monitoring.listen == fleet.listens["g-north"]
-    assert load_helper(directory.config("helper")).monitoring.listen == fleet.listens["helper"]
     coordinator = CoordinatorConfig.load(directory.config("coordinator"))
     assert coordinator.monitoring.listen == fleet.listens["coordinator"]
     targets = json.loads(layout.write_targets(directory, tree, fleet.listens).read_text())
-    assert [each["labels"]["role"] for each in targets] == ["coordinator", "gateway", "helper"]
+    assert [each["labels"]["role"] for each in targets] == ["coordinator", "gateway"]
     assert targets[1] == {"targets": [fleet.listens["g-north"]], "labels": {"role": "gateway", "site": "north"}}
     directory.release()
 

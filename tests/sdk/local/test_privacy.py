@@ -20,23 +20,22 @@ def test_updates_are_masked_unless_the_user_chooses_plain_rounds() -> None:
     tree = topology.plan(devices=10, gateways=2, tiers=1)
     private = choose("", tree, fraction=1.0)
     assert (private.level, private.minimum_cohort, private.note) == (Level.SECURE, 5, "")
-    assert private.rounds(tree) == {"mode": "secure", "minimum_cohort": 5, "seed_holders": 1, "cohort_cap": 10}
+    assert private.rounds(tree) == {"mode": "secure", "minimum_cohort": 5, "cohort_cap": 10}
     lonely = topology.plan(devices=3, gateways=2, tiers=1)
     assert choose("plain", lonely, fraction=1.0).rounds(lonely) == {"mode": "plain"}
     assert "sums of only 3" in choose("", topology.plan(devices=6, gateways=2, tiers=1), fraction=1.0).note
 
 
-@pytest.mark.parametrize("level", [Level.SECURE, Level.HELPER])
-def test_the_policy_enforces_what_the_rounds_use_and_pins_the_model(level: Level) -> None:
+def test_the_policy_enforces_what_the_rounds_use_and_pins_the_model() -> None:
     tree = topology.plan(devices=8, gateways=2, tiers=1)
-    private = choose(level, tree, fraction=1.0)
+    private = choose(Level.SECURE, tree, fraction=1.0)
     policy = private.policy(Path(zoo.__file__).with_name("digits.tflite"))
     rounds = config.build(RoundConfig, dict(private.rounds(tree)), where="demo")
-    assert policy_gaps(policy, secure_aggregation_of(rounds, seal_key=b"", helper=b"h"), None) == []
+    assert policy_gaps(policy, secure_aggregation_of(rounds, seal_key=b""), None) == []
     assert (len(policy.cards), policy.allows_card(bytes(32))) == (1, False)
 
 
-@pytest.mark.parametrize("asked", ["", Level.SECURE, Level.HELPER])
+@pytest.mark.parametrize("asked", ["", Level.SECURE])
 def test_asking_for_what_cannot_be_is_an_error_that_helps(asked: str) -> None:
     with pytest.raises(ConfigError, match=r"at least 4 devices.*--privacy plain"):
         choose(asked, topology.plan(devices=3, gateways=2, tiers=1), fraction=1.0)
@@ -44,7 +43,7 @@ def test_asking_for_what_cannot_be_is_an_error_that_helps(asked: str) -> None:
 
 def test_a_fraction_leaves_room_for_chance() -> None:
     tree = topology.plan(devices=40, gateways=2, tiers=1)
-    assert choose("helper", tree, fraction=0.5).minimum_cohort == 5
+    assert choose("secure", tree, fraction=0.5).minimum_cohort == 5
 
 
 @pytest.mark.parametrize("level", Level)

@@ -1,4 +1,4 @@
-"""A simulation applies a gateway's robust rules to all updates of a round."""
+"""A simulation applies a robust rule where a fleet does: at plain gateways, and to the sums of sites."""
 
 from __future__ import annotations
 
@@ -8,20 +8,24 @@ import pytest
 from fleetfed_testing.simulated_digits import run, step_of
 from fleetfed_testing.training_jobs import Fixed, trained
 
+SITES = {f"d-0{number + 1}": {"site": f"s{number // 2}"} for number in range(6)}
+
 
 @pytest.mark.parametrize(
-    ("defense", "step"),
+    ("settings", "lie", "contributors", "step"),
     [
-        ({"proportion": 0}, -0.025),
-        ({}, 0.01),
-        ({"rule": "krum", "proportion": 0}, 0.01),
-        ({"rule": "median", "proportion": 0}, 0.01),
-        ({"norm_bound": 1000, "proportion": 0}, 0.01),
+        ({"mode": "plain"}, -0.04, 6, 0.0017),
+        ({"mode": "plain", "robust": "trimmed_mean"}, -0.04, 6, 0.01),
+        ({"mode": "plain", "robust": "median"}, -0.2, 5, 0.01),
+        ({"mode": "secure", "robust": "median", "device_labels": SITES, "minimum_cohort": 2}, -0.2, 6, 0.01),
     ],
 )
-def test_a_defense_withstands_a_device_that_turns_the_mean(defense: dict[str, Any], step: float) -> None:
+def test_a_rule_withstands_a_device_that_turns_the_mean(
+    settings: dict[str, Any], lie: float, contributors: int, step: float
+) -> None:
     def trainer(device: str, data: Any) -> Fixed:
-        return Fixed(trained(-0.2 if device == "d-01" else 0.01, examples=50))
+        return Fixed(trained(lie if device == "d-01" else 0.01, examples=50))
 
-    result = run(1, trainer=trainer, weighting="uniform", patch={"bits": 16}, mode="plain", defense=defense)
+    result = run(1, trainer=trainer, weighting="uniform", patch={"bits": 16}, **settings)
+    assert result.history[0]["contributors"] == contributors
     assert step_of(result) == pytest.approx(step, abs=0.002)

@@ -11,7 +11,6 @@ import pytest
 from fleetfed_testing.simulated_digits import PARTS, X, Y, run, step_of
 from fleetfed_testing.training_jobs import Fixed, trained
 
-from fleetfed import partition
 from fleetfed.sdk.run import COLUMNS
 from fleetfed.shared.errors import ConfigError
 
@@ -33,7 +32,6 @@ def test_a_device_trains_on_the_executor_that_has_its_data() -> None:
     [
         ({}, -0.025),
         ({"combine": lambda updates: np.median([delta for _, delta in updates.values()], axis=0)}, 0.01),
-        ({"mode": "secure", "minimum_cohort": 2, "bucket": 2, "robust": "geometric_median"}, 0.01),
     ],
 )
 def test_robust_rules_withstand_a_device_that_turns_the_mean(rule: dict[str, Any], step: float) -> None:
@@ -42,24 +40,6 @@ def test_robust_rules_withstand_a_device_that_turns_the_mean(rule: dict[str, Any
 
     result = run(1, trainer=trainer, weighting="uniform", patch={"bits": 16}, **rule)
     assert step_of(result) == pytest.approx(step, abs=0.002)
-
-
-@pytest.mark.parametrize(
-    ("devices", "settings", "step"), [(50, {}, 0.01), (49, {}, 0.0057), (50, {"auto_buckets": False}, 0.0058)]
-)
-def test_from_50_devices_the_default_withstands_one_liar(devices: int, settings: dict[str, Any], step: float) -> None:
-    def trainer(device: str, data: Any) -> Fixed:
-        return Fixed(trained(-0.2 if device == "d-01" else 0.01, examples=50))
-
-    data = partition(X, Y, devices=devices, by="iid")
-    result = run(1, data=data, trainer=trainer, mode="secure", weighting="uniform", patch={"bits": 16}, **settings)
-    assert step_of(result) == pytest.approx(step, abs=0.001)
-
-
-@pytest.mark.parametrize("update_bytes", [0, 4000], ids=["whole", "sketched"])
-def test_the_default_buckets_do_not_change_the_step_of_honest_devices(update_bytes: int) -> None:
-    settings = {"data": partition(X, Y, devices=50, by="shards"), "mode": "secure", "update_bytes": update_bytes}
-    assert run(1, **settings).model == run(1, bucket=5, **settings).model
 
 
 def test_an_aborted_round_has_all_columns_and_its_reason() -> None:
@@ -93,10 +73,14 @@ def test_a_pace_that_is_not_a_time_is_rejected(pace: float) -> None:
     [
         {},
         {"server": {"name": "momentum", "beta1": 0.5}},
-        {"minimum_cohort": 2, "bucket": 2, "robust": "reweighted_mean"},
+        {
+            "minimum_cohort": 2,
+            "robust": "median",
+            "device_labels": {name: {"site": f"s{at % 3}"} for at, name in enumerate(PARTS)},
+        },
         {"weighting": "uniform", "privacy": {"epsilon": 1000, "noise_multiplier": 0.06, "participations": 4}},
     ],
-    ids=["fedavg", "momentum", "buckets", "privacy"],
+    ids=["fedavg", "momentum", "robust", "privacy"],
 )
 def test_sketched_rounds_learn_within_their_budget(settings: dict[str, Any]) -> None:
     result = run(4, update_bytes=4000, optimizer="adam", learning_rate=0.01, epochs=3, validation=(X, Y), **settings)

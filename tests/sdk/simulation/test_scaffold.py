@@ -36,8 +36,7 @@ def test_the_fleets_variate_stays_the_mean_over_all_devices_when_only_some_train
     [
         ({"momentum": 0.9}, "plain SGD"),
         ({"optimizer": "adam"}, "plain SGD"),
-        ({"mode": "plain", "defense": {}}, "full control variates"),
-        ({"mode": "plain", "defense": {"minimum": 3}}, "full control variates"),
+        ({"mode": "plain", "robust": "median"}, "full control variates"),
     ],
 )
 def test_settings_that_would_break_the_variates_are_rejected(settings: dict[str, Any], words: str) -> None:

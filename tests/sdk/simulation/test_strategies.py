@@ -10,6 +10,7 @@ import functools
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -23,6 +24,7 @@ from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import Trained, Trainer, TrainingTask
 from fleetfed.models.builder.tensors import build_from_tensors
 from fleetfed.sdk.models import as_run
+from fleetfed.shared.aggregate import robust
 from fleetfed.shared.model.table import read_weights
 
 FREE: dict[str, Any] = {"mode": "plain", "policy": {"same_work": False, "largest_step": 0.0}}
@@ -168,16 +170,13 @@ def beside_hostile_devices(rule: str) -> float:
         return Gaussian(None)
 
     settings: dict[str, Any] = {"epochs": 2, "learning_rate": 0.1, "trainer": trainer, **EXACT}
-    if rule == "geometric_median":
-        settings |= {"mode": "secure", "minimum_cohort": 2, "bucket": 2, "robust": rule}
-    else:
-        # The gateway's limit on lengths is off, so that the rule alone counts.
-        settings["defense"] = {"rule": rule, "byzantine_fraction": 0.2, "proportion": 0}
-    return accuracy(10, partition(X, Y, devices=20, by="iid"), **settings)
+    # The norm check is off, so that the rule alone counts.
+    with mock.patch.object(robust, "OUTLYING_UPDATE", np.inf):
+        return accuracy(10, partition(X, Y, devices=20, by="iid"), robust=rule, **settings)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("rule", ["krum", "median", "trimmed_mean", "geometric_median"])
+@pytest.mark.parametrize("rule", ["median", "trimmed_mean"])
 def test_robust_rules_learn_beside_hostile_devices(rule: str) -> None:
     """Blanchard et al. 2017, section 6: 20 devices with even data; here a fifth of them send Gaussian noise."""
-    assert beside_hostile_devices("sum") < 0.3 < 0.6 < beside_hostile_devices(rule)
+    assert beside_hostile_devices("none") < 0.3 < 0.6 < beside_hostile_devices(rule)

@@ -9,7 +9,7 @@ from fleetfed.shared.monitoring.samples import Samples
 
 
 def test_what_a_trust_keeper_says() -> None:
-    samples = Samples(MetricSource.HELPER)
+    samples = Samples(MetricSource.GATEWAY)
     common_metrics.add_trust(
         samples,
         {

@@ -36,7 +36,7 @@ class Somebody:
         asyncio.get_running_loop()
         if self.broken:
             raise RuntimeError("a secret of the inside")
-        samples = Samples(MetricSource.HELPER)
+        samples = Samples(MetricSource.GATEWAY)
         samples.set("fleetfed_ready", 2)
         samples.defer(lambda: self.read_disk(samples))
         return samples

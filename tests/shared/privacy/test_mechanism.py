@@ -32,9 +32,8 @@ from fleetfed.shared.privacy.mechanism import (
     key_for,
     ring_noise,
 )
-from fleetfed.shared.wire.defense import Defense, Rule
 from fleetfed.shared.wire.masking import SecureAggregation
-from fleetfed.shared.wire.messages import Mode, Plan, Quantization, Quorum, Weighting
+from fleetfed.shared.wire.messages import Mode, Plan, Quantization, Quorum, Robust, Weighting
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 SIZES = (700, 300)
@@ -221,12 +220,10 @@ def test_a_dp_sum_with_a_wrong_count_is_rejected() -> None:
     ("change", "says"),
     [
         ({"weighting": Weighting.EXAMPLES}, "uniform"),
-        ({"defense": Defense(rule=Rule.MEDIAN)}, "other devices' updates"),
-        ({"defense": Defense(outlier_score=3.5)}, "other devices' updates"),
+        ({"robust": Robust.MEDIAN}, "other devices' updates"),
         ({"privacy": privacy(clip=5.0)}, "rounding error"),
         ({"privacy": privacy(noise_multiplier=0.01)}, "supported range"),
         ({"privacy": privacy(clip=1e12, noise_multiplier=1e4)}, "supported range"),
-        ({"defense": Defense(norm_bound=299.0)}, "based on their data"),
         ({"privacy": privacy(epsilon=8.0)}, "does not achieve"),
         ({"privacy": privacy(Mechanism.SKELLAM)}, "only in secure mode"),
         ({"privacy": privacy(Mechanism.SECURE_CENTRAL)}, "only in secure mode"),

@@ -24,7 +24,7 @@ RNG = np.random.default_rng(1)
 
 @pytest.fixture
 def rnd() -> MaskedRound:
-    return MaskedRound(LAYOUT, helper=True)
+    return MaskedRound(LAYOUT)
 
 
 @pytest.fixture
@@ -40,12 +40,12 @@ def reason_of(action: Callable[[], object]) -> RejectReason:
 
 def test_a_key_sealed_for_another_reader(rnd: MaskedRound, update: SignedMessage) -> None:
     bound, secret = masking.binding_of(update.header), new_secret()
-    sealed = seal(b"k" * 32, Recipient.HELPER, bound, secret.public)
-    assert secret.open(sealed, Recipient.HELPER, bound) == b"k" * 32
+    sealed = seal(b"k" * 32, Recipient.GATEWAY, bound, secret.public)
+    assert secret.open(sealed, Recipient.GATEWAY, bound) == b"k" * 32
     assert reason_of(lambda: secret.open(sealed, Recipient.COORDINATOR, bound)) is RejectReason.BAD_BOX
-    assert reason_of(lambda: new_secret().open(sealed, Recipient.HELPER, bound)) is RejectReason.BAD_BOX
+    assert reason_of(lambda: new_secret().open(sealed, Recipient.GATEWAY, bound)) is RejectReason.BAD_BOX
     for junk in (b"", sealed[:40], bytes(BOX_SIZE), sealed + b"x"):
-        assert reason_of(partial(secret.open, junk, Recipient.HELPER, bound)) is RejectReason.BAD_BOX
+        assert reason_of(partial(secret.open, junk, Recipient.GATEWAY, bound)) is RejectReason.BAD_BOX
 
 
 def test_nothing_is_sealed_to_a_point_of_small_order(rnd: MaskedRound, update: SignedMessage) -> None:

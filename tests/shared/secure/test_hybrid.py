@@ -31,7 +31,7 @@ BOUND = Digest(b"b" * 32)
 
 @pytest.fixture
 def rnd() -> MaskedRound:
-    return MaskedRound(LAYOUT, helper=True, suite=HYBRID)
+    return MaskedRound(LAYOUT, suite=HYBRID)
 
 
 @pytest.fixture
@@ -49,7 +49,7 @@ def test_the_sum_of_a_round_and_one_length_for_all_of_it(rnd: MaskedRound) -> No
     words = [random_words(LAYOUT, RNG) for _ in range(3)]
     updates = [rnd.update(f"d-{i}", each) for i, each in enumerate(words)]
     assert len({len(each.encode()) for each in updates}) == 1
-    assert [len(box) for box in UpdateExtension.decode(updates[0].header).boxes] == [BOX_SIZES[HYBRID]] * 3
+    assert [len(box) for box in UpdateExtension.decode(updates[0].header).boxes] == [BOX_SIZES[HYBRID]] * 2
     # The header as a whole, with three boxes, is read back.
     headers = [parse_header(each.encode()) for each in updates]
     total = sum((rnd.opened(each) for each in updates), LAYOUT.zeros())
@@ -67,14 +67,14 @@ def test_a_key_pair_is_of_its_32_byte_secret() -> None:
 
 def test_a_hybrid_box_for_another_reader_or_header_does_not_open() -> None:
     secret = new_secret(HYBRID)
-    box = seal(b"k" * 32, Recipient.HELPER, BOUND, secret.public, HYBRID)
+    box = seal(b"k" * 32, Recipient.GATEWAY, BOUND, secret.public, HYBRID)
     assert len(box) == BOX_SIZES[HYBRID]
-    assert secret.open(box, Recipient.HELPER, BOUND) == b"k" * 32
+    assert secret.open(box, Recipient.GATEWAY, BOUND) == b"k" * 32
     assert reason_of(lambda: secret.open(box, Recipient.COORDINATOR, BOUND)) is RejectReason.BAD_BOX
-    assert reason_of(lambda: secret.open(box, Recipient.HELPER, Digest(b"c" * 32))) is RejectReason.BAD_BOX
-    assert reason_of(lambda: new_secret(HYBRID).open(box, Recipient.HELPER, BOUND)) is RejectReason.BAD_BOX
+    assert reason_of(lambda: secret.open(box, Recipient.GATEWAY, Digest(b"c" * 32))) is RejectReason.BAD_BOX
+    assert reason_of(lambda: new_secret(HYBRID).open(box, Recipient.GATEWAY, BOUND)) is RejectReason.BAD_BOX
     for junk in (b"", box[:-1], bytes(len(box)), box + b"x", box[:113]):
-        assert reason_of(partial(secret.open, junk, Recipient.HELPER, BOUND)) is RejectReason.BAD_BOX
+        assert reason_of(partial(secret.open, junk, Recipient.GATEWAY, BOUND)) is RejectReason.BAD_BOX
     with pytest.raises(ValueError, match="cannot decrypt"):
         hybrid.decrypt(box, hybrid.key_pair(secret.encode())[0], b"other")
 
@@ -96,7 +96,7 @@ def test_a_copied_hybrid_update_under_another_suite(rnd: MaskedRound, update: Si
     other = replace(UpdateExtension.decode(update.header), suite=SEALED_BOX, boxes=()).fixed()
     assert masking.binding(update.header.fields, fixed) != masking.binding(update.header.fields, other)
     header = replace(update.header, extension=other + update.header.extension[EXTENSION_SIZE:])
-    assert reason_of(lambda: masking.open_seed(header, Recipient.COORDINATOR, rnd.holders[Recipient.COORDINATOR])) in (
+    assert reason_of(lambda: masking.open_seed(header, rnd.coordinator)) in (
         RejectReason.MALFORMED,
         RejectReason.BAD_BOX,
     )

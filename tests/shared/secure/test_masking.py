@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing.masked_round import MaskedRound, new_secret, random_words
+from fleetfed_testing.masked_round import MaskedRound, random_words
 
 from fleetfed.shared.aggregate.lanes import LaneLayout
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
@@ -38,7 +38,7 @@ def library(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
 
 @pytest.fixture
 def rnd() -> MaskedRound:
-    return MaskedRound(LAYOUT, helper=True)
+    return MaskedRound(LAYOUT)
 
 
 @pytest.fixture
@@ -58,8 +58,7 @@ def receive(rnd: MaskedRound, raw: bytes) -> None:
     verifier = rnd.fleet.identity("g-north", role=Role.GATEWAY, site="north").verifier()
     verifier.header(header, kind=MessageKind.UPDATE, now=rnd.fleet.now)
     masking.open_words(header, memoryview(raw)[header.size :], secret=rnd.gateway, n_words=LAYOUT.n_words)
-    for reader, secret in rnd.holders.items():
-        masking.open_seed(header, reader, secret)
+    masking.open_seed(header, rnd.coordinator)
 
 
 def flipped(raw: bytes, bit: int) -> bytes:
@@ -69,7 +68,7 @@ def flipped(raw: bytes, bit: int) -> bytes:
 
 
 def test_what_was_masked_comes_out(library: str) -> None:
-    rnd = MaskedRound(LAYOUT, helper=True)
+    rnd = MaskedRound(LAYOUT)
     words = random_words(LAYOUT, RNG)
     update = rnd.update("d-1", words)
     receive(rnd, update.encode())
@@ -87,7 +86,7 @@ def test_both_libraries_make_the_same_bytes(monkeypatch: pytest.MonkeyPatch) -> 
             words.copy(),
             bound,
             gateway_key=rnd.gateway.public,
-            seed_keys=[(Recipient.COORDINATOR, rnd.holders[Recipient.COORDINATOR].public)],
+            coordinator_key=rnd.coordinator.public,
             randomness=lambda size: b"r" * size,
             hedge=rnd.hedge,
         )
@@ -181,9 +180,7 @@ def test_a_copied_update_under_another_name_opens_to_nothing(rnd: MaskedRound, u
         copy = signed_again(rnd, update.header, update.body, extension=update.header.extension, device=device)
         assert copy.header.fields.message_id == update.id
         assert reason_of(partial(rnd.opened, copy)) is RejectReason.BAD_BOX
-        for reader, secret in rnd.holders.items():
-            header = copy.header
-            assert reason_of(partial(masking.open_seed, header, reader, secret)) is RejectReason.BAD_BOX
+        assert reason_of(partial(masking.open_seed, copy.header, rnd.coordinator)) is RejectReason.BAD_BOX
 
 
 @pytest.mark.parametrize("field", ["plan", "model_sha256", "dimension"])
@@ -194,19 +191,17 @@ def test_a_box_of_another_extension(rnd: MaskedRound, update: SignedMessage, fie
     moved = replace(extension, **{field: other[field]}).encode()
     changed = signed_again(rnd, update.header, update.body, extension=moved, device="d-victim")
     assert reason_of(lambda: rnd.opened(changed)) is RejectReason.BAD_BOX
-    for reader, secret in rnd.holders.items():
-        assert reason_of(lambda: masking.open_seed(changed.header, reader, secret)) is RejectReason.BAD_BOX  # noqa: B023
+    assert reason_of(lambda: masking.open_seed(changed.header, rnd.coordinator)) is RejectReason.BAD_BOX
 
 
 def test_boxes_that_changed_places(rnd: MaskedRound, update: SignedMessage) -> None:
-    """A gateway's box that carries a seed, or a coordinator's that carries the helper's, is not what it is read as."""
-    gateway, coordinator, helper = UpdateExtension.decode(update.header).boxes
-    extension = replace(UpdateExtension.decode(update.header), boxes=(gateway, helper, coordinator)).encode()
+    """A gateway's box that carries a seed is not what it is read as."""
+    gateway, coordinator = UpdateExtension.decode(update.header).boxes
+    extension = replace(UpdateExtension.decode(update.header), boxes=(coordinator, gateway)).encode()
     changed = signed_again(rnd, update.header, update.body, extension=extension, device="d-victim")
-    for reader in rnd.holders:
-        # Even one who holds both secrets: each box says for whom it is.
-        for secret in rnd.holders.values():
-            assert reason_of(lambda: masking.open_seed(changed.header, reader, secret)) is RejectReason.BAD_BOX  # noqa: B023
+    # Even one who holds both secrets: each box says for whom it is.
+    for secret in (rnd.gateway, rnd.coordinator):
+        assert reason_of(partial(masking.open_seed, changed.header, secret)) is RejectReason.BAD_BOX
 
 
 def test_a_body_of_another_length(rnd: MaskedRound, update: SignedMessage) -> None:
@@ -223,16 +218,13 @@ def test_a_changed_body_fails_its_hash_and_its_tag(library: str, rnd: MaskedRoun
     assert reason_of(partial(rnd.opened, changed)) is RejectReason.BAD_BOX
 
 
-def test_an_update_without_the_helpers_box(update: SignedMessage) -> None:
-    rnd = MaskedRound(LAYOUT)
-    single = rnd.update("d-1", random_words(LAYOUT, RNG))
-    opened = lambda: masking.open_seed(single.header, Recipient.HELPER, new_secret())  # noqa: E731
-    assert reason_of(opened) is RejectReason.MALFORMED
+def test_an_update_without_the_coordinators_box_is_malformed(rnd: MaskedRound, update: SignedMessage) -> None:
+    extension = UpdateExtension.decode(update.header)
+    header = replace(update.header, extension=replace(extension, boxes=extension.boxes[:1]).encode())
+    assert reason_of(lambda: masking.open_seed(header, rnd.coordinator)) is RejectReason.MALFORMED
 
 
-@pytest.mark.parametrize("helper", [False, True])
-def test_all_updates_of_a_round_have_one_length(helper: bool) -> None:
-    rnd = MaskedRound(LAYOUT, helper=helper)
+def test_all_updates_of_a_round_have_one_length(rnd: MaskedRound) -> None:
     zeros, full = LAYOUT.zeros(), np.full(LAYOUT.n_words, (1 << 64) - 1, dtype=np.uint64)
     updates = [rnd.update("d-1", words) for words in (zeros, full, random_words(LAYOUT, RNG))]
     assert len({len(update.encode()) for update in updates}) == 1
@@ -255,34 +247,23 @@ def test_a_frozen_generator_still_gives_every_header_its_own_seed() -> None:
     """A cloned card whose randomness repeats: headers differ, so do seeds, and the masks do not cancel."""
     rnd, words = MaskedRound(LAYOUT), random_words(LAYOUT, RNG)
     updates = [rnd.update("d-1", words, randomness=lambda size: bytes(size)) for _ in range(2)]
-    seeds = {
-        masking.open_seed(each.header, Recipient.COORDINATOR, rnd.holders[Recipient.COORDINATOR]) for each in updates
-    }
+    seeds = {masking.open_seed(each.header, rnd.coordinator) for each in updates}
     assert len(seeds) == 2
     masked = [rnd.opened(each) for each in updates]
     assert (masked[0] != masked[1]).all()
-
-
-def test_a_frozen_generator_gives_the_coordinator_no_seed_of_the_helpers(rnd: MaskedRound) -> None:
-    """Who holds one seed would hold both, and with a gateway read the update that a helper is to protect."""
-    update = rnd.update("d-1", random_words(LAYOUT, RNG), randomness=lambda size: bytes(size))
-    seeds = {masking.open_seed(update.header, reader, secret) for reader, secret in rnd.holders.items()}
-    assert len(seeds) == len(rnd.holders) == 2
 
 
 def test_the_hedge_alone_hides_a_seed_from_whoever_knows_the_randomness(rnd: MaskedRound) -> None:
     words, frozen = random_words(LAYOUT, RNG), lambda size: bytes(size)
     update = rnd.update("d-1", words, randomness=frozen)
     rnd.hedge = secrets.token_bytes(32)
-    bound, secret = masking.binding_of(update.header), rnd.holders[Recipient.COORDINATOR]
+    bound, secret = masking.binding_of(update.header), rnd.coordinator
     _, boxes = masking.mask(
         words.copy(),
         bound,
         gateway_key=rnd.gateway.public,
-        seed_keys=[(Recipient.COORDINATOR, secret.public)],
+        coordinator_key=secret.public,
         randomness=frozen,
         hedge=rnd.hedge,
     )
-    assert secret.open(boxes[1], Recipient.COORDINATOR, bound) != masking.open_seed(
-        update.header, Recipient.COORDINATOR, secret
-    )
+    assert secret.open(boxes[1], Recipient.COORDINATOR, bound) != masking.open_seed(update.header, secret)

@@ -132,6 +132,6 @@ def test_openssl_is_loaded_by_whoever_masks_and_by_nobody_else() -> None:
     assert done.stdout.split() == ["False", "True"]
 
 
-def test_each_group_of_keys_gives_its_own_sum() -> None:
+def test_the_sum_of_masks_is_the_sum_of_their_streams() -> None:
     one, other = (np.frombuffer(randombytes_deterministic(24, key), dtype="<u8") for key in (KEY, bytes(32)))
-    assert prg.sum_masks([[KEY, bytes(32)], [KEY]], 3) == ((one + other).tobytes(), one.tobytes())
+    assert np.array_equal(prg.sum_masks([KEY, bytes(32)], 3), one + other)

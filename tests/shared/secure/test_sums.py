@@ -11,13 +11,11 @@ from functools import cache
 from typing import Any
 
 import numpy as np
-import pytest
 from fleetfed_testing.masked_round import MaskedRound, random_words
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from fleetfed.shared.aggregate.lanes import LaneLayout, Words
-from fleetfed.shared.secure.buckets import assign_buckets
 from fleetfed.shared.trust.signer import SignedMessage
 
 DEVICES = 14
@@ -27,16 +25,13 @@ LAYOUTS = (LaneLayout(dimension=23, lane_bits=16, meta_words=3), LaneLayout(dime
 class Case:
     """A round's updates, what they hide, and what its gateway sees of them."""
 
-    def __init__(self, layout: LaneLayout, *, helper: bool) -> None:
+    def __init__(self, layout: LaneLayout) -> None:
         rng = np.random.default_rng(layout.dimension)
-        self.round = MaskedRound(layout, helper=helper)
+        self.round = MaskedRound(layout)
         self.plain = [random_words(layout, rng) for _ in range(DEVICES)]
         self.updates = [self.round.update(f"d-{i}", words) for i, words in enumerate(self.plain)]
         self.masked = [self.round.opened(update) for update in self.updates]
-        self.masks = [
-            sum((self.round.mask_of(update.header, reader) for reader in self.round.holders), layout.zeros())
-            for update in self.updates
-        ]
+        self.masks = [self.round.mask_of(update.header) for update in self.updates]
 
     def total(self, members: set[int]) -> Words:
         """The plain sum."""
@@ -50,11 +45,11 @@ class Case:
 
 
 @cache
-def case(index: int, helper: bool) -> Case:
-    return Case(LAYOUTS[index], helper=helper)
+def case(index: int) -> Case:
+    return Case(LAYOUTS[index])
 
 
-cases = st.builds(case, st.integers(0, len(LAYOUTS) - 1), st.booleans())
+cases = st.builds(case, st.integers(0, len(LAYOUTS) - 1))
 deliveries = st.lists(st.integers(0, DEVICES - 1), min_size=1, max_size=40)
 
 
@@ -91,28 +86,6 @@ def test_what_a_commit_leaves_out_is_subtracted(each: Case, arrivals: list[int],
     assert (masked - each.add(each.masks[i] for i in members) == each.total(members)).all()
 
 
-@settings(max_examples=500, deadline=None)
-@given(
-    cases,
-    st.sets(st.integers(0, DEVICES - 1), min_size=1),
-    st.integers(2, DEVICES),
-    st.binary(min_size=16, max_size=16),
-    st.binary(min_size=16, max_size=16),
-)
-def test_buckets(each: Case, members: set[int], size: int, ours: bytes, theirs: bytes) -> None:
-    by_id = {each.updates[i].id: i for i in members}
-    total = each.round.layout.zeros()
-    owners = dict.fromkeys(by_id, "")
-    for bucket in assign_buckets(owners, size, minimum_owners=1, gateway_nonce=ours, coordinator_nonce=theirs):
-        inside = {by_id[member] for member in bucket}
-        masked = each.add(each.masked[i] for i in inside)
-        # Whoever holds seeds deals anew, from the ids alone.
-        unmasked = masked - each.add(each.masks[i] for i in inside)
-        assert (unmasked == each.total(inside)).all()
-        total += unmasked
-    assert (total == each.total(members)).all()
-
-
 @settings(max_examples=200, deadline=None)
 @given(cases, st.sets(st.integers(0, DEVICES - 1), min_size=1), st.integers(0, DEVICES - 1))
 def test_any_other_set_unmasks_to_noise(each: Case, members: set[int], other: int) -> None:
@@ -124,24 +97,14 @@ def test_any_other_set_unmasks_to_noise(each: Case, members: set[int], other: in
     assert (unmasked != each.total(wrong)).all()
 
 
-@pytest.mark.parametrize("helper", [False, True])
-def test_one_seed_holder_of_two_learns_nothing(helper: bool) -> None:
-    each = case(0, helper)
-    rnd = each.round
-    masked = each.add(each.masked)
-    for reader in rnd.holders:
-        left = masked - each.add(rnd.mask_of(update.header, reader) for update in each.updates)
-        assert bool((left == each.total(set(range(DEVICES)))).all()) is not helper
-
-
 small = st.builds(LaneLayout, dimension=st.integers(1, 40), lane_bits=st.sampled_from((8, 12, 16, 21, 32, 64)))
 
 
 @settings(max_examples=60, deadline=None)
-@given(small, st.booleans(), st.lists(st.integers(0, 2**32 - 1), min_size=1, max_size=6))
-def test_any_layout_and_values(layout: LaneLayout, helper: bool, seeds: list[int]) -> None:
-    """The whole way anew for every case: device, gateway, seed holders, unpacking."""
-    rnd = MaskedRound(layout, helper=helper)
+@given(small, st.lists(st.integers(0, 2**32 - 1), min_size=1, max_size=6))
+def test_any_layout_and_values(layout: LaneLayout, seeds: list[int]) -> None:
+    """The whole way anew for every case: device, gateway, coordinator, unpacking."""
+    rnd = MaskedRound(layout)
     largest = layout.lane_max // len(seeds)
     rows = [np.random.default_rng(seed).integers(-largest, largest, layout.dimension, endpoint=True) for seed in seeds]
     empty = np.zeros(0, dtype=np.uint64)

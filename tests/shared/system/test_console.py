@@ -109,9 +109,7 @@ def test_a_rejection_by_the_coordinator_is_printed_as_text(
     assert not unsafe(capsys.readouterr().err)
 
 
-@pytest.mark.parametrize(
-    "module", ["fleetfed.cli", "fleetfed.gateway", "fleetfed.device", "fleetfed.cloud_coordinator.helper"]
-)
+@pytest.mark.parametrize("module", ["fleetfed.cli", "fleetfed.gateway", "fleetfed.device"])
 def test_a_program_whose_reader_has_gone_ends_without_a_word(module: str) -> None:
     reader, writer = os.pipe()
     os.close(reader)

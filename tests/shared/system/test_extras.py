@@ -14,7 +14,6 @@ SCRIPTS = {
     "fleetfed": ("fleetfed.cli.__main__", "click", "coordinator"),
     "fleetfed-enroll": ("fleetfed.cli.enroll.__main__", "click", "coordinator"),
     "fleetfed-gateway": ("fleetfed.gateway.__main__", "msgpack", "gateway"),
-    "fleetfed-helper": ("fleetfed.cloud_coordinator.helper.__main__", "msgpack", "gateway"),
     "fleetfed-device": ("fleetfed.device.__main__", "msgpack", "device"),
 }
 

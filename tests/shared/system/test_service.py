@@ -25,11 +25,11 @@ from fleetfed.shared.trust.certificates import Role
 
 
 class Idler(Service):
-    """A helper that only notes what the frame asks of it."""
+    """A service that only notes what the frame asks of it."""
 
     def __init__(self, state: Path) -> None:
-        certificate = SignedFleet().identity("h-main", Role.HELPER, "_").certificate
-        super().__init__("helper", certificate, state, MonitoringConfig())
+        certificate = SignedFleet().identity("g-north", Role.GATEWAY).certificate
+        super().__init__("gateway", certificate, state, MonitoringConfig())
         self.directory = state
         self.story: list[str] = []
         self.reason = "not connected"
@@ -60,7 +60,7 @@ class Idler(Service):
         return {"story": self.story}
 
     def collect(self) -> Samples:
-        return Samples(MetricSource.HELPER)
+        return Samples(MetricSource.GATEWAY)
 
     def written(self) -> dict[str, Any]:
         path = self.directory / STATUS_FILE
@@ -79,7 +79,7 @@ async def test_it_says_how_it_fares_and_stops_in_good_order(tmp_path: Path) -> N
     assert idler.story == ["start", "goodbye", "cancelled", "close"]
     last = idler.written()
     assert last["story"] == idler.story
-    assert (last["role"], last["id"], last["pid"]) == ("helper", "h-main", os.getpid())
+    assert (last["role"], last["id"], last["pid"]) == ("gateway", "g-north", os.getpid())
 
 
 async def test_a_task_that_fails_ends_it_without_a_goodbye(tmp_path: Path) -> None:

@@ -51,7 +51,6 @@ POLICY = replace(
     UNRESTRICTED,
     version=3,
     modes=(Mode.SECURE,),
-    seed_holders=2,
     minimum_cohort=10,
     minimum_owners=3,
     minimum_lane_bits=10,
@@ -60,7 +59,7 @@ POLICY = replace(
     minimum_examples=1,
     privacy=FLOOR,
 )
-SECURE = SecureAggregation(seal_key=bytes(32), helper=b"signed", minimum_cohort=10, minimum_owners=3, bucket=20)
+SECURE = SecureAggregation(seal_key=bytes(32), minimum_cohort=10, minimum_owners=3)
 PRIVACY = Privacy(
     mechanism=Mechanism.SECURE_CENTRAL,
     clip=100.0,
@@ -93,7 +92,6 @@ def with_(part: str, **changes: Any) -> Plan:
 
 def test_a_plan_that_just_keeps_the_policy_is_good() -> None:
     check_plan(PLAN, POLICY)
-    check_plan(with_("secure", bucket=10), POLICY)
 
 
 def test_the_unrestricted_policy_forbids_nothing() -> None:
@@ -111,11 +109,8 @@ def test_the_unrestricted_policy_forbids_nothing() -> None:
         (with_("quantization", bits=9), "with maximum_bits=9,"),
         (with_("quantization", weight_cap=101), "with weight_cap=101,"),
         (with_("secure", suite=9), "suite 9 .* with suites=1,3,"),
-        (with_("secure", helper=b""), "with seed_holders=1,"),
         (with_("secure", minimum_cohort=9), "with minimum_cohort=9,"),
         (with_("secure", minimum_owners=2), "with minimum_owners=2,"),
-        (with_("secure", bucket=9), r"bucket size \(9\)"),
-        (with_("secure", bucket=1), r"bucket size \(1\)"),
         (replace(PLAN, privacy=None), "no differential privacy"),
         (with_("privacy", mechanism=Mechanism.CENTRAL), "mechanism central"),
         (with_("privacy", noise_multiplier=1.9), "with privacy.noise_multiplier=1.9,"),
@@ -137,7 +132,6 @@ def test_a_plan_below_any_rule_is_rejected(plan: Plan, said: str) -> None:
         replace(PLAN, mode=Mode.PLAIN, secure=None),
         with_("quantization", lane_bits=9),
         with_("quantization", bits=9),
-        with_("secure", helper=b""),
         with_("secure", minimum_cohort=9),
         replace(PLAN, privacy=None),
         with_("privacy", mechanism=Mechanism.CENTRAL),
@@ -153,7 +147,7 @@ def test_the_setting_that_a_rejection_names_allows_the_plan(plan: Plan) -> None:
 def test_each_gap_names_the_setting_that_closes_it() -> None:
     secure = replace(SECURE, suite=HYBRID)
     settings = re.findall(r"set ([^ `]+)", " ".join(policy_gaps(UNRESTRICTED, secure, PRIVACY)))
-    assert len(settings) == 9
+    assert len(settings) == 8
     assert policy_gaps(with_settings(UNRESTRICTED, settings), secure, PRIVACY) == []
     for setting in settings:
         (gap,) = policy_gaps(with_settings(UNRESTRICTED, set(settings) - {setting}), secure, PRIVACY)
@@ -179,7 +173,7 @@ def test_the_rules_of_masking_do_not_apply_to_a_plain_round() -> None:
 
 def test_a_stronger_plan_is_good() -> None:
     check_plan(with_("privacy", noise_multiplier=9.0, min_separation=8, epsilon=1.0), POLICY)
-    check_plan(with_("secure", minimum_cohort=20, minimum_owners=9, bucket=0), POLICY)
+    check_plan(with_("secure", minimum_cohort=20, minimum_owners=9), POLICY)
     check_plan(replace(PLAN, policy=4), POLICY)
 
 

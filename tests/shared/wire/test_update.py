@@ -23,7 +23,7 @@ def decoded(extension: bytes, kind: MessageKind = MessageKind.UPDATE) -> UpdateE
 
 
 @pytest.mark.parametrize("usage", [None, Usage(1, 2, 3, 4)])
-@pytest.mark.parametrize(("suite", "boxes"), [(0, 0), (SEALED_BOX, 2), (HYBRID, 3)])
+@pytest.mark.parametrize(("suite", "boxes"), [(0, 0), (SEALED_BOX, 2), (HYBRID, 2)])
 def test_boxes_and_usage_are_told_apart_by_the_length(suite: int, boxes: int, usage: Usage | None) -> None:
     extension = replace(
         PLAIN, suite=suite, boxes=tuple(bytes([n]) * box_size(suite) for n in range(boxes)), usage=usage

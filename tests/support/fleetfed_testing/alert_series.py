@@ -54,7 +54,6 @@ HEALTHY: Final[Series] = _CLOUD | {
     cloud("fleetfed_masked_sums_total", 'result="revealed"'): "0+1x200",
     cloud("fleetfed_masked_sums_total", 'result="failed"'): "0x200",
     north("fleetfed_commits_rejected_total", 'reason="below_minimum"'): "0x200",
-    cloud("fleetfed_helper_available"): "0x200",
     cloud("fleetfed_privacy_epsilon"): "3x200",
     cloud("fleetfed_privacy_epsilon_limit"): "0x200",
     north("fleetfed_connects_total", 'side="site"'): "1x200",
@@ -93,7 +92,6 @@ FIRING: Final[dict[str, Series]] = {
         cloud("fleetfed_masked_sums_total", 'result="failed"'): "0+1x200",
     },
     "FleetfedCommitsRejected": {north("fleetfed_commits_rejected_total", 'reason="below_minimum"'): "0x170 1x29"},
-    "FleetfedHelperMissing": {cloud("fleetfed_helper_available"): "1x60 0x139"},
     "FleetfedPrivacyBudget": {
         cloud("fleetfed_privacy_epsilon"): "7.5x200",
         cloud("fleetfed_privacy_epsilon_limit"): "8x200",

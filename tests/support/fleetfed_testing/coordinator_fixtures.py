@@ -14,7 +14,6 @@ from fleetfed.shared.wire.messages import Mode
 from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.open_round import NORTH, SOUTH, Open
 from fleetfed_testing.scripted_gateway import ScriptedGateway
-from fleetfed_testing.scripted_helper import ScriptedHelper
 from fleetfed_testing.signed_fleet import SignedFleet
 
 
@@ -52,11 +51,8 @@ async def opened(tmp_path: Path) -> AsyncIterator[Callable[..., Any]]:
         world = World(tmp_path / str(len(made)), fleet=fleet, rounds=plain_rounds(**{**settings, **changes}))
         made.append(world)
         north, south = ScriptedGateway(fleet, "north", NORTH), ScriptedGateway(fleet, "south", SOUTH)
-        helper = ScriptedHelper(fleet)
-        if changes.get("seed_holders") == 2:
-            await helper.join(world)
         await world.join(north, south)
-        return Open(world, north, south, helper, *world.plan())
+        return Open(world, north, south, *world.plan())
 
     yield make
     for world in made:

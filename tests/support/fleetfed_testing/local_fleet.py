@@ -24,7 +24,7 @@ from fleetfed.sdk.client.control import ControlClient, OperatorConfig
 from fleetfed.sdk.client.models import upload_model
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR, HELPER, FleetDirectory, Settings
+from fleetfed.sdk.local.layout import BROKER, COORDINATOR, FleetDirectory, Settings
 from fleetfed.sdk.simulation import datasets
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.tables import to_table
@@ -83,7 +83,6 @@ class LocalFleet:
         trainer: one of `fleetfed_testing.trainers`.
         rounds: changes to the coordinator's ``[rounds]``.
         seed: the devices' ``run.seed``; 0 for none.
-        helper: whether there is a second holder of mask seeds.
         engine: the broker; None for the embedded one.
         width: of the model, which has five times as many weights.
         metrics: whether everybody but the devices answers Prometheus, see `targets`.
@@ -103,7 +102,6 @@ class LocalFleet:
         trainer: str = "one_hot",
         rounds: dict[str, Any] | None = None,
         seed: int = 0,
-        helper: bool = False,
         engine: Engine | None = None,
         width: int = 12,
         metrics: bool = False,
@@ -118,9 +116,8 @@ class LocalFleet:
         self.tree = topology.plan(devices=devices, gateways=gateways, tiers=tiers)
         self.directory = FleetDirectory(path)
         self.directory.prepare()
-        self.helper = helper
         self.policy = dataclasses.replace(first_policy(minimum_cohort=cohort, allow_plain=plain), **(policy or {}))
-        self.fleet = FleetProcesses(self.directory, self.tree, broker="embedded", helper=helper, metrics=metrics)
+        self.fleet = FleetProcesses(self.directory, self.tree, broker="embedded", metrics=metrics)
         self.engine = engine
         self.port, *others = engine.ports if engine is not None else [free_port()]
         self.others = [f"{layout.HOST}:{port}" for port in others]
@@ -187,15 +184,13 @@ class LocalFleet:
 
     def lay_out(self) -> Keyring:
         """Write keys and settings."""
-        keyring = layout.make_keys(self.directory, self.tree, now=unix_ms(), policy=self.policy, helper=self.helper)
+        keyring = layout.make_keys(self.directory, self.tree, now=unix_ms(), policy=self.policy)
         if self.engine is None:
             layout.write_broker(self.directory, keyring, port=self.port)
         else:
             self.directory.role(BROKER).mkdir()
             self.engine.lay_out(self.directory.role(BROKER), keyring)
-        layout.write_roles(
-            self.directory, self.tree, self.settings, port=self.port, others=self.others, helper=self.helper
-        )
+        layout.write_roles(self.directory, self.tree, self.settings, port=self.port, others=self.others)
         if self.profile is not Profile.NONE:
             for path in (self.directory.operator, *self.directory.path.glob("*/*.toml")):
                 path.write_text(path.read_text().replace("[broker]\n", f'[broker]\nprofile = "{self.profile}"\n'))
@@ -206,7 +201,6 @@ class LocalFleet:
         self.lay_out()
         await self.start_broker()
         names = [COORDINATOR, *(gateway.id for gateway in self.tree.gateways), *self.devices]
-        names += [HELPER] if self.helper else []
         await asyncio.gather(*(self.fleet.start_role(name) for name in names if name not in without))
         for each in (self, *self.tasks.values()):
             await each.connect()

@@ -7,14 +7,11 @@ from typing import Any, Self
 
 import numpy as np
 
-from fleetfed.shared.secure.buckets import assign_buckets, check_nonce
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.envelope import MessageId, SignedHeader, parse_header
 from fleetfed.shared.wire.messages import Reveal
 from fleetfed.shared.wire.topics import MemberKind, Verb
 from fleetfed_testing.gateway_harness import GatewayHarness
-
-COIN = b"coordinator coin"
 
 
 class MaskedGatewayRound:
@@ -31,7 +28,6 @@ class MaskedGatewayRound:
         self.gateway = gateway
         self.fleet = gateway.fleet
         self.names = [f"{prefix}-{number}" for number in range(count)]
-        self.helper = bool(secure.get("helper"))
         self._plan: dict[str, Any] = {
             name: secure.pop(name) for name in ("tiers", "quorum", "cohort", "number") if name in secure
         }
@@ -70,7 +66,7 @@ class MaskedGatewayRound:
         """Return a signed commit of some devices, by default of all; ``more`` are message ids of other sites."""
         members = [*self.ids(*names), *more] if names or not more else list(more)
         proposal = changes.pop("proposal", None) or self.gateway.proposals()[-1][0].hash
-        settings = {"gateway": self.gateway.name, "round": self.plan.round, "nonce": COIN, **changes}
+        settings = {"gateway": self.gateway.name, "round": self.plan.round, **changes}
         return self.fleet.commit(self.hash, proposal, members, **settings)
 
     async def committed(self, *names: str, **changes: Any) -> SignedMessage:
@@ -90,38 +86,10 @@ class MaskedGatewayRound:
         return [parse_header(self.updates[name].encode()) for name in names or self.names]
 
     def unmasked(self, reveal: Reveal, *names: str) -> Any:
-        """Return the values in a reveal with one sum, with the masks of coordinator and helper removed."""
-        assert not reveal.buckets
-        values, meta = self.fleet.unmask(self.headers(*names), reveal.words, helper=self.helper)
+        """Return the values in a reveal, with the masks removed."""
+        values, meta = self.fleet.unmask(self.headers(*names), reveal.words)
         assert int(meta[0]) == reveal.count == len(names or self.names)
         return values
-
-    def dealt(self, gateway_nonce: bytes, *names: str) -> tuple[tuple[MessageId, ...], ...]:
-        """Return the members of each bucket of the gateway's own site, computed from the revealed nonce."""
-        assert self.plan.secure is not None
-        secure = self.plan.secure
-        owners = {self.updates[name].id: self.fleet.owners.get(name, "") for name in names or self.names}
-        return assign_buckets(
-            owners,
-            secure.bucket,
-            minimum_owners=secure.minimum_owners,
-            gateway_nonce=gateway_nonce,
-            coordinator_nonce=COIN,
-        )
-
-    def unmasked_buckets(self, reveal: Reveal, commitment: bytes, *names: str) -> list[Any]:
-        """Return the values in each bucket of the gateway's own site; check the buckets against the committed nonce."""
-        own = [bucket for bucket in reveal.buckets if bucket.site == self.gateway.site.site]
-        check_nonce(own[0].nonce, commitment)
-        headers = {header.fields.message_id: header for header in self.headers(*names)}
-        dealt = self.dealt(own[0].nonce, *names)
-        assert [(bucket.index, bucket.count) for bucket in own] == [(i, len(each)) for i, each in enumerate(dealt)]
-        found = []
-        for bucket, members in zip(own, dealt, strict=True):
-            values, meta = self.fleet.unmask([headers[i] for i in members], bucket.words, helper=self.helper)
-            assert int(meta[0]) == bucket.count
-            found.append(values)
-        return found
 
     def sum(self, *names: str) -> Any:
         """Return the sum of some devices' values, by default of all."""

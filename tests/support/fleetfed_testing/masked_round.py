@@ -9,7 +9,7 @@ import numpy as np
 
 from fleetfed.shared.aggregate.lanes import LaneLayout, Words
 from fleetfed.shared.secure import masking
-from fleetfed.shared.secure.box import Recipient, SealSecret
+from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.envelope import SignedHeader
 from fleetfed.shared.wire.masking import SEALED_BOX
@@ -22,18 +22,18 @@ def new_secret(suite: int = SEALED_BOX) -> SealSecret:
 
 
 class MaskedRound:
-    """Masks words of any layout, and is gateway, coordinator and helper to them.
+    """Masks words of any layout, and is gateway and coordinator to them.
 
     Attributes:
-        holders: the seed holders and their keys.
+        coordinator: the coordinator's keys.
         gateway: the leaf gateway's keys.
         hedge: the devices' own secret.
     """
 
-    def __init__(self, layout: LaneLayout, *, helper: bool = False, suite: int = SEALED_BOX) -> None:
+    def __init__(self, layout: LaneLayout, *, suite: int = SEALED_BOX) -> None:
         self.layout = layout
-        self.fleet = SignedFleet(helper=helper, suite=suite)
-        self.holders = self.fleet.holders()
+        self.fleet = SignedFleet(suite=suite)
+        self.coordinator = self.fleet.seal()
         self.gateway = self.fleet.seal("g-north")
         self.hedge = bytes(32)
         self._plan, message = self.fleet.plan(secure=self.fleet.secure())
@@ -49,12 +49,12 @@ class MaskedRound:
         """What the gateway sees of an update."""
         return masking.open_words(update.header, update.body, secret=self.gateway, n_words=self.layout.n_words)
 
-    def mask_of(self, header: SignedHeader, reader: Recipient) -> Words:
-        """What a seed holder takes away for an update."""
-        return masks_of([header], reader, self.holders[reader], self.layout.n_words)
+    def mask_of(self, header: SignedHeader) -> Words:
+        """What the coordinator takes away for an update."""
+        return masks_of([header], self.coordinator, self.layout.n_words)
 
     def unmask(self, words: Words, headers: list[SignedHeader]) -> Words:
-        """The sum less the masks of all seed holders."""
+        """The sum less its masks."""
         return self.fleet.unmask_words(headers, words)
 
 

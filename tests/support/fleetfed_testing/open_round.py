@@ -14,7 +14,6 @@ from fleetfed.shared.wire.messages import Commit, Plan
 from fleetfed.shared.wire.topics import Verb
 from fleetfed_testing.coordinator_harness import World, facts
 from fleetfed_testing.scripted_gateway import ScriptedGateway, Update
-from fleetfed_testing.scripted_helper import ScriptedHelper
 
 NORTH = [f"n{i}" for i in range(10)]
 SOUTH = [f"s{i}" for i in range(4)]
@@ -27,7 +26,6 @@ class Open:
     world: World
     north: ScriptedGateway
     south: ScriptedGateway
-    helper: ScriptedHelper
     plan: Plan
     hash: Digest
     ring: Ring

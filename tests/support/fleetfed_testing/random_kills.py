@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.sdk.local.layout import BROKER, COORDINATOR, HELPER
+from fleetfed.sdk.local.layout import BROKER, COORDINATOR
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.policy import MINIMUM_COHORT
 from fleetfed.shared.wire.messages import Command
@@ -27,7 +27,7 @@ ROUNDS: Final = {
     "start_when": 1,
     "stop_at_divergence": False,
 }
-WITH_HELPER: Final = {"cohort_cap": 20, "seed_holders": 2}
+SMALL_COHORT: Final = {"cohort_cap": 20}
 PRIVATE: Final = {
     "mechanism": "skellam",
     "honest": 2,
@@ -36,7 +36,7 @@ PRIVATE: Final = {
     "clip": 1.0,
     "epsilon": 8.0,
 }
-"""The two tasks of a run with ``two_tasks``: both are masked with a helper, and the second is also private."""
+"""The two tasks of a run with ``two_tasks``: both are masked, and the second is also private."""
 _DOWN: Final = (0.0, 4.0)
 """Shortest and longest time in seconds until a killed process is started again."""
 _LOST: Final = 0.3
@@ -101,12 +101,12 @@ async def run(
         pause: mean seconds between two kills.
         seed: decides which process is killed, and for how long.
         engine: the broker; None for the embedded one.
-        two_tasks: whether to add a differentially private task and a helper. The report adds them up.
+        two_tasks: whether to add a differentially private task. The report adds them up.
         say: called with a line of progress every minute.
     """
     shape = {"devices": devices, "gateways": gateways, "tiers": tiers, "cohort": cohort}
-    report, rounds = CrashReport(), ROUNDS | WITH_HELPER if two_tasks else ROUNDS
-    async with prepared(directory, trainer="slow", rounds=rounds, engine=engine, helper=two_tasks, **shape) as fleet:
+    report, rounds = CrashReport(), ROUNDS | SMALL_COHORT if two_tasks else ROUNDS
+    async with prepared(directory, trainer="slow", rounds=rounds, engine=engine, **shape) as fleet:
         fleet.settings.tables.update(autostart=True, storage={"keep_rounds": 100_000})
         if two_tasks:
             fleet.add_task("private", privacy=PRIVATE)
@@ -133,7 +133,7 @@ async def run(
 
 def _roles(fleet: LocalFleet) -> list[list[str]]:
     gateways = [gateway.id for gateway in fleet.tree.gateways]
-    return [[BROKER], [COORDINATOR], gateways, fleet.devices, *([[HELPER]] if fleet.helper else [])]
+    return [[BROKER], [COORDINATOR], gateways, fleet.devices]
 
 
 async def _kill_at_random(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -16,13 +15,11 @@ from fleetfed.shared.aggregate.meta import Contribution, private_meta
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.privacy.clipping import clip_and_round
 from fleetfed.shared.secure import masking as masked
-from fleetfed.shared.secure.buckets import assign_buckets, commit_nonce
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.envelope import Digest, HeaderFields, MessageId, MessageKind
-from fleetfed.shared.wire.masking import Bucket, NonceHash
 from fleetfed.shared.wire.messages import Commit, DeviceCount, MemberState, Plan, Presence, Proposal, Reveal
 from fleetfed.shared.wire.update import SECURE, Usage
 from fleetfed_testing.signed_fleet import T0, Boxes, SignedFleet
@@ -204,15 +201,9 @@ class ScriptedGateway:
         """An update of each device."""
         return [self.update(device, plan, plan_hash, ring, seed=seed) for device in self.devices]
 
-    def nonce(self, site: str, plan_hash: bytes) -> bytes:
-        """The share of the coin of a site's gateway."""
-        return hashlib.sha256(b"nonce" + site.encode() + plan_hash).digest()[:16]
-
     def propose(self, plan: Plan, plan_hash: Digest, headers: Iterable[bytes], /, **changes: Any) -> SignedMessage:
-        """A signed proposal of these headers, with nonces where there are buckets."""
-        sites = sorted(set(self.site_of.values())) if plan.secure and plan.secure.bucket else []
-        nonces = tuple(NonceHash(site=site, hash=commit_nonce(self.nonce(site, plan_hash))) for site in sites)
-        body = Proposal(**{"plan": plan_hash, "headers": tuple(headers), "nonces": nonces, **changes})
+        """A signed proposal of these headers."""
+        body = Proposal(**{"plan": plan_hash, "headers": tuple(headers), **changes})
         return self.signer.sign(MessageKind.PROPOSE, body, now=plan.opened, round=plan.round)
 
     def masked_sum(self, names: Iterable[bytes], ring: Ring) -> Words:
@@ -223,28 +214,6 @@ class ScriptedGateway:
             total += masked.open_words(message.header, message.body, secret=self.seal, n_words=ring.layout.n_words)
         return total
 
-    def buckets(self, plan: Plan, ring: Ring, commit: Commit) -> list[Bucket]:
-        """The sums that a right reveal has, own site first."""
-        assert plan.secure is not None
-        by_site: dict[str, list[MessageId]] = {}
-        for name in members_of(commit):
-            by_site.setdefault(self.site_of[self.updates[name].device], []).append(name)
-        found = []
-        for site in sorted(by_site, key=lambda site: (site != self.name, site)):
-            nonce = self.nonce(site, commit.plan)
-            owners = {name: self.fleet.owners.get(self.updates[name].device, "") for name in by_site[site]}
-            dealt = assign_buckets(
-                owners,
-                plan.secure.bucket,
-                minimum_owners=plan.secure.minimum_owners,
-                gateway_nonce=nonce,
-                coordinator_nonce=commit.nonce,
-            )
-            for index, names in enumerate(dealt):
-                words = self.masked_sum(names, ring).astype("<u8").tobytes()
-                found.append(Bucket(site=site, nonce=nonce, index=index, count=len(names), words=words))
-        return found
-
     def reveal(self, plan: Plan, ring: Ring, commit: Commit, commit_hash: Digest, /, **changes: Any) -> SignedMessage:
         """A signed reveal of exactly the committed members."""
         names = members_of(commit)
@@ -254,8 +223,6 @@ class ScriptedGateway:
             for name in names:
                 total.accumulate(self.updates[name].values, self.updates[name].meta)
             fields["words"] = encode_words(total.report())
-        elif plan.secure and plan.secure.bucket:
-            fields["buckets"] = tuple(self.buckets(plan, ring, commit))
         else:
             fields["words"] = self.masked_sum(names, ring).astype("<u8").tobytes()
         return self.signer.sign(MessageKind.REVEAL, Reveal(**{**fields, **changes}), now=plan.opened, round=plan.round)

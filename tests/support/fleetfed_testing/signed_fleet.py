@@ -2,10 +2,9 @@
 
 The harnesses put one real member under test, and let this fleet play the others:
 
-- `coordinator_harness`, with `scripted_gateway` and `scripted_helper`.
+- `coordinator_harness`, with `scripted_gateway`.
 - `gateway_harness`.
 - `device_site`, with the gateway of `lone_gateway`.
-- `helper_round`.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.blobs import Publishable
 from fleetfed.shared.wire.chunks import Assembler
 from fleetfed.shared.wire.envelope import Digest, HeaderFields, MessageKind, SignedHeader, open_body, parse_header
-from fleetfed.shared.wire.masking import SEALED_BOX, Cosign, NonceHash, SealKey, SecureAggregation
+from fleetfed.shared.wire.masking import SEALED_BOX, Cosign, SecureAggregation
 from fleetfed.shared.wire.messages import (
     Commit,
     Decline,
@@ -86,7 +85,6 @@ class SignedFleet:
         predictable: whether `randomness` counts, so that message ids and nonces are the same in every run.
         sizes: values per tensor of the model.
         bits, lane_bits, cohort: the defaults of every plan.
-        helper: whether a helper holds a second mask seed by default.
         suite: the encryption suite of masked rounds.
         owners: member to owner, for certificates that are issued from now on.
         policy: what the owners have signed.
@@ -101,7 +99,6 @@ class SignedFleet:
     bits: int = 8
     lane_bits: int = 32
     cohort: int = 100
-    helper: bool = False
     suite: int = SEALED_BOX
     owners: dict[str, str] = field(default_factory=dict)
     policy: Policy = field(default_factory=Policy)
@@ -245,7 +242,6 @@ class SignedFleet:
         *,
         gateway: str,
         round: int = 1,
-        nonce: bytes = bytes(16),
         excluded: dict[str, str] | None = None,
     ) -> SignedMessage:
         """The signed final set."""
@@ -254,7 +250,6 @@ class SignedFleet:
             gateway=gateway,
             proposal=proposal,
             members=b"".join(sorted(members)),
-            nonce=nonce,
             excluded=excluded or {},
         )
         return self.coordinator.sign(MessageKind.COMMIT, body, now=self.time(), round=round)
@@ -273,59 +268,39 @@ class SignedFleet:
     # --- Secure aggregation --------------------------------------------------------------------------------------
 
     def seal(self, member: str = "c-main") -> SealSecret:
-        """The keys that open the boxes for the coordinator ``c-main``, the helper ``h-main``, or a gateway."""
+        """The keys that open the boxes for the coordinator ``c-main`` or a gateway."""
         if (member, self.suite) not in self._seals:
             self._seals[member, self.suite] = SealSecret.from_bytes(secrets.token_bytes(32), self.suite)
         return self._seals[member, self.suite]
 
-    def holders(self, helper: bool | None = None) -> dict[Recipient, SealSecret]:
-        """The seed holders and their keys."""
-        second = {Recipient.HELPER: self.seal("h-main")} if (self.helper if helper is None else helper) else {}
-        return {Recipient.COORDINATOR: self.seal(), **second}
-
-    def secure(self, *, helper: bool | bytes | None = None, **changes: Any) -> SecureAggregation:
-        """How a plan masks updates, for ``plan(secure=...)``; ``helper`` may be a signed key."""
-        if not isinstance(helper, bytes):
-            helper = self.seal_key() if Recipient.HELPER in self.holders(helper) else b""
-        return SecureAggregation(**{"suite": self.suite, "seal_key": self.seal().public, "helper": helper, **changes})
-
-    def seal_key(self, *, signer: Signer | None = None, now: int = 0, lifetime: int = YEAR, **changes: Any) -> bytes:
-        """The helper's signed key."""
-        body = SealKey(**{"helper": "h-main", "seal_key": self.seal("h-main").public, **changes})
-        signer = signer or self.signer("h-main", Role.HELPER, "_")
-        return signer.sign(MessageKind.SEAL_KEY, body, now=now or self.time(), lifetime=lifetime).encode()
+    def secure(self, **changes: Any) -> SecureAggregation:
+        """How a plan masks updates, for ``plan(secure=...)``."""
+        return SecureAggregation(**{"suite": self.suite, "seal_key": self.seal().public, **changes})
 
     def cosign(self, plan: Plan, hash: Digest, gateway: Signer, *, lifetime: int = 90_000) -> SignedMessage:
         """A gateway's cosignature of a plan, with its `seal`."""
         body = Cosign(plan=hash, seal_key=self.seal(gateway.certificate.id).public)
         return gateway.sign(MessageKind.COSIGN, body, now=self.time(), round=plan.round, lifetime=lifetime)
 
-    def unmask_words(
-        self, headers: Iterable[SignedHeader], words: bytes | Words, *, helper: bool | None = None
-    ) -> Words:
-        """Remove the masks of all seed holders from a sum of the updates with these headers."""
-        total, headers = np.frombuffer(words, dtype="<u8").astype(np.uint64), list(headers)
-        for reader, secret in self.holders(helper).items():
-            total -= masks_of(headers, reader, secret, total.size)
-        return total
+    def unmask_words(self, headers: Iterable[SignedHeader], words: bytes | Words) -> Words:
+        """Remove the masks from a sum of the updates with these headers."""
+        total = np.frombuffer(words, dtype="<u8").astype(np.uint64)
+        return total - masks_of(headers, self.seal(), total.size)
 
     def unmask(
         self,
         headers: Iterable[SignedHeader],
         words: bytes | Words,
         *,
-        helper: bool | None = None,
         ring: Ring | None = None,
     ) -> tuple[Values, Words]:
         """Return the values and the meta words in a masked sum."""
-        return (ring or self.ring).layout.unpack(self.unmask_words(headers, words, helper=helper))
+        return (ring or self.ring).layout.unpack(self.unmask_words(headers, words))
 
-    def open_update(
-        self, header: SignedHeader, body: bytes, ring: Ring, *, helper: bool | None = None
-    ) -> tuple[Values, Words]:
+    def open_update(self, header: SignedHeader, body: bytes, ring: Ring) -> tuple[Values, Words]:
         """Unmask one update for the gateway ``g-north``, which only all parties together can do."""
         words = masked.open_words(header, body, secret=self.seal("g-north"), n_words=ring.layout.n_words)
-        return self.unmask([header], words, helper=helper, ring=ring)
+        return self.unmask([header], words, ring=ring)
 
     # --- Devices -------------------------------------------------------------------------------------------------
 
@@ -418,7 +393,7 @@ class SignedFleet:
 
         Args:
             device: the sender, a device of ``site``.
-            plan, hash: the plan of a masked round; a helper in it makes three boxes.
+            plan, hash: the plan of a masked round.
             gateway_key: the key in the cosignature of the plan.
             number: which `values` it has.
             words: what to mask instead of those, uint64 of shape (n_words,); not changed.
@@ -431,9 +406,6 @@ class SignedFleet:
         secure = plan.secure
         assert secure is not None
         contribution = self.ring.layout.pack(self.values(number), self.meta()) if words is None else words.copy()
-        seed_keys = [(Recipient.COORDINATOR, secure.seal_key)]
-        if secure.helper:
-            seed_keys.append((Recipient.HELPER, self.seal("h-main").public))
         extension = self.extension(plan, hash, **{"mode": SECURE, "suite": secure.suite, **changes})
 
         def fill(header: HeaderFields) -> tuple[bytes, bytes]:
@@ -441,7 +413,7 @@ class SignedFleet:
                 contribution,
                 masked.binding(header, extension.fixed()),
                 gateway_key=gateway_key,
-                seed_keys=seed_keys,
+                coordinator_key=secure.seal_key,
                 randomness=randomness,
                 hedge=hedge or hashlib.sha256(device.encode()).digest(),
                 suite=self.suite,
@@ -450,7 +422,7 @@ class SignedFleet:
                 body, sealed = change(header, body, sealed)
             return body, replace(extension, boxes=sealed).encode()
 
-        count = 1 + len(seed_keys) if boxes is None else boxes
+        count = len(Recipient) if boxes is None else boxes
         return self.signer(device, Role.DEVICE, site).sign_bound(
             MessageKind.UPDATE,
             fill,
@@ -476,11 +448,9 @@ class SignedFleet:
         updates: list[SignedMessage],
         *,
         site: str,
-        nonces: Iterable[tuple[str, bytes]] = (),
     ) -> SignedMessage:
-        """A gateway's signed proposal; ``nonces`` are the hashes of sites' nonces."""
-        hashes = tuple(NonceHash(site=name, hash=nonce) for name, nonce in nonces)
-        body = Proposal(plan=hash, headers=tuple(update.header.encode() for update in updates), nonces=hashes)
+        """A gateway's signed proposal."""
+        body = Proposal(plan=hash, headers=tuple(update.header.encode() for update in updates))
         return self.signer(gateway, Role.GATEWAY, site).sign(
             MessageKind.PROPOSE, body, now=self.time(), round=plan.round
         )
@@ -492,10 +462,10 @@ class SignedFleet:
         )
 
 
-def masks_of(headers: Iterable[SignedHeader], reader: Recipient, secret: SealSecret, n_words: int) -> Words:
-    """Return the sum of one seed holder's masks for these updates."""
+def masks_of(headers: Iterable[SignedHeader], secret: SealSecret, n_words: int) -> Words:
+    """Return the sum of the masks for these updates."""
     words = np.zeros(n_words, dtype=np.uint64)
-    keys = [masked.mask_key(masked.open_seed(each, reader, secret), masked.binding_of(each)) for each in headers]
+    keys = [masked.mask_key(masked.open_seed(each, secret), masked.binding_of(each)) for each in headers]
     add_masks(words, keys)
     return words
 

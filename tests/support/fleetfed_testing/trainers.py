@@ -25,6 +25,8 @@ from fleetfed.shared.model.card import ModelCard
 
 Delta = np.ndarray[Any, np.dtype[np.float32]]
 
+GARBAGE = "masks garbage"
+"""The behavior of a device that masks random numbers in place of its update."""
 HOLD = "hold"
 BEGUN = "begun"
 """Name of the file that a trainer creates in the device's directory when a training begins."""

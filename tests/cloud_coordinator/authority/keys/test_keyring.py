@@ -14,10 +14,7 @@ from typing import Any
 import pytest
 from fleetfed_testing.key_directory import bridged, device
 
-from fleetfed.broker.acl import Access, parse_acl
 from fleetfed.broker.embedded.tls import server_context
-from fleetfed.broker.render import render_acl
-from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import make_trust
@@ -226,18 +223,6 @@ def test_an_enroller_has_a_server_certificate_and_its_key_is_pinned_in_what_is_i
     ]
     keyring.revoke(["enroller"], now=unix_ms())
     assert len(keyring.authorities()) == 1
-
-
-def test_a_helper_is_a_member_of_the_clouds_site(keyring: Keyring) -> None:
-    members = [NewMember(id="c", role=MemberRole.COORDINATOR), NewMember(id="h-two", role=MemberRole.HELPER)]
-    keyring.issue(members, now=unix_ms())
-    make_trust(keyring, now=unix_ms())
-    certificate = Identity.load(keyring.identity_directory("h-two"), role=Role.HELPER).certificate
-    assert (certificate.role, certificate.site) == (Role.HELPER, "_")
-    acl = parse_acl(render_acl(inventory_of(keyring)))
-    assert acl.allows(Access.WRITE, "ff1/demo/_/h/h-two/up/key", username="h-two", client_id="h-two")
-    keyring.revoke(["h-two"], now=unix_ms())
-    assert "h-two" not in inventory_of(keyring).members
 
 
 def test_the_short_list_has_every_entry_that_is_not_known_to_be_a_devices(tmp_path: Path) -> None:

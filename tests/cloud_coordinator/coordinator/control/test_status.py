@@ -28,12 +28,10 @@ async def test_the_status_says_how_rounds_went(world: World, north: ScriptedGate
 async def test_the_status_tells_of_a_masked_round(world: World) -> None:
     gateway = ScriptedGateway(world.fleet, "north", [f"d{i}" for i in range(6)])
     await world.join(gateway)
-    settings: dict[str, Any] = {"mode": "secure", "minimum_cohort": 3, "bucket": 3, "rounds": 1}
+    settings: dict[str, Any] = {"mode": "secure", "minimum_cohort": 3, "rounds": 1}
     assert (await world.ask(Command.ROUND_START, **settings)).error == ""
     await world.run_round(gateway)
     status = (await world.ask(Command.ROUND_STATUS)).result
-    assert (status["settings"]["mode"], status["settings"]["bucket"]) == ("secure", 3)
+    assert (status["settings"]["mode"], status["settings"]["minimum_cohort"]) == ("secure", 3)
     row = status["history"][-1]
-    assert (row["mode"], row["committed"], row["contributors"], row["buckets"], row["bucket_lost"]) == (
-        "secure", 6, 6, 2, 0,
-    )  # fmt: skip
+    assert (row["mode"], row["committed"], row["contributors"]) == ("secure", 6, 6)

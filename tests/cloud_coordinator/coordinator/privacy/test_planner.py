@@ -41,16 +41,11 @@ def test_each_mechanism_says_whom_it_protects_against() -> None:
             "broker",
             "gateway",
             "coordinator",
-            "helper",
             "gateway and coordinator",
-            "gateway and coordinator, with an honest helper",
             "public",
         }
         assert knows in rows["coordinator"]
         assert "every update" in rows["gateway and coordinator"]
-        # A gateway knows its own noise, and can take it out of what the coordinator has; devices' noise nobody can.
-        together = rows["gateway and coordinator, with an honest helper"]
-        assert ("exact sums" in together) == (mechanism is not Mechanism.SKELLAM)
         # This one runs in plain mode too, where nothing is encrypted to anybody.
         plain = mechanism is Mechanism.CENTRAL
         assert ("plain mode" in rows["gateway"]) == ("plain mode" in rows["broker"]) == plain

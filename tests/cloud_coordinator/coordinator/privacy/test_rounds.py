@@ -117,7 +117,7 @@ async def test_without_the_library_rounds_pause_and_say_why(tmp_path: Path, monk
             },
             "minimum_cohort",
         ),
-        ({"mode": Mode.SECURE, "bucket": 5, "robust": "trimmed_mean"}, "robust"),
+        ({"mode": Mode.SECURE, "robust": "trimmed_mean"}, "robust"),
     ],
 )
 def test_settings_that_would_break_the_promise_are_rejected(given: dict[str, Any], says: str) -> None:

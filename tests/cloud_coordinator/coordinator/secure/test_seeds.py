@@ -8,10 +8,8 @@ from typing import Any
 import pytest
 from fleetfed_testing.open_round import NORTH, members, reasons
 
-from fleetfed.cloud_coordinator.coordinator.secure.seeds import nonce_hashes
 from fleetfed.shared.secure.box import Recipient, seal
 from fleetfed.shared.wire.envelope import Digest
-from fleetfed.shared.wire.masking import NonceHash
 
 
 async def test_a_seed_sealed_for_the_gateway_is_not_one_for_the_coordinator(opened: Any) -> None:
@@ -48,8 +46,3 @@ async def test_a_seed_counts_once_over_all_gateways_and_restarts(opened: Any, re
         if restart:
             await round_.world.restart()
     assert reasons(commit) == {"reused_seed": 1}
-
-
-def test_a_site_with_two_nonces_has_committed_to_none() -> None:
-    listed = [NonceHash(site=site, hash=bytes([n]) * 32) for n, site in enumerate(("north", "south", "north"))]
-    assert nonce_hashes(listed) == {"south": b"\1" * 32}

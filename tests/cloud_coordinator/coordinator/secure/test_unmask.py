@@ -1,4 +1,4 @@
-"""Garbage in a masked sum costs its bucket or its gateway, and no more."""
+"""Garbage in a masked sum costs its gateway, and no more."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import numpy as np
 import pytest
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
-from fleetfed_testing.scripted_helper import ScriptedHelper
 
 from fleetfed.cloud_coordinator.coordinator.secure import updates as masked
 from fleetfed.shared.aggregate.meta import Contribution
@@ -40,7 +39,7 @@ async def garbage(world: World, gateway: ScriptedGateway, *devices: str) -> None
     await world.deliver(gateway.name, Verb.REVEAL, gateway.reveal(plan, ring, commit, commit_hash))
 
 
-async def test_garbage_without_buckets_costs_its_gateway_and_not_the_round(worlds: Any) -> None:
+async def test_garbage_in_a_sum_costs_its_gateway_and_not_the_round(worlds: Any) -> None:
     world = worlds()
     bad = ScriptedGateway(world.fleet, "bad", DEVICES[:4])
     good = ScriptedGateway(world.fleet, "good", DEVICES[4:])
@@ -57,7 +56,7 @@ async def test_garbage_without_buckets_costs_its_gateway_and_not_the_round(world
     assert world.coordinator.rejected.snapshot()[RejectReason.OUT_OF_RANGE] == 1
 
 
-async def test_garbage_without_buckets_and_nobody_else_aborts_the_round(worlds: Any) -> None:
+async def test_garbage_in_the_only_sum_aborts_the_round(worlds: Any) -> None:
     world = worlds(rounds=secure_settings(rounds=1))
     bad = ScriptedGateway(world.fleet, "bad", DEVICES)
     await world.join(bad)
@@ -65,29 +64,6 @@ async def test_garbage_without_buckets_and_nobody_else_aborts_the_round(worlds: 
     assert world.end().outcome is Outcome.ABORTED
     assert world.end().reason.startswith("below_minimum: only 0 of")
     assert last_round(world)["mode"] == "secure"
-
-
-async def test_garbage_costs_its_bucket_alone_and_its_members_did_not_contribute(worlds: Any) -> None:
-    world = worlds(rounds=secure_settings(bucket=4))
-    gateway = ScriptedGateway(world.fleet, "g", DEVICES)
-    await world.join(gateway)
-    await garbage(world, gateway, "d5")
-    assert world.receipts("g")[-1].reason is None
-    row = last_round(world)
-    assert (row["buckets"], row["bucket_lost"], row["devices_lost"], row["contributors"]) == (3, 1, 4, 8)
-    devices = {record.id for record in world.store.devices()}
-    assert len(devices) == 8
-    assert "d5" not in devices
-    assert world.store.versions(limit=1)[0].contributors == 8
-
-
-async def test_what_a_lost_bucket_leaves_is_judged_by_the_minimum(worlds: Any) -> None:
-    world = worlds(rounds=secure_settings(bucket=4, quorum_minimum=9))
-    gateway = ScriptedGateway(world.fleet, "g", DEVICES)
-    await world.join(gateway)
-    await garbage(world, gateway, "d5")
-    assert world.end().outcome is Outcome.ABORTED
-    assert world.end().reason == "below_minimum: only 8 of 9 required contributors"
 
 
 # --- While a thread works ---------------------------------------------------------------------------------------------
@@ -98,13 +74,10 @@ async def test_threads_give_what_one_thread_gives(worlds: Any, monkeypatch: pyte
     for threads in (False, True):
         if threads:
             monkeypatch.setattr(masked, "_THREAD_FROM", 0)
-        world = worlds(rounds=secure_settings(seed_holders=2, bucket=3, rounds=1))
-        helper = ScriptedHelper(world.fleet)
+        world = worlds(rounds=secure_settings(rounds=1))
         gateway = ScriptedGateway(world.fleet, "g", DEVICES)
-        await helper.join(world)
         await world.join(gateway)
         await world.run_round(gateway)
-        await helper.answer_all(world)
         found.append(world.store.latest_version())
     assert found[0].version == 2
     assert found[0].sha256 == found[1].sha256

@@ -18,24 +18,14 @@ from tests.cloud_coordinator.coordinator.secure.rounds import DEVICES, secure_se
 
 
 async def test_the_plan_says_how_updates_are_masked(worlds: Any) -> None:
-    world = worlds(rounds=secure_settings(bucket=4, minimum_owners=1))
+    world = worlds(rounds=secure_settings(minimum_owners=1))
     await world.join(ScriptedGateway(world.fleet, "g", DEVICES))
     plan, _, _ = world.plan()
     current = world.coordinator.active.updates
     assert plan.mode is Mode.SECURE
     assert plan.secure is not None
     assert plan.secure.seal_key == current.secret.public
-    assert (plan.secure.minimum_cohort, plan.secure.minimum_owners, plan.secure.bucket) == (3, 1, 4)
-    assert plan.secure.helper == b""
-
-
-async def test_every_commit_has_a_fresh_nonce(worlds: Any) -> None:
-    world = worlds()
-    gateways = [ScriptedGateway(world.fleet, "a", DEVICES[:6]), ScriptedGateway(world.fleet, "b", DEVICES[6:])]
-    await world.join(*gateways)
-    await world.run_round(*gateways)
-    nonces = [world.commits(gateway.name)[-1][0].nonce for gateway in gateways]
-    assert len({*nonces, bytes(16)}) == 3
+    assert (plan.secure.minimum_cohort, plan.secure.minimum_owners) == (3, 1)
 
 
 async def test_each_seed_is_opened_once(worlds: Any, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,7 +6,6 @@ from dataclasses import replace
 
 import pytest
 
-from fleetfed.cloud_coordinator.coordinator.gateway_messages import RevealResult
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     Encoded,
@@ -27,15 +26,12 @@ def test_what_a_reveal_came_to_comes_back_and_tells_who_contributed(store: Coord
     )
     store.add_exchange(replace(EXCHANGE, members=members))
     assert store.exchanges(3)[0].contributors == ()
-    result = RevealResult(buckets=2, buckets_lost=1, lost=(names[0], names[2]))
-    store.add_reveal(round=3, gateway="g", header=b"r" * 32, words=b"", receipt=b"", result=result)
+    store.add_reveal(round=3, gateway="g", header=b"r" * 32, words=b"", receipt=b"")
     found = store.exchanges(3)[0]
-    assert found.result == result
-    assert found.members == members
-    assert [member.device for member in found.contributors] == ["d1", "d3"]
-    failed = RevealResult(failed="out_of_range")
+    assert not found.failed
+    assert found.contributors == found.members == members
     store.add_exchange(replace(EXCHANGE, gateway="a", members=members))
-    store.add_reveal(round=3, gateway="a", header=b"r" * 32, words=b"", receipt=b"", result=failed)
+    store.add_reveal(round=3, gateway="a", header=b"r" * 32, words=b"", receipt=b"", failed="out_of_range")
     assert store.exchanges(3)[0].contributors == ()
 
 

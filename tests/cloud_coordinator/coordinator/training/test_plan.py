@@ -13,12 +13,11 @@ from fleetfed.cloud_coordinator.coordinator.config import TrainingConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History, Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan
-from fleetfed.shared.aggregate.robust import Robust
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import INFERENCE, SIGNATURES, TensorKind
 from fleetfed.shared.wire.blobs import make_publishable
-from fleetfed.shared.wire.messages import Mode, Plan
+from fleetfed.shared.wire.messages import Mode, Plan, Robust
 
 FILE, CARD = small_model()
 BASE = VersionRecord(
@@ -65,8 +64,7 @@ def test_a_plan_says_which_tensors_are_statistics_and_since_when_the_model_is_tr
 
 def test_a_plan_says_whether_the_round_detects_outliers() -> None:
     assert plan_of().quantization.compared
-    assert plan_of(mode=Mode.SECURE, bucket=5, robust=Robust.REWEIGHTED_MEAN).quantization.compared
-    assert not plan_of(mode=Mode.SECURE, bucket=5).quantization.compared
+    assert plan_of(mode=Mode.SECURE, robust=Robust.MEDIAN).quantization.compared
     assert not plan_of(mode=Mode.SECURE).quantization.compared
 
 
@@ -86,7 +84,6 @@ def test_clipping_is_rejected_where_the_models_file_cannot_clip() -> None:
         ({"devices": 3, "last_sum": 100}, 12),
         ({"devices": 180, "fraction": 0.1}, 9),
         ({"devices": 50_000}, 16),
-        ({"devices": 50_000, "bucket": 5}, 8),
         ({"devices": 0}, 16),
     ],
 )

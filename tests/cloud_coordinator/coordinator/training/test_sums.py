@@ -15,7 +15,7 @@ def test_the_sums_of_many_gateways_add_up_beyond_what_the_plans_lanes_hold() -> 
     part = PartialSum(ring, ring.layout.pack(values, private_meta(10)), 10)
     summed = RoundSum(ring, capacity=10)
     for number in range(50):
-        summed.add(f"g-{number}", (part,))
-    total, _ = summed.report()
+        summed.add(f"g-{number}", part)
+    total = summed.total()
     assert total.values().tolist() == (50 * values).tolist()
     assert check_partial(total).count == 500
