@@ -226,12 +226,12 @@ services:
   # --- Site north --------------------------------------------------------------------------------------------------------
   north-broker:
     <<: *broker
-    networks: {north: {aliases: [broker]}, north-uplink: {}}
+    networks: {north: {aliases: [broker]}}
     volumes: ["north-broker:/etc/fleetfed:ro", "north-broker-state:/var/lib/fleetfed"]
 
   north-gateway:
     <<: *gateway
-    networks: [north]
+    networks: [north, north-uplink]
     volumes: ["north-gateway:/etc/fleetfed:ro", "north-gateway-state:/var/lib/fleetfed"]
     depends_on: {north-broker: {condition: service_healthy}}
 
@@ -250,12 +250,12 @@ services:
   # --- Site south --------------------------------------------------------------------------------------------------------
   south-broker:
     <<: *broker
-    networks: {south: {aliases: [broker]}, south-uplink: {}}
+    networks: {south: {aliases: [broker]}}
     volumes: ["south-broker:/etc/fleetfed:ro", "south-broker-state:/var/lib/fleetfed"]
 
   south-gateway:
     <<: *gateway
-    networks: [south]
+    networks: [south, south-uplink]
     volumes: ["south-gateway:/etc/fleetfed:ro", "south-gateway-state:/var/lib/fleetfed"]
     depends_on: {south-broker: {condition: service_healthy}}
 

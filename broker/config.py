@@ -16,10 +16,6 @@ Example of a file::
     [limits]
     max_connections = 2000
 
-    [bridge]                            # Mosquitto only
-    host = "mqtt.example.org"
-    tls = { ca = "bridge/ca.pem", cert = "bridge/cert.pem", key = "bridge/key.pem" }
-
 Relative paths are taken from the file's own directory. Unknown keys are rejected.
 """
 
@@ -62,39 +58,6 @@ class BrokerLimits:
             raise ConfigError(f"limits.max_packet is {self.max_packet}, but it must be between 1024 bytes and 256 MiB")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Bridge:
-    """Connection from a site's broker to the upstream broker. Mosquitto only.
-
-    Attributes:
-        host: The upstream broker's host name. It must appear in that broker's certificate.
-        port: The upstream broker's TCP port.
-        tls: The bridge's identity, created by ``fleetfed keys issue --role bridge``. ``crl`` is not checked.
-        keepalive: The idle time in seconds after which the bridge sends a ping. The connection is considered lost after
-            1.5 times this interval. It must exceed the time that the link needs to transfer 120 KiB, so use 60 for 32
-            kbit/s.
-        reconnect_cap: The maximum delay between connection attempts, in seconds.
-    """
-
-    host: str
-    port: int = 8883
-    tls: TlsFiles
-    keepalive: int = 15
-    reconnect_cap: int = field(default=30, metadata=INTERNAL)
-
-    def __post_init__(self) -> None:
-        if not self.host or any(character.isspace() for character in self.host):
-            raise ConfigError(
-                f"bridge.host {self.host!r} is invalid; expected the hostname or address of the upstream broker"
-            )
-        if not 1 <= self.port <= 0xFFFF:
-            raise ConfigError(f"bridge.port {self.port} is out of range; expected 1 to 65535")
-        if not 5 <= self.keepalive <= 300:
-            raise ConfigError(f"bridge.keepalive {self.keepalive} is out of range; expected 5 to 300 seconds")
-        if not 1 <= self.reconnect_cap <= 3600:
-            raise ConfigError(f"bridge.reconnect_cap {self.reconnect_cap} is out of range; expected 1 to 3600 seconds")
-
-
 @dataclass(frozen=True, slots=True)
 class BrokerConfig:
     """Settings of one broker.
@@ -108,7 +71,6 @@ class BrokerConfig:
         persistence_dir: The directory in which retained messages, persistent sessions and their queues are stored. If
             omitted, they are kept only in memory. Mosquitto only.
         limits: Limits on clients and messages.
-        bridge: The connection to the upstream broker. The embedded broker does not support it.
     """
 
     host: str = "127.0.0.1"
@@ -117,7 +79,6 @@ class BrokerConfig:
     acl_file: Path | None = None
     persistence_dir: Path | None = None
     limits: BrokerLimits = field(default_factory=BrokerLimits)
-    bridge: Bridge | None = None
 
     def __post_init__(self) -> None:
         if not 0 <= self.port <= 0xFFFF:

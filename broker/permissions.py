@@ -6,10 +6,6 @@ have their own branches at the cloud site. All other access is rejected.
 
 Topics that a member may write are listed one by one, so that it cannot fill the broker with retained messages on unused
 topics. For reading, the member gets the filter that it subscribes to: only its node writes there.
-
-A site's broker may be *bridged* to the upstream broker. Then the site's gateway connects only to its own broker, where
-it has the permissions of a member of the upstream site. The bridge is a client of the upstream broker with its own
-identity. It has that gateway's permissions there and no others.
 """
 
 from __future__ import annotations
@@ -21,7 +17,7 @@ from typing import Final
 from fleetfed.broker.acl import Access, AclRule
 from fleetfed.broker.inventory import Inventory
 from fleetfed.shared.mqtt.slots import slot_names
-from fleetfed.shared.wire.topics import CLOUD_SITE, CONTROL_BROADCASTS, Broadcast, Direction, MemberKind, Verb, verbs
+from fleetfed.shared.wire.topics import CLOUD_SITE, CONTROL_BROADCASTS, Broadcast, Direction, MemberKind, verbs
 
 _PER_TASK: Final = (Broadcast.STATUS, Broadcast.MODEL, Broadcast.MICRO, f"{Broadcast.MICRO}/#")
 _VIEWER_BROADCASTS: Final = (*CONTROL_BROADCASTS, *_PER_TASK, *(f"+/{each}" for each in _PER_TASK), "blob/#")
@@ -49,10 +45,6 @@ def permissions(inventory: Inventory) -> dict[str, list[AclRule]]:
         reads = limited.get(name, ("#",))
         for user in (name, *slot_names(name)):
             users[user] += member_rules(inventory.root(CLOUD_SITE), MemberKind.OPERATOR, name, reads)
-    for name, gateway in inventory.bridges.items():
-        users[name] += member_rules(inventory.root(inventory.members[gateway].site), MemberKind.GATEWAY, gateway)
-    for uplink in inventory.uplinks.values():
-        users[uplink.node] += member_rules(inventory.root(uplink.site), MemberKind.GATEWAY, uplink.node)
     return dict(users)
 
 
@@ -62,8 +54,4 @@ def member_rules(root: str, kind: MemberKind, name: str, broadcasts: Iterable[st
     rules = [AclRule(Access.WRITE, f"{own}/{Direction.UP}/{verb}") for verb in verbs(kind, Direction.UP)]
     rules.append(AclRule(Access.READ, f"{own}/{Direction.DOWN}/+"))
     rules += [AclRule(Access.READ, f"{root}/b/{each}") for each in broadcasts]
-    if kind is MemberKind.GATEWAY:
-        # A bridged node always subscribes to its own broker's bridge state, and a stricter broker than Mosquitto
-        # disconnects clients that subscribe without the right to read.
-        rules.append(AclRule(Access.READ, f"{own}/{Direction.UP}/{Verb.LINK}"))
     return rules

@@ -1,4 +1,4 @@
-"""Render Mosquitto's access list, bridge and configuration from a broker's inventory.
+"""Render Mosquitto's access list and configuration from a broker's inventory.
 
 Mosquitto 2.0 loads ``user`` blocks in quadratic time, so the devices of one large site get ``pattern`` lines instead.
 A pattern applies to every certificate. Therefore every other identity of the inventory gets a ``deny`` line for that
@@ -18,23 +18,17 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.broker.acl import Access, AclRule
-from fleetfed.broker.config import Bridge, BrokerConfig
+from fleetfed.broker.config import BrokerConfig
 from fleetfed.broker.inventory import BrokerMember, Inventory
 from fleetfed.broker.mosquitto import render_config
 from fleetfed.broker.permissions import member_rules, permissions
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.mqtt.config import prefixed
 from fleetfed.shared.mqtt.tls import TlsFiles
-from fleetfed.shared.wire.tasks import wire_topic
 from fleetfed.shared.wire.topics import (
     CLOUD_SITE,
     PREFIX,
-    UPSTREAM_BROADCASTS,
-    Direction,
     MemberKind,
-    SiteTopics,
-    Verb,
-    verbs,
 )
 
 MAX_EXACT_DEVICES: Final = 1000
@@ -58,7 +52,7 @@ def render_acl(inventory: Inventory, *, exact: bool = False) -> str:
     """Return the text of the ACL file, for Mosquitto and the embedded broker alike.
 
     Args:
-        inventory: the broker's members, operators and bridges.
+        inventory: the broker's members and operators.
         exact: whether to write no patterns, however many devices there are.
     """
     sites = [] if exact else pattern_sites(inventory)
@@ -110,60 +104,6 @@ def _lines(word: str, rules: list[AclRule]) -> str:
     return "".join(f"{word} {str(rule.access.name).lower()} {rule.topic_filter}\n" for rule in rules)
 
 
-def render_bridge(inventory: Inventory, bridge: Bridge) -> str:
-    """Return the part of Mosquitto's configuration that connects a site's broker to the upstream broker.
-
-    The bridge carries exactly the topics that the site's gateway publishes and reads as a member of the upstream site.
-    Queues and the session survive restarts of both brokers; both ends repeat lost messages once the bridge is back.
-    Both brokers have the inventory's ``topic_prefix``.
-
-    Raises:
-        ConfigError: the inventory has no bridge from this broker, or several.
-    """
-    if len(inventory.uplinks) != 1:
-        raise ConfigError(
-            f"[bridge] needs exactly one uplink, but the inventory has {len(inventory.uplinks)} for this broker. "
-            "Specify --site, and issue the bridge's identity with `fleetfed keys issue NAME --role bridge --site SITE`"
-        )
-    ((name, uplink),) = inventory.uplinks.items()
-    topics = SiteTopics(inventory.fleet, uplink.site)
-    outgoing = [topics.up(MemberKind.GATEWAY, uplink.node, verb) for verb in verbs(MemberKind.GATEWAY, Direction.UP)]
-    incoming = [
-        topics.down(MemberKind.GATEWAY, uplink.node, verb) for verb in verbs(MemberKind.GATEWAY, Direction.DOWN)
-    ]
-    incoming += [topics.broadcast(what) for what in UPSTREAM_BROADCASTS]
-    incoming += [wire_topic("+", name) for name in incoming if wire_topic("+", name) != name]
-    incoming.append(f"{topics.root}/b/blob/#")
-    link = topics.up(MemberKind.GATEWAY, uplink.node, Verb.LINK)
-    prefix = prefixed(inventory.topic_prefix, "")
-    lines = [
-        "",
-        f"connection {name}",
-        f"address {bridge.host}:{bridge.port}",
-        f"bridge_cafile {bridge.tls.ca}",
-        f"bridge_certfile {bridge.tls.cert}",
-        f"bridge_keyfile {bridge.tls.key}",
-        # With the private bit of this protocol version, the upstream broker keeps the retain flag on live messages.
-        "bridge_protocol_version mqttv311",
-        "try_private true",
-        f"remote_clientid {inventory.client_id_prefix}{name}",
-        "cleansession false",
-        "local_cleansession false",
-        "start_type automatic",
-        f"restart_timeout 1 {bridge.reconnect_cap}",
-        f"keepalive_interval {bridge.keepalive}",
-        # The state is published here and, by the bridge's will, upstream: members that wait for the gateway must learn
-        # that the connection is lost.
-        "notifications true",
-        f"notification_topic {prefix}{link}",
-        "bridge_attempt_unsubscribe false",
-        # Each end publishes the bridge state to its own broker: a carried state would arrive after a newer one.
-        *(f"topic {prefix}{topic} out 1" for topic in outgoing if topic != link),
-        *(f"topic {prefix}{topic} in 1" for topic in incoming),
-    ]
-    return "\n".join(lines) + "\n"
-
-
 def render(
     inventory: Inventory,
     config: BrokerConfig | None,
@@ -176,7 +116,7 @@ def render(
     """Write ``acl`` and ``mosquitto.conf`` into ``directory``.
 
     Args:
-        inventory: the broker's members, operators and bridges.
+        inventory: the broker's members and operators.
         config: address, TLS files and limits; its ``acl_file`` is replaced by the one written here. Its other files
             are named by absolute paths, so that the broker may be started in any directory. With None, only ``acl`` is
             written.
@@ -189,7 +129,7 @@ def render(
         the files written.
 
     Raises:
-        ConfigError: the directory cannot be written, or the inventory has no gateway for ``[bridge]``.
+        ConfigError: the directory cannot be written.
     """
     texts = {"acl": render_acl(inventory, exact=exact)}
     if config is not None:
@@ -197,8 +137,7 @@ def render(
             raise ConfigError("`port` must not be 0, because a rendered configuration requires a fixed port")
         at = at or directory.absolute()
         config = _relocated(config, directory.absolute(), at)
-        bridge = "" if config.bridge is None else render_bridge(inventory, config.bridge)
-        texts["mosquitto.conf"] = render_config(config, version=version, acl_file=at / "acl") + bridge
+        texts["mosquitto.conf"] = render_config(config, version=version, acl_file=at / "acl")
     try:
         directory.mkdir(parents=True, exist_ok=True)
         for name, text in texts.items():
@@ -223,5 +162,4 @@ def _relocated(config: BrokerConfig, directory: Path, at: Path) -> BrokerConfig:
         config,
         tls=files(config.tls) if config.tls else None,
         persistence_dir=moved(config.persistence_dir) if config.persistence_dir else None,
-        bridge=dataclasses.replace(config.bridge, tls=files(config.bridge.tls)) if config.bridge else None,
     )

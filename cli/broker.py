@@ -95,7 +95,7 @@ def run(config_path: Path, log_format: str) -> int:
     "-c",
     "config_path",
     type=click.Path(path_type=Path, dir_okay=False),
-    help="Path of a broker.toml with the address, the limits and the [bridge] table.",
+    help="Path of a broker.toml with the address, the TLS files and the limits.",
 )
 @click.option(
     "--identity",

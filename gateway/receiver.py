@@ -15,7 +15,6 @@ from fleetfed.gateway.relay import Relay
 from fleetfed.gateway.state_machine import GatewayMachine
 from fleetfed.gateway.work_queues import WorkQueue
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.node.bridge_presence import parse_link
 from fleetfed.shared.node.reassembler import (
     CompleteMessage,
     IncompleteMessage,
@@ -99,10 +98,8 @@ class GatewayReceiver:
         on_event: called with each verified event.
         on_revocations: called with the bytes of a revocation list that took effect.
         on_upstream_restart: called when the node above, or its connection, was restarted.
-        on_bridge_state: called with whether the site broker's bridge to the tier above is up.
         on_trust_metadata: called with a bundle of trust metadata; returns whether it is new.
         on_telemetry: called with the id of a device and its telemetry, not yet decoded.
-        on_quarantine_wanted: called with whether the latest plan waits for its quarantine list.
         on_receipt: called with the header hash that a receipt from above names, and when it was signed.
     """
 
@@ -125,13 +122,9 @@ class GatewayReceiver:
         clock: Callable[[], int],
         on_receipt: Callable[[bytes, int], None] = lambda _header, _at: None,
         on_trust_metadata: Callable[[bytes], bool] = lambda _: False,
-        on_bridge_state: Callable[[bool], None] = lambda _: None,
         on_telemetry: Callable[[str, bytes], None] = lambda _device, _payload: None,
-        on_quarantine_wanted: Callable[[bool], None] = lambda _: None,
     ) -> None:
-        self._on_quarantine_wanted = on_quarantine_wanted
         self._on_telemetry = on_telemetry
-        self._on_bridge_state = on_bridge_state
         self._on_trust_metadata = on_trust_metadata
         self._waiting_broadcasts = PendingBroadcasts()
         self._quarantine = b""
@@ -239,8 +232,6 @@ class GatewayReceiver:
         match where.verb:
             case Verb.STATE:
                 presence = self._server.presence(where, payload, live=live)
-                self._emit_in_order(ev.PresenceArrived(kind=kind, member=member, presence=presence))
-            case Verb.LINK if presence := self._server.link(where, payload):
                 self._emit_in_order(ev.PresenceArrived(kind=kind, member=member, presence=presence))
             case Verb.UPDATE if update := parse_result_request(payload):
                 self._executor.send_results(member, update)
@@ -502,10 +493,6 @@ class GatewayReceiver:
                     self._waiting_broadcasts.prerequisite_arrived()
             case BroadcastTopic(what=Broadcast.NODE) if payload:
                 self._node(read_presence(payload), live=live)
-            case MemberTopic(member=self._gateway, verb=Verb.LINK):
-                up = parse_link(payload)
-                if up is not None:
-                    self._on_bridge_state(up)
             case MemberTopic(member=self._gateway, verb=Verb.RECEIPT):
                 self._receipt(payload)
             case MemberTopic(member=self._gateway, verb=Verb.FETCH):
@@ -517,15 +504,12 @@ class GatewayReceiver:
         signed, fraction = split_fraction(payload)
         if parse_header(signed).fields.kind is MessageKind.ROUND_END:
             end, header, _ = self._open(payload, RoundEnd, MessageKind.ROUND_END)
-            self._on_quarantine_wanted(False)
             self._on_event(ev.RoundEndArrived(round=end.round, plan=end.plan, raw=payload, signer=header.fields.sender))
             return
         plan, header, _ = self._open(signed, Plan, MessageKind.PLAN)
         # A plan that the owners' policy forbids is neither published at the site nor answered.
         self._verifier.check_plan(plan, now=self._clock())
-        wanted = not is_quarantine_of(plan, self._quarantine)
-        self._on_quarantine_wanted(wanted)
-        if wanted:
+        if not is_quarantine_of(plan, self._quarantine):
             _log.info("round %d is waiting for its quarantine list from upstream", plan.round)
             self._waiting_broadcasts.keep(self._upstream.broadcast(Broadcast.PLAN), payload)
             return

@@ -3,8 +3,7 @@
 The gateway is connected to its site and to the tier above, through one or two MQTT sessions. A connection has one last
 will. Where one session serves both sides, the will is the presence upstream, so that the coordinator does not wait for
 a gateway that crashed. Members of the site learn of the crash from the next presence on ``b/node``, which has another
-session number, and repeat whatever was not answered. Such a session may be with the site's own broker, bridged to the
-one above. When the bridge breaks, each broker publishes that on its side.
+session number, and repeat whatever was not answered.
 """
 
 from __future__ import annotations
@@ -29,7 +28,6 @@ from fleetfed.gateway.monitoring import GatewayCounters, TelemetryCache
 from fleetfed.gateway.receiver import GatewayReceiver
 from fleetfed.gateway.relay import Relay
 from fleetfed.gateway.round_state import GatewayContext
-from fleetfed.gateway.spare_subscription import SpareSubscription
 from fleetfed.gateway.state_machine import GatewayMachine
 from fleetfed.gateway.work_queues import JournalWriter, WorkQueue
 from fleetfed.shared.aggregate.scheme import derive_scheme
@@ -121,7 +119,6 @@ class Gateway(Service):
         self.rejections = Counters()
         self.counters = GatewayCounters()
         self.telemetry = TelemetryCache()
-        self._bridge_up = True
         self._verifier = identity.verifier()
         state = config.state
         state.mkdir(parents=True, exist_ok=True)
@@ -175,12 +172,11 @@ class Gateway(Service):
             chunk_above=self._above.config.chunk,
             tasks=1 + len(self.task_names),
         )
-        quarantine = self.upstream.broadcast(Broadcast.QUARANTINE)
-        self._spare = spare = SpareSubscription(self._above, quarantine) if config.shared else None
         self.relay = Relay(
             state / "relay",
-            above=spare or self._above,
-            window=1 if spare else WINDOW,
+            above=self._above,
+            # The subscriptions of both sites leave only one of `limits.MAX_SUBSCRIPTIONS` for downloads.
+            window=1 if config.shared else WINDOW,
             below=self._below,
             bulletin=self._bulletin,
             upstream=self.upstream,
@@ -213,10 +209,8 @@ class Gateway(Service):
             clock=self.clock,
             on_receipt=lambda header, at: self._clock_answered.set() if self.clock.apply_receipt(header, at) else None,
             on_trust_metadata=self._on_trust_metadata,
-            on_bridge_state=self._on_bridge_state,
             # Telemetry is only read by monitoring.
             on_telemetry=self.telemetry.take if config.monitoring.listen else lambda _device, _payload: None,
-            on_quarantine_wanted=spare.want_quarantine if spare else lambda _: None,
         )
         self._timer_changed = asyncio.Event()
         self._deadline: int | None = None
@@ -276,8 +270,6 @@ class Gateway(Service):
         )
         connection = config.broker.connection(client_id=self.id, identity=directory)
         if config.shared:
-            # A broker that is bridged to the one above publishes there whether the bridge is up.
-            above.append(self.upstream.up(MemberKind.GATEWAY, self.id, Verb.LINK))
             self._below = self._above = TaskSession(
                 connection,
                 task=task,
@@ -306,7 +298,7 @@ class Gateway(Service):
             task=task,
             connection=self._shared.upstream,
             subscriptions=above,
-            on_connect=self._on_upstream_connected_directly,
+            on_connect=self._on_upstream_connected,
             on_message=self._on_message,
             on_disconnect=self._on_upstream_lost,
             will=will_above,
@@ -330,7 +322,6 @@ class Gateway(Service):
             self.relay.run(),
             self._bulletin.run(),
             self._held.run(),
-            *([self._spare.run()] if self._spare else []),
             *(session.run() for session in dict.fromkeys((self._below, self._above))),
         ]
 
@@ -426,11 +417,6 @@ class Gateway(Service):
         awake = 0 if self.idle_watch is None else now + self.idle_watch.wait
         self._handle(ev.SiteConnected(now + round(1000 * self.config.limits.settle), awake))
 
-    async def _on_upstream_connected_directly(self, session_present: bool) -> None:
-        # Clear the retained bridge state: an earlier bridge may have left "down" there.
-        self._above.retain(self.upstream.up(MemberKind.GATEWAY, self.id, Verb.LINK), b"")
-        await self._on_upstream_connected(session_present)
-
     async def _on_upstream_connected(self, session_present: bool) -> None:
         # A gateway is ready once it can serve its site, so that no round waits for one that cannot.
         await self._site_connected.wait()
@@ -468,17 +454,6 @@ class Gateway(Service):
         if self._above.connected and self._site_connected.is_set():
             self._above.retain(self.upstream.up(MemberKind.GATEWAY, self.id, Verb.STATE), self._presence.ready)
             self._handle(ev.UpstreamConnected())
-
-    def _on_bridge_state(self, up: bool) -> None:
-        """Treat the state of the broker's bridge as the state of the upstream connection."""
-        _log.info("the bridge to site %s is %s", self.upstream.site, "up" if up else "down")
-        self._bridge_up = up
-        if up:
-            self.relay.reconnected()
-            self._handle(ev.UpstreamConnected())
-        else:
-            self._handle(ev.UpstreamLost())
-        self.update_status()
 
     async def _request_chunks(self, need: Need) -> None:
         topic = self.upstream.up(MemberKind.GATEWAY, self.id, Verb.NEED)
@@ -540,8 +515,7 @@ class Gateway(Service):
         if self._above.connected:
             await self._on_upstream_connected(True)
             # Messages that were rejected as expired may be valid by the corrected time.
-            renewed = (what for what in UPSTREAM_BROADCASTS if what is not Broadcast.QUARANTINE)
-            await self._above.refetch([*map(self.upstream.broadcast, renewed)])
+            await self._above.refetch([*map(self.upstream.broadcast, UPSTREAM_BROADCASTS)])
 
     def connections(self) -> list[tuple[str, SessionStatistics, ByteCount]]:
         """Return the MQTT connections with their statistics: ``site`` and, if it is another one, ``upstream``."""
@@ -556,8 +530,6 @@ class Gateway(Service):
             return not_connected("the site's broker", self._below.trouble.cause)
         if not self._above.connected:
             return not_connected("the upstream broker", self._above.trouble.cause)
-        if not self._bridge_up:
-            return f"the bridge to site {self.upstream.site} is down"
         if mismatch := format_mismatch("the upstream node", self.receiver.node):
             return mismatch
         if self.trust.status(self.clock())["stale"]:

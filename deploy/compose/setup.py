@@ -20,7 +20,7 @@ from pathlib import Path
 
 import numpy as np
 
-from fleetfed.broker.config import Bridge, BrokerConfig
+from fleetfed.broker.config import BrokerConfig
 from fleetfed.broker.render import render
 from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
@@ -88,7 +88,6 @@ def issue(now: int) -> Keyring:
         hosts = ("broker", f"{site}-broker")
         wanted.append(NewMember(id=f"{site}-broker", role=MemberRole.BROKER, hosts=hosts))
         wanted.append(NewMember(id=f"g-{site}", role=MemberRole.GATEWAY, site=site))
-        wanted.append(NewMember(id=f"b-{site}", role=MemberRole.BRIDGE, site=site))
         for number in range(1, DEVICES + 1):
             wanted.append(
                 NewMember(id=f"d-{site}-{number}", role=MemberRole.DEVICE, site=site, owner=f"owner-{number}")
@@ -147,14 +146,8 @@ def give(keyring: Keyring, member: str, container: str, settings: str) -> None:
 
 
 def broker(keyring: Keyring, container: str, site: str) -> None:
-    """A broker's identity, access list and configuration; a site's is bridged to the cloud's."""
-    directory, bridge = ROOT / container, None
-    if site != CLOUD_SITE:
-        if not (directory / "bridge").exists():
-            copy(keyring.identity_directory(f"b-{site}"), directory / "bridge")
-        own = SEEN_AT / "bridge" / "tls"
-        files = TlsFiles(ca=own / "ca.pem", cert=own / "cert.pem", key=own / "key.pem")
-        bridge = Bridge(host="cloud-broker", tls=files, keepalive=10, reconnect_cap=10)
+    """Write a broker's identity, access list and configuration."""
+    directory = ROOT / container
     if not (directory / "identity").exists():
         copy(keyring.identity_directory(container), directory / "identity")
     listener = BrokerPort.CLOUD if site == CLOUD_SITE else BrokerPort.SITE
@@ -165,7 +158,6 @@ def broker(keyring: Keyring, container: str, site: str) -> None:
         port=8883,
         tls=TlsFiles(ca=tls / "ca.pem", cert=tls / "cert.pem", key=tls / "key.pem", crl=tls / "crl.pem"),
         persistence_dir=Path("/var/lib/fleetfed"),
-        bridge=bridge,
     )
     render(inventory_of(keyring, sites=[site]), config, directory, at=SEEN_AT)
 

@@ -76,18 +76,6 @@ spec:
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: bridge
-  namespace: fleetfed-north
-spec:
-  podSelector: {matchLabels: {app.kubernetes.io/component: broker}}
-  policyTypes: [Egress]
-  egress:
-    # To the cloud's broker, wherever that is.
-    - ports: [{port: 8883}]
----
-apiVersion: networking.k8s.io/v1
-kind: NetworkPolicy
-metadata:
   name: coordinator
   namespace: fleetfed
 spec:
@@ -108,5 +96,5 @@ spec:
   podSelector: {matchLabels: {app.kubernetes.io/component: gateway}}
   policyTypes: [Egress]
   egress:
-    - to: [{podSelector: {matchLabels: {app.kubernetes.io/component: broker}}}]
-      ports: [{port: 8883}]
+    # To the site's broker, and to the cloud's, wherever that is.
+    - ports: [{port: 8883}]

@@ -19,14 +19,13 @@ pack() { # DIRECTORY NAMESPACE/SECRET NAME
 broker() { # NAME SITE
     mkdir "$work/$1"
     cp -R "$keys/identities/$1" "$work/$1/identity"
-    fleetfed broker render --keys "$keys" --site "$2" --config "$here/$1.toml" --at /etc/fleetfed --out "$work/$1"
+    fleetfed broker render --keys "$keys" --site "$2" --config "$here/broker.toml" --at /etc/fleetfed --out "$work/$1"
 }
 
 broker cloud-broker _
 pack "$work/cloud-broker" fleetfed/broker-files broker
 
 broker north-broker north
-cp -R "$keys/identities/b-north" "$work/north-broker/bridge"
 pack "$work/north-broker" fleetfed-north/broker-files broker
 
 cp -R "$keys/identities/coordinator" "$work/coordinator"

@@ -1,4 +1,4 @@
-# One site: its broker, bridged to the cloud's, and its gateway. To add a site, copy this file and change the names.
+# One site: its broker and its gateway. To add a site, copy this file and change the names.
 apiVersion: v1
 kind: Service
 metadata:
@@ -108,8 +108,10 @@ data:
     state = "/var/lib/fleetfed"
 
     [broker]
-    # The site's broker, which is bridged to the cloud's.
     host = "broker"
+
+    [upstream.broker]
+    host = "broker.fleetfed.svc.cluster.local"
 
     [monitoring]
     listen = "0.0.0.0:9465"

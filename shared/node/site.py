@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.node.bridge_presence import Uplinks, parse_link
 from fleetfed.shared.node.fleet_clock import clock_answer
 from fleetfed.shared.node.member_limits import MemberLimits
 from fleetfed.shared.trust.certificates import Certificate
@@ -15,11 +14,11 @@ from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.envelope import Digest, MessageId, MessageKind
 from fleetfed.shared.wire.messages import DeviceCount, Need, Presence
 from fleetfed.shared.wire.presence import format_mismatch, read_presence
-from fleetfed.shared.wire.topics import MemberKind, MemberTopic
+from fleetfed.shared.wire.topics import MemberTopic
 
 
 class SiteServer:
-    """Verifies presence, bridge states, device counts, device lists and requests for chunks.
+    """Verifies presence, device counts, device lists and requests for chunks.
 
     Every method takes a message's topic and payload, and raises `RemoteProtocolError` if the message is invalid.
 
@@ -43,11 +42,10 @@ class SiteServer:
     ) -> None:
         self._verifier, self._clock = verifier, clock
         self._send_time, self._on_other_format = send_time, on_other_format
-        self._uplinks = Uplinks()
         self.limits = MemberLimits()
 
     def presence(self, topic: MemberTopic, payload: bytes, *, live: bool) -> Presence | None:
-        """Return a member's presence; None if it is cleared or outdated. A gateway is lost while its bridge is down.
+        """Return a member's presence; None if it is cleared or outdated.
 
         Only a ``live`` message, which the broker has not retained, shows whether the member's clock is wrong.
         """
@@ -59,11 +57,7 @@ class SiteServer:
             presence = None
         if presence is not None and live and (answer := clock_answer(payload, presence, now=now)):
             self._send_time(topic, *answer)
-        return self._uplinks.presence(topic.member, presence) if topic.kind is MemberKind.GATEWAY else presence
-
-    def link(self, topic: MemberTopic, payload: bytes) -> Presence | None:
-        """Return a gateway's presence after its bridge went up or down; None if the gateway has published none."""
-        return self._uplinks.link(topic.member, parse_link(payload))
+        return presence
 
     def device_count(self, topic: MemberTopic, payload: bytes) -> tuple[DeviceCount, Certificate]:
         """Return a gateway's device count and its certificate."""

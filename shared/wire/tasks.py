@@ -28,7 +28,7 @@ from typing import Annotated, Final
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire import codec, limits
-from fleetfed.shared.wire.topics import VERBS, Broadcast, Verb
+from fleetfed.shared.wire.topics import VERBS, Broadcast
 
 DEFAULT: Final = "default"
 """What people call the task with the empty name."""
@@ -36,7 +36,7 @@ DEFAULT: Final = "default"
 _NAME: Final = re.compile(r"[a-z][a-z0-9_-]{0,23}")
 _BLOB: Final = "blob"
 _RESERVED: Final = frozenset({DEFAULT, _BLOB, *Broadcast})
-_FLEET_WIDE: Final = frozenset({Broadcast.NODE, Broadcast.TRUST, Broadcast.REVOKED, Broadcast.REVOKED_SHORT, Verb.LINK})
+_FLEET_WIDE: Final = frozenset({Broadcast.NODE, Broadcast.TRUST, Broadcast.REVOKED, Broadcast.REVOKED_SHORT})
 _BUNDLED: Final = frozenset(verb for verb, rule in VERBS.items() if rule.retain) - _FLEET_WIDE
 # Every other payload begins with "FF" or is MessagePack, which never uses the byte 0xC1.
 _NAMED: Final = b"\xc1T"

@@ -25,7 +25,7 @@ TOPICS = [
     *(
         f"ff1/{fleet}/{site}/{kind}/{name}/{direction}/{verb}"
         for fleet, site, (kind, name), direction, verb in itertools.product(
-            ("demo", "demo2"), ("_", "north", "south"), BRANCHES, ("up", "dn"), ("state", "link", "update/more")
+            ("demo", "demo2"), ("_", "north", "south"), BRANCHES, ("up", "dn"), ("state", "held", "update/more")
         )
     ),
     *(f"ff1/demo/{site}/b/{what}" for site in ("_", "north", "south") for what in ("plan", "blob/00ff/0")),

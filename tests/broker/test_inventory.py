@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from fleetfed.broker.inventory import BrokerMember, Inventory, Uplink, load_inventory, render_inventory
+from fleetfed.broker.inventory import BrokerMember, Inventory, load_inventory, render_inventory
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire.topics import MemberKind
 
@@ -50,13 +50,6 @@ def test_an_inventory_is_read(tmp_path: Path) -> None:
         ("fleet = 'demo'\n[sites]\na = 'c'\n[members]\nd = { kind = 'o', site = 'a' }", "kind 'o' is invalid"),
         ("fleet = 'demo'\n[sites]\na = 'c'\n[members]\nd = { kind = ['d'], site = 'a' }", "members.d.kind: "),
         ("fleet = 'demo'\n[sites]\na = 'c'\n[members]\n'#' = { kind = 'd', site = 'a' }", "member '#'"),
-        ("fleet = 'demo'\n[sites]\na = 'c'\n[bridges]\nb = 'g'", "bridge b: g is not a gateway"),
-        ("fleet = 'demo'\nbridges = 1\n[sites]\na = 'c'", "bridges: expected a table"),
-        ("fleet = 'demo'\nuplinks = 1\n[sites]\na = 'c'", "uplinks: expected a table"),
-        ("fleet = 'demo'\n[sites]\na = 'c'\n[uplinks]\nb = { node = 'c' }", "uplinks.b.site: "),
-        ("fleet = 'demo'\n[sites]\na = 'c'\n[uplinks]\nb = { node = 'd', site = '_' }", "d does not serve any site"),
-        ("fleet = 'demo'\n[sites]\na = 'c'\n[uplinks]\nb = { node = 'c', site = 'a' }", "is already on this broker"),
-        ("fleet = 'demo'\n[sites]\na = 'c'\n[uplinks]\n'+' = { node = 'c', site = '_' }", "bridge '\\+'"),
         ("fleet = 'demo'\ndenied = 'd'\n[sites]\na = 'c'", "denied: expected a list"),
         ("fleet = 'demo'\ndenied = ['c']\n[sites]\na = 'c'", "c is listed both as a member and in `denied`"),
         ("fleet = 'demo'\ntopic_prefix = 1\n[sites]\na = 'c'", "topic_prefix: expected str"),
@@ -77,19 +70,17 @@ ABOVE = Inventory(
     fleet="demo",
     sites={"_": "c-main"},
     members={"g-north": BrokerMember(MemberKind.GATEWAY, "_"), "g-south": BrokerMember(MemberKind.GATEWAY, "_")},
-    bridges={"b-north": "g-north"},
 )
 BELOW = Inventory(
     fleet="demo",
     sites={"north": "g-north"},
     members={"d-1": BrokerMember(MemberKind.DEVICE, "north")},
-    uplinks={"b-north": Uplink("g-north", "_")},
 )
 
 
 @pytest.mark.parametrize(
     "inventory", [ABOVE, BELOW, replace(BELOW, denied=("d-2",), topic_prefix="lab/a", client_id_prefix="a-")]
 )
-def test_an_inventory_with_bridges_is_written_as_it_is_read(tmp_path: Path, inventory: Inventory) -> None:
+def test_an_inventory_is_written_as_it_is_read(tmp_path: Path, inventory: Inventory) -> None:
     (tmp_path / "inventory.toml").write_text(render_inventory(inventory))
     assert load_inventory(tmp_path / "inventory.toml") == inventory

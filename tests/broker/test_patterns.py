@@ -9,7 +9,7 @@ import pytest
 
 from fleetfed.broker.acl import Access, parse_acl
 from fleetfed.broker.config import BrokerConfig
-from fleetfed.broker.inventory import BrokerMember, Inventory, Uplink
+from fleetfed.broker.inventory import BrokerMember, Inventory
 from fleetfed.broker.permissions import permissions
 from fleetfed.broker.render import MAX_EXACT_DEVICES, acl_warnings, pattern_sites, render_acl
 from fleetfed.shared.mqtt.slots import slot_names
@@ -37,14 +37,12 @@ WHOLE_FLEET = Inventory(
         "g-south": BrokerMember(MemberKind.GATEWAY, "north"),
         "g-east": BrokerMember(MemberKind.GATEWAY, "north"),
     },
-    bridges={"b-east": "g-east"},
     denied=("d-revoked", "d-east-0"),
 )
 ONE_SITE = Inventory(
     fleet="demo",
     sites={"north": "g-north"},
     members=LARGE,
-    uplinks={"b-north": Uplink("g-north", "_")},
     denied=("c-main", "d-revoked", "d-south-0"),
     topic_prefix="lab",
 )

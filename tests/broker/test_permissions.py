@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from fleetfed.broker.acl import Access
-from fleetfed.broker.inventory import Inventory, Uplink
+from fleetfed.broker.inventory import Inventory
 from fleetfed.broker.permissions import permissions
 from fleetfed.broker.topic_filter import topic_matches
 from fleetfed.shared.mqtt.slots import slot_names
@@ -41,14 +39,3 @@ def test_each_topic_has_only_the_writers_and_readers_that_need_it(
     topic: str, writers: set[str], readers: set[str]
 ) -> None:
     assert (who_may(Access.WRITE, topic), who_may(Access.READ, topic)) == (writers, readers)
-
-
-def test_a_bridge_has_its_gateways_permissions_above_and_none_at_the_site() -> None:
-    bridged = replace(FLEET, bridges={"b-north": "g-north"})
-    assert who_may(Access.WRITE, "ff1/demo/_/g/g-north/up/state", bridged) == {"g-north", "b-north"}
-    assert "b-north" not in who_may(Access.READ, "ff1/demo/north/b/plan", bridged)
-
-
-def test_an_uplink_lets_the_sites_gateway_publish_upward() -> None:
-    site = Inventory(fleet="demo", sites={"north": "g-north"}, uplinks={"b-north": Uplink("g-north", "_")})
-    assert who_may(Access.WRITE, "ff1/demo/_/g/g-north/up/state", site) == {"g-north"}

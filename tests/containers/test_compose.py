@@ -1,4 +1,4 @@
-"""Covers docker-compose.yml as a reader runs it: a cloud, two sites with bridged brokers, six devices.
+"""Covers docker-compose.yml as a reader runs it: a cloud, two sites with their own brokers, six devices.
 
 All tests of this directory run in their order on one fleet. Times are the containers' own, so waiting is for what they
 do.
@@ -79,7 +79,7 @@ def test_setting_up_again_changes_no_identity(fleet: ComposeFleet) -> None:
     sums = "find /etc/fleetfed/identity -type f ! -name sequence ! -name crl.pem -exec sha256sum {} + | sort"
     before = fleet.inside("north-gateway", "sh", "-c", sums)
     fleet.compose("up", "--no-build", "--no-deps", "keys")
-    assert "15 identities already existed, 0 are new" in fleet.log("keys")
+    assert "13 identities already existed, 0 are new" in fleet.log("keys")
     assert fleet.inside("north-gateway", "sh", "-c", sums) == before
 
 

@@ -6,7 +6,7 @@ import base64
 import json
 
 import pytest
-from fleetfed_testing.compose_fleet import DEVICES, ComposeFleet, run
+from fleetfed_testing.compose_fleet import DEVICES, PROJECT, ComposeFleet, run
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(3600)]
 
@@ -114,15 +114,16 @@ def test_the_device_has_nothing_of_the_operators(fleet: ComposeFleet) -> None:
     assert fleet.inside("north-device-1", "/opt/fleetfed/bin/python3", "-c", code).strip() == "[]"
 
 
-def test_a_gateway_reaches_its_own_broker_and_no_other(fleet: ComposeFleet) -> None:
+def test_a_gateway_reaches_only_its_own_broker_and_the_cloud_broker(fleet: ComposeFleet) -> None:
     addresses = [
         network["IPAddress"]
-        for service in ("cloud-broker", "south-broker", "postgres")
+        for service in ("south-broker", "postgres")
         for network in fleet.inspect(service)["NetworkSettings"]["Networks"].values()
     ]
-    assert len(addresses) >= 6
+    assert len(addresses) >= 2
     assert reaches(fleet, "broker", 8883)
-    for other in ("cloud-broker", "south-broker", "postgres", *addresses):
+    assert reaches(fleet, "cloud-broker", 8883)
+    for other in ("south-broker", "postgres", *addresses):
         assert not reaches(fleet, other, 8883)
         assert not reaches(fleet, other, 5432)
 
@@ -141,3 +142,11 @@ else:
     answer = fleet.inside("north-gateway", "python3", "-c", code, host, str(port))
     assert answer.startswith(("yes", "no:"))
     return answer.startswith("yes")
+
+
+def test_only_the_gateway_and_the_cloud_broker_are_on_an_uplink(fleet: ComposeFleet) -> None:
+    networks = {service: fleet.inspect(service)["NetworkSettings"]["Networks"] for service in fleet.services()}
+    assert {each for each in networks if f"{PROJECT}_north-uplink" in networks[each]} == {
+        "cloud-broker",
+        "north-gateway",
+    }

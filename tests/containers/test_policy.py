@@ -47,7 +47,7 @@ def test_one_up_allows_plain_rounds_and_another_architecture(
     )
 
 
-def test_one_up_adds_a_task_on_postgresql_and_over_the_bridges(
+def test_one_up_adds_a_task_on_postgresql_and_at_both_sites(
     fleet: ComposeFleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FLEETFED_POLICY", "modes=plain")

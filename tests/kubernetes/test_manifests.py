@@ -191,6 +191,12 @@ def test_the_settings_are_those_of_the_role(role: str, tmp_path: Path) -> None:
     assert {str(settings.identity), str(settings.state), "/etc/fleetfed"} <= mounts
 
 
+def test_the_gateway_connects_upstream_to_the_cloud_brokers_service() -> None:
+    (text,) = (doc["data"]["gateway.toml"] for doc in of_kind("ConfigMap") if "gateway.toml" in doc["data"])
+    (service,) = (doc["metadata"] for doc in read("cloud-broker.yaml") if doc["kind"] == "Service")
+    assert tomllib.loads(text)["upstream"]["broker"]["host"] == "{name}.{namespace}.svc.cluster.local".format(**service)
+
+
 def test_the_standby_patch_fits_the_coordinator() -> None:
     (claim,), (patch,) = read("standby/objects.yaml"), read("standby/patch.yaml")
     settings, _, document = copy.deepcopy(read("coordinator.yaml"))
@@ -245,7 +251,6 @@ def test_the_secrets_that_are_packed_are_those_that_pods_unpack(tmp_path: Path) 
         NewMember(id="cloud-broker", role=MemberRole.BROKER, hosts=("broker",), listener=BrokerPort.CLOUD),
         NewMember(id="north-broker", role=MemberRole.BROKER, hosts=("broker",)),
         NewMember(id="g-north", role=MemberRole.GATEWAY, site="north"),
-        NewMember(id="b-north", role=MemberRole.BRIDGE, site="north"),
     ]
     keyring.issue(wanted, now=now)
     make_trust(keyring, now=now)

@@ -57,8 +57,8 @@ class NewMember:
     Attributes:
         id: id in the fleet; also the common name, user name and client id.
         role: role of the member.
-        site: where a device sends its updates, which site a gateway serves, or whose broker a bridge belongs to; the
-            site that an operator is limited to; ``_`` for the others.
+        site: where a device sends its updates, which site a gateway serves, or the site that an operator is limited to;
+            ``_`` for the others.
         upstream: the site that a gateway is a member of: ``_``, or the site of the gateway above it.
         owner: person or organization responsible for it; may be empty.
         days: validity in days.
@@ -91,7 +91,7 @@ class NewMember:
                 check_id(self.owner, "owner")
         except LocalProtocolError as error:
             raise ConfigError(str(error)) from error
-        sited = self.role in (MemberRole.DEVICE, MemberRole.GATEWAY, MemberRole.BRIDGE)
+        sited = self.role in (MemberRole.DEVICE, MemberRole.GATEWAY)
         if sited and self.site == CLOUD_SITE:
             raise ConfigError(f"{self.id}: a {self.role} must belong to a site; specify --site NAME")
         if not sited and self.role is not MemberRole.OPERATOR and self.site != CLOUD_SITE:
@@ -118,7 +118,7 @@ class IssuedIdentity:
     """An issued identity, as the registry stores it.
 
     Attributes:
-        serial: the serial of the fleet certificate. A broker or a bridge has none, so its number exists only here.
+        serial: the serial of the fleet certificate. A broker has none, so its number exists only here.
         not_before, not_after: unix milliseconds.
         revoked: unix milliseconds; 0 for not revoked.
 
@@ -444,15 +444,12 @@ class Keyring:
     def _check_free(self, requests: Sequence[NewMember], members: Sequence[IssuedIdentity]) -> None:
         live = {member.id for member in members if not member.revoked}
         served = {m.site: m.id for m in members if m.role is MemberRole.GATEWAY and not m.revoked}
-        bridged = {m.site: m.id for m in members if m.role is MemberRole.BRIDGE and not m.revoked}
         for request in requests:
             request.check()
             if request.id in live:
                 raise ConfigError(f"{request.id} already has an identity; revoke it first, or choose a different ID")
             if request.role is MemberRole.GATEWAY and request.site in served:
                 raise ConfigError(f"{request.id}: site {request.site} is already served by {served[request.site]}")
-            if request.role is MemberRole.BRIDGE and request.site in bridged:
-                raise ConfigError(f"{request.id}: site {request.site} already has a bridge ({bridged[request.site]})")
             directory = self.identity_directory(request.id)
             if directory.exists():
                 raise ConfigError(
@@ -462,8 +459,6 @@ class Keyring:
             live.add(request.id)
             if request.role is MemberRole.GATEWAY:
                 served[request.site] = request.id
-            if request.role is MemberRole.BRIDGE:
-                bridged[request.site] = request.id
 
     def _write_signing_identity(self, member: IssuedIdentity, directory: Path, key: SigningKey | None) -> None:
         role = member.role.certified

@@ -16,16 +16,6 @@ async def test_a_gateway_whose_certificate_has_ended_is_not_there_whatever_the_b
         assert ("north" in world.coordinator.fleet.summary().gateways) is there
 
 
-async def test_no_round_is_opened_for_a_gateway_whose_bridge_is_down(round_: Open) -> None:
-    world, fleet = round_.world, round_.world.coordinator.machine
-    await world.hear("north", Verb.LINK, b"0")
-    assert fleet.fleet.gateways == {"south"}
-    await world.hear("north", Verb.STATE, round_.north.presence(session=9))
-    assert fleet.fleet.gateways == {"south"}, "an old word that the broker kept"
-    await world.hear("north", Verb.LINK, b"1")
-    assert fleet.fleet.gateways == {"north", "south"}
-
-
 async def test_a_revoked_gateway_is_neither_waited_for_nor_counted(round_: Open) -> None:
     world = round_.world
     assert world.coordinator.machine.round is not None

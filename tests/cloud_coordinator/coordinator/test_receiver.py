@@ -121,13 +121,6 @@ async def test_a_device_count_of_another_site_or_gateway_is_rejected(round_: Ope
     assert world.coordinator.rejected.snapshot() == {"wrong_sender": 1, "wrong_site": 1}
 
 
-async def test_a_bridge_says_three_words(round_: Open) -> None:
-    before = facts(round_.world)
-    await round_.world.hear("north", Verb.LINK, b"down")
-    assert facts(round_.world) == before
-    assert round_.world.coordinator.rejected.snapshot() == {"malformed": 1}
-
-
 async def test_a_round_that_no_database_can_hold_is_rejected(round_: Open) -> None:
     for number in (2**63, 2**64 - 1):
         other = round_.north.propose(replace(round_.plan, round=number), round_.hash, [])

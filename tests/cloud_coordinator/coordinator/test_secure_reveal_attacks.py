@@ -141,7 +141,6 @@ def test_c5_no_message_asks_for_a_seed_or_carries_a_single_masked_vector_upward(
         Verb.NEED,
         Verb.DEVICE_COUNT,
         Verb.DEVICES,
-        Verb.LINK,
         Verb.PROPOSE,
         Verb.REVEAL,
         Verb.HELD,

@@ -56,14 +56,6 @@ def test_the_presence_of_a_member_whose_certificate_has_expired_counts_as_cleare
     assert Site().presence(replace(READY, until=FLEET.now - 1)) is None
 
 
-def test_a_gateway_is_lost_while_its_bridge_is_down() -> None:
-    site, link = Site(), topic(MemberKind.GATEWAY, Verb.LINK)
-    assert site.server.link(link, b"0") is None
-    assert site.presence(READY) == replace(READY, state=MemberState.LOST)
-    assert site.presence(READY, kind=MemberKind.DEVICE) == READY
-    assert site.server.link(link, b"1") == READY
-
-
 def test_a_member_of_another_format_is_reported_and_not_ready() -> None:
     site, payload = Site(), msgpack.packb({"format": FORMAT + 1, "state": "ready", "session": 1})
     presence = site.server.presence(topic(MemberKind.DEVICE, Verb.STATE), payload, live=True)

@@ -180,10 +180,10 @@ class ComposeFleet:
 
     def cut(self, site: str) -> None:
         """Disconnect a site's uplink: packets are lost, connections are not closed."""
-        run("docker", "network", "disconnect", f"{PROJECT}_{site}-uplink", self.container(f"{site}-broker"))
+        run("docker", "network", "disconnect", f"{PROJECT}_{site}-uplink", self.container(f"{site}-gateway"))
 
     def reconnect(self, site: str) -> None:
-        run("docker", "network", "connect", f"{PROJECT}_{site}-uplink", self.container(f"{site}-broker"))
+        run("docker", "network", "connect", f"{PROJECT}_{site}-uplink", self.container(f"{site}-gateway"))
 
     def kill(self, service: str) -> None:
         """Kill a container with SIGKILL, and start it again."""

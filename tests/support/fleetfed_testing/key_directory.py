@@ -9,7 +9,6 @@ from fleetfed.cloud_coordinator.authority.keys.online import OnlineTrust
 from fleetfed.cloud_coordinator.authority.keys.owners import Owners
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import owners_of
-from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.store import TrustStore
 
@@ -44,16 +43,3 @@ def move_away(keyring: Keyring, tmp_path: Path) -> dict[str, Path]:
 def device(name: str, site: str = "north") -> NewMember:
     """Return a device to issue."""
     return NewMember(id=name, role=MemberRole.DEVICE, site=site)
-
-
-def bridged(keyring: Keyring) -> None:
-    """Issue a coordinator and two gateways, of which the northern one has a bridge."""
-    keyring.issue(
-        [
-            NewMember(id="c-main", role=MemberRole.COORDINATOR),
-            NewMember(id="g-north", role=MemberRole.GATEWAY, site="north"),
-            NewMember(id="g-south", role=MemberRole.GATEWAY, site="south"),
-            NewMember(id="b-north", role=MemberRole.BRIDGE, site="north"),
-        ],
-        now=unix_ms(),
-    )

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from fleetfed_testing.key_directory import bridged, device
+from fleetfed_testing.key_directory import device
 
 from fleetfed.broker.acl import Access, parse_acl
-from fleetfed.broker.inventory import Uplink, load_inventory, render_inventory
+from fleetfed.broker.inventory import load_inventory, render_inventory
 from fleetfed.broker.render import render_acl
 from fleetfed.cloud_coordinator.authority.keys.inventory import inventory_of
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
@@ -59,19 +59,6 @@ def test_the_access_list_follows_the_register(keyring: Keyring) -> None:
     assert "d-1" not in inventory_of(keyring, list_devices=False).denied
     with pytest.raises(ConfigError, match="has no gateway"):
         inventory_of(keyring, sites={"west"})
-
-
-def test_a_bridge_is_listed_at_both_of_its_ends(keyring: Keyring) -> None:
-    bridged(keyring)
-    above, below = inventory_of(keyring, sites={"_"}), inventory_of(keyring, sites={"north"})
-    assert (above.bridges, above.uplinks) == ({"b-north": "g-north"}, {})
-    assert (below.bridges, below.uplinks) == ({}, {"b-north": Uplink("g-north", "_")})
-    for whole in (inventory_of(keyring), inventory_of(keyring, sites={"south"})):
-        assert not whole.bridges
-        assert not whole.uplinks
-    keyring.revoke(["b-north"], now=unix_ms())
-    assert not inventory_of(keyring, sites={"_"}).bridges
-    assert keyring.revocations() is not None
 
 
 def test_a_broker_cannot_serve_two_coordinators(keyring: Keyring) -> None:

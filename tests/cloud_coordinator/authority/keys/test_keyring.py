@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleetfed_testing.key_directory import bridged, device
+from fleetfed_testing.key_directory import device
 
 from fleetfed.broker.embedded.tls import server_context
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
-from fleetfed.cloud_coordinator.authority.keys.pki import BrokerPort, MemberRole
+from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import make_trust
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError, StorageError
@@ -241,23 +241,6 @@ def listed(keyring: Keyring) -> Revocations:
     assert message is not None
     verifier = Verifier("demo", keyring.authority_key)
     return verifier.open(message, Revocations, kind=MessageKind.REVOCATIONS, now=unix_ms())[0]
-
-
-def test_a_bridge_has_a_tls_certificate_for_the_cloud_and_signs_nothing(keyring: Keyring) -> None:
-    bridged(keyring)
-    directory = keyring.identity_directory("b-north")
-    assert [path.name for path in directory.iterdir()] == ["tls"]
-    cloud = NewMember(id="broker", role=MemberRole.BROKER, hosts=("localhost",), listener=BrokerPort.CLOUD)
-    keyring.issue([cloud], now=unix_ms())
-    assert handshake(keyring, "b-north") == "b-north"
-
-
-def test_a_site_has_one_bridge(keyring: Keyring) -> None:
-    bridged(keyring)
-    with pytest.raises(ConfigError, match=r"site north already has a bridge \(b-north\)"):
-        keyring.issue([NewMember(id="b-2", role=MemberRole.BRIDGE, site="north")], now=unix_ms())
-    with pytest.raises(ConfigError, match="a bridge must belong to a site"):
-        keyring.issue([NewMember(id="b-2", role=MemberRole.BRIDGE)], now=unix_ms())
 
 
 def test_a_keyring_sees_what_another_process_has_issued(keyring: Keyring) -> None:
