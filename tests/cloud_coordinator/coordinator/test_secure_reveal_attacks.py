@@ -148,9 +148,7 @@ def test_c5_no_message_asks_for_a_seed_or_carries_a_single_masked_vector_upward(
     down = {verb for verb, rule in VERBS.items() if MemberKind.GATEWAY in rule.kinds and rule.direction == "dn"}
     assert down == {Verb.RECEIPT, Verb.COMMIT, Verb.FETCH}
     assert set(BODY_LIMITS) == set(MessageKind)
-    assert set(messages.Commit.__dataclass_fields__) == {
-        "plan", "gateway", "proposal", "members", "excluded", "nonce",
-    }  # fmt: skip
+    assert set(messages.Commit.__dataclass_fields__) == {"plan", "gateway", "proposal", "members", "excluded"}
     assert set(messages.Receipt.__dataclass_fields__) == {"message_id", "header", "reason", "detail", "held"}
 
 

@@ -286,16 +286,15 @@ def test_the_update_opens_to_exactly_the_plain_values() -> None:
 
 
 def test_the_header_says_what_a_gateway_checks() -> None:
-    for site, boxes in ((SITE, 2), (SITE, 3)):
-        asked = plan(site)
-        message = signed(site, asked)
-        extension = UpdateExtension.decode(message.header)
-        ring = derive_scheme(asked, SIZES).ring
-        header = message.header.fields
-        assert (extension.mode, extension.suite) == (1, 1)
-        assert [len(box) for box in extension.boxes] == [BOX_SIZE] * boxes
-        assert header.body_size == header.raw_size == masking.body_size(ring.layout.n_words) == len(message.body)
-        assert not header.compressed
+    asked = plan(SITE)
+    message = signed(SITE, asked)
+    extension = UpdateExtension.decode(message.header)
+    ring = derive_scheme(asked, SIZES).ring
+    header = message.header.fields
+    assert (extension.mode, extension.suite) == (1, 1)
+    assert [len(box) for box in extension.boxes] == [BOX_SIZE] * 2
+    assert header.body_size == header.raw_size == masking.body_size(ring.layout.n_words) == len(message.body)
+    assert not header.compressed
 
 
 def test_all_updates_of_a_round_have_one_length_and_look_like_noise() -> None:

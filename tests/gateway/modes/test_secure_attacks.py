@@ -140,7 +140,8 @@ async def test_g2_another_number_of_boxes(scene: Scene, boxes: int) -> None:
     def change(_: HeaderFields, body: bytes, sealed: tuple[bytes, ...]) -> tuple[bytes, tuple[bytes, ...]]:
         return body, (*sealed, bytes(BOX_SIZE))[:boxes]
 
-    await scene.rejected(scene.update(change=change, boxes=boxes), RejectReason.WRONG_SHAPE)
+    reason = RejectReason.MALFORMED if boxes > 2 else RejectReason.WRONG_SHAPE
+    await scene.rejected(scene.update(change=change, boxes=boxes), reason)
 
 
 # --- G3: how often ---------------------------------------------------------------------------------------------------
