@@ -33,8 +33,7 @@ from fleetfed.shared.trust.keys import SigningKey
 from fleetfed.shared.trust.signer import SignedMessage, Signer
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import HeaderFields, MessageKind, SignedHeader, digest
-from fleetfed.shared.wire.masking import HYBRID, SEALED_BOX
-from fleetfed.shared.wire.update import EXTENSION_SIZE, SECURE, UpdateExtension, box_size
+from fleetfed.shared.wire.update import BOX_SIZE, EXTENSION_SIZE, SECURE, UpdateExtension
 
 TARGETS = {"coordinator_s": 1.0, "gateway_ms": 6.0, "device_ms": 12.0, "device_vectors": 4.0}
 META = 9
@@ -43,11 +42,11 @@ META = 9
 class Round:
     """Keys and shapes of the round that is measured."""
 
-    def __init__(self, *, dimension: int, lane_bits: int, suite: int) -> None:
+    def __init__(self, *, dimension: int, lane_bits: int) -> None:
         self.now = unix_ms()
         self.layout = LaneLayout(dimension, lane_bits, META)
-        self.gateway = SealSecret.from_bytes(secrets.token_bytes(32), suite)
-        self.coordinator = SealSecret.from_bytes(secrets.token_bytes(32), suite)
+        self.gateway = SealSecret.from_bytes(secrets.token_bytes(32))
+        self.coordinator = SealSecret.from_bytes(secrets.token_bytes(32))
         self.authority, self._key = SigningKey.generate(), SigningKey.generate()
         certificate = Certificate(
             serial=1,
@@ -69,7 +68,6 @@ class Round:
         self.verifier = Verifier("bench", self.authority.public)
         self.extension = UpdateExtension(
             mode=SECURE,
-            suite=suite,
             bits=8,
             lane_bits=lane_bits,
             dimension=dimension,
@@ -90,7 +88,6 @@ class Round:
                 coordinator_key=self.coordinator.public,
                 randomness=secrets.token_bytes,
                 hedge=bytes(32),
-                suite=self.extension.suite,
             )
             return body, fixed + b"".join(boxes)
 
@@ -98,7 +95,7 @@ class Round:
             MessageKind.UPDATE,
             fill,
             body_size=masking.body_size(self.layout.n_words),
-            extension_size=EXTENSION_SIZE + box_size(self.extension.suite) * len(Recipient),
+            extension_size=EXTENSION_SIZE + BOX_SIZE * len(Recipient),
             now=self.now,
             round=1,
             lifetime=60_000,
@@ -146,9 +143,9 @@ def peak_vectors(action: Callable[[], object], vector: int) -> float:
     return (peak - before) / vector
 
 
-def measure(*, devices: int, dimension: int, lane_bits: int, suite: int, repeat: int) -> dict[str, Any]:
+def measure(*, devices: int, dimension: int, lane_bits: int, repeat: int) -> dict[str, Any]:
     """The figures of one shape."""
-    rnd = Round(dimension=dimension, lane_bits=lane_bits, suite=suite)
+    rnd = Round(dimension=dimension, lane_bits=lane_bits)
     layout, rng = rnd.layout, np.random.default_rng(0)
     values = rng.integers(-127, 128, dimension).astype(np.int8)
     meta = np.arange(META, dtype=np.uint64)
@@ -182,7 +179,7 @@ def measure(*, devices: int, dimension: int, lane_bits: int, suite: int, repeat:
         ),
         "seal_ms": 1e3
         * best(
-            lambda: box.seal(key, Recipient.COORDINATOR, digest(b""), rnd.gateway.public, suite),
+            lambda: box.seal(key, Recipient.COORDINATOR, digest(b""), rnd.gateway.public),
             repeat=repeat,
             times=100,
         ),
@@ -254,7 +251,6 @@ def main() -> int:
     parser.add_argument("--devices", type=int, default=1000)
     parser.add_argument("--dimension", type=int, default=1 << 20)
     parser.add_argument("--lane-bits", type=int, default=16)
-    parser.add_argument("--suite", type=int, choices=(SEALED_BOX, HYBRID), default=SEALED_BOX)
     parser.add_argument("--repeat", type=int, default=5)
     parser.add_argument("--without-cryptography", action="store_true", help="libsodium alone, as on a small device")
     parser.add_argument("--flower", action="store_true", help="also measure Flower, which is installed from PyPI")
@@ -266,7 +262,6 @@ def main() -> int:
         devices=options.devices,
         dimension=options.dimension,
         lane_bits=options.lane_bits,
-        suite=options.suite,
         repeat=options.repeat,
     )
     show(found, devices=options.devices, dimension=options.dimension)

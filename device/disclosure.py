@@ -58,9 +58,7 @@ FIELDS: Final[dict[type, dict[str, Disclosure]]] = {
         content="released_version",
     ),
     Decline: _classify("plan reason", content="detail"),
-    UpdateExtension: _classify(
-        "mode suite bits lane_bits dimension meta_words plan model_sha256 boxes", amount="usage"
-    ),
+    UpdateExtension: _classify("mode bits lane_bits dimension meta_words plan model_sha256 boxes", amount="usage"),
     Need: _classify("digest missing"),
     HeaderFields: _classify(
         "kind fleet sender round sequence issued_at expires_at "

@@ -89,8 +89,6 @@ class RejectReason(StrEnum):
     """The contributors have fewer distinct owners than the plan requires."""
     TOO_MANY_EXCLUDED = "too_many_excluded"
     """The commit excludes more than two masked updates and more than 5 % of the proposal."""
-    UNKNOWN_SUITE = "unknown_suite"
-    """The cipher suite is unknown, or the library that it requires is not installed."""
     BAD_BOX = "bad_box"
     """A sealed key or encrypted body cannot be decrypted, or belongs to a different message."""
     REUSED_SEED = "reused_seed"

@@ -58,7 +58,7 @@ class HeaderRules:
             RemoteProtocolError: `WRONG_SHAPE`.
         """
         del header
-        if (extension.mode, extension.suite, extension.boxes) != (PLAIN, 0, ()):
+        if (extension.mode, extension.boxes) != (PLAIN, ()):
             detail = f"the update has mode {extension.mode}, but the plan is plain"
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
 

@@ -50,7 +50,7 @@ class PlainRules(ModeRules):
     def check_update(self, header: HeaderFields, extension: UpdateExtension) -> None:
         """Reject sealed seeds, and a body that is larger than the plan's values can need."""
         super().check_update(header, extension)
-        if (extension.mode, extension.suite, extension.boxes) != (PLAIN, 0, ()):
+        if (extension.mode, extension.boxes) != (PLAIN, ()):
             detail = f"the update has mode {extension.mode}, but the round is plain"
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
         limit = max_body(self.ring.layout.dimension, self.ring.own_limit, self.ring.meta.words)

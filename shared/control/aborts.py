@@ -20,7 +20,6 @@ _LASTING: Final = frozenset(
     {
         DeclineReason.LABELS,
         DeclineReason.POLICY,
-        DeclineReason.SUITE,
         DeclineReason.PRIVACY_BUDGET,
         DeclineReason.CANNOT_ANSWER,
     }
@@ -139,7 +138,5 @@ def why_no_plan(error: RemoteProtocolError) -> str:
             )
         case RejectReason.STALE_TRUST:
             return f"the trust metadata has expired ({error.detail}). Sign and publish it again"
-        case RejectReason.UNKNOWN_SUITE:
-            return f"the coordinator does not support this cipher suite: {error.detail}"
         case _:
             return f"the round cannot be planned: {error.detail}. Change cohort_cap or the bits in [clips]"

@@ -24,7 +24,6 @@ from fleetfed.shared.secure import prg
 from fleetfed.shared.secure.box import TAG_SIZE, Recipient, SealSecret, decrypt, encrypt, seal
 from fleetfed.shared.secure.kdf import KEY_SIZE, Label, derive
 from fleetfed.shared.wire.envelope import Digest, HeaderFields, SignedHeader, check_body, digest
-from fleetfed.shared.wire.masking import SEALED_BOX
 from fleetfed.shared.wire.update import EXTENSION_SIZE, UpdateExtension
 
 _NO_HASH: Final = Digest(bytes(32))
@@ -53,7 +52,6 @@ def mask(
     coordinator_key: bytes,
     randomness: Callable[[int], bytes],
     hedge: bytes,
-    suite: int = SEALED_BOX,
 ) -> tuple[bytes, tuple[bytes, ...]]:
     """Mask and encrypt one contribution.
 
@@ -64,21 +62,20 @@ def mask(
         coordinator_key: the coordinator's key of the round, from the plan.
         randomness: returns the given number of unpredictable bytes.
         hedge: the device's own secret, 32 bytes, mixed into every key.
-        suite: the plan's cipher suite.
 
     Returns:
         The body, and the boxes in the order of the extension.
 
     Raises:
-        RemoteProtocolError: `BAD_BOX`: one of the public keys does not belong to the suite; `UNKNOWN_SUITE`.
+        RemoteProtocolError: `BAD_BOX`: one of the public keys is unusable.
     """
     seed = derive(randomness(KEY_SIZE) + hedge, Label.SEED, bound)
     prg.add_mask(words, mask_key(seed, bound))
     key = derive(randomness(KEY_SIZE) + hedge, Label.BODY_KEY, bound)
     body = encrypt(words.astype("<u8", copy=False).data.cast("B"), key, bound)
     return body, (
-        seal(key, Recipient.GATEWAY, bound, gateway_key, suite),
-        seal(seed, Recipient.COORDINATOR, bound, coordinator_key, suite),
+        seal(key, Recipient.GATEWAY, bound, gateway_key),
+        seal(seed, Recipient.COORDINATOR, bound, coordinator_key),
     )
 
 

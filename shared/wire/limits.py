@@ -50,10 +50,10 @@ MAX_PARTIAL: Final = 512 * MIB
 """Compressed bytes of one gateway's partial."""
 
 MAX_PROPOSAL: Final = 64 * MIB
-"""Compressed bytes of one proposal: about 100,000 contributors, or 14,000 whose keys are sealed with suite 3."""
+"""Compressed bytes of one proposal: about 100,000 contributors."""
 
 MAX_HEADER: Final = 4608
-"""Bytes of one header in a proposal: three boxes of the largest suite fit."""
+"""The most bytes of one header in a proposal."""
 
 MAX_COHORT: Final = 100_000
 """Contributors to one round at one gateway."""

@@ -13,9 +13,8 @@ from typing import Final, NamedTuple
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.envelope import Digest, MessageKind, SignedHeader
 from fleetfed.shared.wire.limits import MAX_USAGE
-from fleetfed.shared.wire.masking import HYBRID, SEALED_BOX
 
-_EXTENSION: Final = struct.Struct("<BBBBII32s32s")
+_EXTENSION: Final = struct.Struct("<BBBII32s32s")
 EXTENSION_SIZE: Final = _EXTENSION.size
 _USAGE: Final = struct.Struct("<IIII")
 
@@ -25,15 +24,8 @@ SECURE: Final = 1
 """Code of `messages.Mode.SECURE`."""
 
 BOX_SIZE: Final = 113
-"""Bytes of one sealed key of suite `masking.SEALED_BOX`: tag, key, binding, and 48 of libsodium's."""
-BOX_SIZES: Final = {SEALED_BOX: BOX_SIZE, HYBRID: 1168}
-"""Bytes of one sealed key, by suite."""
+"""Bytes of one sealed key: tag, key, binding, and 48 of libsodium's."""
 _MOST_BOXES: Final = 2
-
-
-def box_size(suite: int) -> int:
-    """Return the bytes of one box; for an unknown suite those of the first, so that the plan can be compared."""
-    return BOX_SIZES.get(suite, BOX_SIZE)
 
 
 class Usage(NamedTuple):
@@ -57,19 +49,17 @@ class UpdateExtension:
 
     Attributes:
         mode: code of the plan's mode: `PLAIN` or `SECURE`.
-        suite: code of the encryption suite; 0 in plain mode.
         bits, lane_bits: as in the plan.
         dimension: values in the vector; the plan's, or fewer where it takes a subset.
         meta_words: whole words after the lanes, as `aggregate.meta` lays them out.
         plan: header hash of the plan.
         model_sha256: the model file that training began with.
-        boxes: sealed keys of `box_size` bytes each: none in plain mode; the body's key for the gateway and the seed for
+        boxes: sealed keys of `BOX_SIZE` bytes each: none in plain mode; the body's key for the gateway and the seed for
             the coordinator in secure mode.
         usage: for the report of costs; None from a device that keeps it to itself.
     """
 
     mode: int = PLAIN
-    suite: int = 0
     bits: int
     lane_bits: int
     dimension: int
@@ -88,7 +78,6 @@ class UpdateExtension:
         """Return the part that the boxes are bound to."""
         return _EXTENSION.pack(
             self.mode,
-            self.suite,
             self.bits,
             self.lane_bits,
             self.dimension,
@@ -106,22 +95,20 @@ class UpdateExtension:
         """
         if header.fields.kind is not MessageKind.UPDATE or len(header.extension) < EXTENSION_SIZE:
             raise RemoteProtocolError(RejectReason.MALFORMED, "the header's update extension is missing or incomplete")
-        mode, suite, bits, lane_bits, dimension, meta_words, plan, model = _EXTENSION.unpack_from(header.extension)
-        size = box_size(suite)
-        count, rest = divmod(len(header.extension) - EXTENSION_SIZE, size)
+        mode, bits, lane_bits, dimension, meta_words, plan, model = _EXTENSION.unpack_from(header.extension)
+        count, rest = divmod(len(header.extension) - EXTENSION_SIZE, BOX_SIZE)
         if rest not in (0, _USAGE.size) or count > _MOST_BOXES:
             detail = f"the update extension has an invalid length ({len(header.extension)} bytes)"
             raise RemoteProtocolError(RejectReason.MALFORMED, detail)
-        starts = range(EXTENSION_SIZE, len(header.extension) - rest, size)
+        starts = range(EXTENSION_SIZE, len(header.extension) - rest, BOX_SIZE)
         return cls(
             mode=mode,
-            suite=suite,
             bits=bits,
             lane_bits=lane_bits,
             dimension=dimension,
             meta_words=meta_words,
             plan=Digest(plan),
             model_sha256=model,
-            boxes=tuple(header.extension[start : start + size] for start in starts),
+            boxes=tuple(header.extension[start : start + BOX_SIZE] for start in starts),
             usage=Usage(*_USAGE.unpack(header.extension[-rest:])) if rest else None,
         )

@@ -7,7 +7,7 @@ from fleetfed_testing.compose_fleet import ComposeFleet
 
 pytestmark = [pytest.mark.docker, pytest.mark.timeout(3600)]
 
-NETWORK, DATA = "socks, cryptography.hazmat.primitives.hpke", "PIL.Image, soundfile, pyarrow.parquet"
+NETWORK, DATA = "socks", "PIL.Image, soundfile, pyarrow.parquet"
 MODULES = {
     "north-gateway": NETWORK,
     "north-device-1": f"{NETWORK}, {DATA}",

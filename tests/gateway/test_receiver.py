@@ -315,7 +315,6 @@ async def test_an_update_made_from_another_model(scene: Scene) -> None:
         {"bits": 16},
         {"lane_bits": 64},
         {"mode": 1},
-        {"suite": 3},
     ],
     ids=lambda change: next(iter(change)),
 )

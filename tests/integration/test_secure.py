@@ -15,7 +15,6 @@ from fleetfed_testing.local_fleet import LocalFleet, running
 
 from fleetfed.sdk.local.layout import BROKER, COORDINATOR
 from fleetfed.shared.wire import limits
-from fleetfed.shared.wire.masking import HYBRID
 
 DEVICES = 4
 LEARNING: dict[str, Any] = {"weighting": "examples", "weight_cap": 500}
@@ -64,12 +63,6 @@ async def test_updates_within_a_budget_make_one_file_whatever_the_tree(tmp_path:
     for status in (tmp_path / "flat").rglob("status.json"):
         for row in json.loads(status.read_text()).get("rounds", []):
             assert row.get("update_bytes", 0) < 3000 + limits.MAX_HEADER
-
-
-@pytest.mark.slow
-async def test_seals_of_suite_3_make_the_same_files(tmp_path: Path, plain: list[str]) -> None:
-    """Every party makes, stores and opens keys of ML-KEM-768 and X25519; nothing else of the round changes."""
-    assert await models(tmp_path, {**SECURE, "suite": HYBRID}, gateways=2, tiers=2) == plain
 
 
 async def assert_as_if_nothing_happened(fleet: LocalFleet, plain: list[str]) -> None:

@@ -11,7 +11,7 @@ from packaging.requirements import Requirement
 
 ROOT = Path(__file__).parents[2]
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-NETWORK, DATA = ("hybrid", "proxy"), ("audio", "images", "parquet")
+NETWORK, DATA = ("proxy",), ("audio", "images", "parquet")
 IMAGES = {
     "gateway": NETWORK,
     "device": (*NETWORK, *DATA),

@@ -20,8 +20,7 @@ from fleetfed.shared.secure import masking
 from fleetfed.shared.secure.box import Recipient, SealSecret
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire.envelope import HeaderFields, MessageKind
-from fleetfed.shared.wire.masking import HYBRID, SEALED_BOX
-from fleetfed.shared.wire.update import EXTENSION_SIZE, SECURE, UpdateExtension, box_size
+from fleetfed.shared.wire.update import BOX_SIZE, EXTENSION_SIZE, SECURE, UpdateExtension
 
 HERE = Path(__file__).parent
 
@@ -40,12 +39,7 @@ make_wire = _load("make_wire")
 HEDGE = bytes([0xDD]) * 32
 RANDOMNESS = bytes(range(32))
 SECRETS = {reader: SealSecret.from_bytes(reader.value * 32) for reader in Recipient}
-HYBRID_SECRETS = {reader: SealSecret.from_bytes(reader.value * 32, HYBRID) for reader in Recipient}
-LAYOUTS = {
-    "16-bit": (16, SEALED_BOX),
-    "21-bit": (21, SEALED_BOX),
-    "16-bit, suite 3": (16, HYBRID),
-}
+LAYOUTS = {"16-bit": 16, "21-bit": 21}
 DEVICES = 3
 DIMENSION, META = 10, 3
 
@@ -58,14 +52,12 @@ def meta(device: int) -> Any:
     return np.array([1, 3 + device, 1000 * device], dtype=np.uint64)
 
 
-def update(device: int, lane_bits: int, suite: int) -> bytes:
+def update(device: int, lane_bits: int) -> bytes:
     """A signed and masked update of fixed keys."""
-    secrets = HYBRID_SECRETS if suite == HYBRID else SECRETS
     layout = LaneLayout(DIMENSION, lane_bits, META)
     words = layout.pack(values(device), meta(device))
     extension = UpdateExtension(
         mode=SECURE,
-        suite=suite,
         bits=9,
         lane_bits=lane_bits,
         dimension=DIMENSION,
@@ -78,11 +70,10 @@ def update(device: int, lane_bits: int, suite: int) -> bytes:
         body, boxes = masking.mask(
             words,
             masking.binding(header, extension.fixed()),
-            gateway_key=secrets[Recipient.GATEWAY].public,
-            coordinator_key=secrets[Recipient.COORDINATOR].public,
+            gateway_key=SECRETS[Recipient.GATEWAY].public,
+            coordinator_key=SECRETS[Recipient.COORDINATOR].public,
             randomness=lambda size: RANDOMNESS[:size],
             hedge=HEDGE,
-            suite=suite,
         )
         return body, extension.fixed() + b"".join(boxes)
 
@@ -93,7 +84,7 @@ def update(device: int, lane_bits: int, suite: int) -> bytes:
         MessageKind.UPDATE,
         fill,
         body_size=masking.body_size(layout.n_words),
-        extension_size=EXTENSION_SIZE + box_size(suite) * len(Recipient),
+        extension_size=EXTENSION_SIZE + BOX_SIZE * len(Recipient),
         now=make_wire.NOW,
         round=4,
         lifetime=60_000,
@@ -110,12 +101,11 @@ def make() -> dict[str, Any]:
         "rounds": {
             name: {
                 "lane_bits": lane_bits,
-                "suite": suite,
-                "updates": [update(device, lane_bits, suite).hex() for device in range(DEVICES)],
+                "updates": [update(device, lane_bits).hex() for device in range(DEVICES)],
                 "values": [values(device).tolist() for device in range(DEVICES)],
                 "meta": [meta(device).tolist() for device in range(DEVICES)],
             }
-            for name, (lane_bits, suite) in LAYOUTS.items()
+            for name, lane_bits in LAYOUTS.items()
         },
     }
 

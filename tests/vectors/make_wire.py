@@ -203,7 +203,6 @@ def make() -> dict[str, Any]:
             masked = name == "update_secure"
             extension = UpdateExtension(
                 mode=SECURE if masked else 0,
-                suite=masking.SEALED_BOX if masked else 0,
                 usage=Usage(sent=900, received=4000, processor=700, training=650) if masked else None,
                 bits=4,
                 lane_bits=16,

@@ -152,18 +152,18 @@ def message(data: bytes, authority: bytes) -> dict[str, Any]:
     }
     if kind == "update":
         extension = data[132:extension_end]
-        box = 1168 if extension[1] == 3 else 113
+        box = 113
         usage = None
-        if (len(extension) - 76) % box == 16:
+        if (len(extension) - 75) % box == 16:
             extension, usage = extension[:-16], [number(extension[-16:], at, 4) for at in range(0, 16, 4)]
-        assert len(extension) in (76, 76 + 2 * box, 76 + 3 * box)
+        assert len(extension) in (75, 75 + 2 * box, 75 + 3 * box)
         found["extension"] = {
-            **dict(zip(("mode", "suite", "bits", "lane_bits"), extension[:4], strict=True)),
-            "dimension": number(extension, 4, 4),
-            "meta_words": number(extension, 8, 4),
-            "plan": extension[12:44],
-            "model_sha256": extension[44:76],
-            "boxes": [extension[at : at + box] for at in range(76, len(extension), box)],
+            **dict(zip(("mode", "bits", "lane_bits"), extension[:3], strict=True)),
+            "dimension": number(extension, 3, 4),
+            "meta_words": number(extension, 7, 4),
+            "plan": extension[11:43],
+            "model_sha256": extension[43:75],
+            "boxes": [extension[at : at + box] for at in range(75, len(extension), box)],
             "usage": usage,
         }
         found["body"] = raw

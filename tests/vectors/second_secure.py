@@ -1,7 +1,7 @@
 """A second reading of the section "Masked updates" of `docs/reference/wire.md`, without our code or libsodium.
 
 ChaCha20, Salsa20 and Poly1305 are written out from RFC 8439 and Bernstein's papers ("Salsa20 specification", "Extending
-the Salsa20 nonce"); only the curve and ML-KEM are `cryptography`'s (OpenSSL). Slow, and not constant in time: for
+the Salsa20 nonce"); only the curve is `cryptography`'s (OpenSSL). Slow, and not constant in time: for
 vectors alone.
 """
 
@@ -12,7 +12,6 @@ import hmac
 import struct
 from typing import Any
 
-from cryptography.hazmat.primitives.asymmetric.mlkem import MLKEM768PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
 U32, U64 = (1 << 32) - 1, (1 << 64) - 1
@@ -123,36 +122,6 @@ def open_sealed_box(secret: bytes, sealed: bytes) -> bytes:
     return exclusive_or(text, stream[32:])
 
 
-# --- HPKE (RFC 9180, base mode) over X-Wing (draft-connolly-cfrg-xwing-kem), HKDF-SHA256, ChaCha20-Poly1305 ----------
-
-HPKE_SUITE = b"HPKE" + struct.pack(">HHH", 0x647A, 1, 3)
-
-
-def labeled_extract(salt: bytes, label: bytes, secret: bytes) -> bytes:
-    return hmac.new(salt or bytes(32), b"HPKE-v1" + HPKE_SUITE + label + secret, hashlib.sha256).digest()
-
-
-def labeled_expand(key: bytes, label: bytes, info: bytes, size: int) -> bytes:
-    """At most one block."""
-    whole = struct.pack(">H", size) + b"HPKE-v1" + HPKE_SUITE + label + info
-    return hmac.new(key, whole + b"\1", hashlib.sha256).digest()[:size]
-
-
-def open_hpke(secret: bytes, sealed: bytes, info: bytes) -> bytes:
-    """What a box of suite 3 holds; ValueError for a wrong tag."""
-    expanded = hashlib.shake_256(secret).digest(96)
-    curve = X25519PrivateKey.from_private_bytes(expanded[64:])
-    ephemeral = sealed[1088:1120]
-    lattice_shared = MLKEM768PrivateKey.from_seed_bytes(expanded[:64]).decapsulate(sealed[:1088])
-    curve_shared = curve.exchange(X25519PublicKey.from_public_bytes(ephemeral))
-    mixed = lattice_shared + curve_shared + ephemeral + curve.public_key().public_bytes_raw() + b"\\.//^\\"
-    shared = hashlib.sha3_256(mixed).digest()
-    context = b"\0" + labeled_extract(b"", b"psk_id_hash", b"") + labeled_extract(b"", b"info_hash", info)
-    key = labeled_extract(shared, b"secret", b"")
-    nonce = labeled_expand(key, b"base_nonce", context, 12)
-    return open_aead(labeled_expand(key, b"key", context, 32), sealed[1120:], b"", nonce)
-
-
 # --- The document ----------------------------------------------------------------------------------------------------
 
 
@@ -170,7 +139,7 @@ def stream_words(key: bytes, count: int) -> list[int]:
 
 
 def binding(message: bytes) -> bytes:
-    return blake(b"ff-binding" + message[:100] + bytes(32) + message[132:208])
+    return blake(b"ff-binding" + message[:100] + bytes(32) + message[132:207])
 
 
 def update(message: bytes, secrets: dict[str, bytes], *, randomness: bytes, hedge: bytes) -> dict[str, Any]:
@@ -186,11 +155,7 @@ def update(message: bytes, secrets: dict[str, bytes], *, randomness: bytes, hedg
     bound = binding(message)
     keys = {}
     for place, (tag, secret) in enumerate(secrets.items()):
-        if message[133] == 3:
-            start = 208 + 1168 * place
-            keys[tag] = open_hpke(secret, message[start : start + 1168], lp(b"ff-sa/1", b"box", tag.encode(), bound))
-            continue
-        start = 208 + 113 * place
+        start = 207 + 113 * place
         plain = open_sealed_box(secret, message[start : start + 113])
         assert plain[:1] == tag.encode()
         assert plain[33:] == bound

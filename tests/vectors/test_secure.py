@@ -64,7 +64,7 @@ def test_the_second_implementation_unmasks_the_sum(rnd: dict[str, Any]) -> None:
 
 def test_both_see_the_same_in_every_update(rnd: dict[str, Any]) -> None:
     layout = LaneLayout(len(rnd["values"][0]), rnd["lane_bits"], len(rnd["meta"][0]))
-    secrets = {Recipient(tag.encode()): SealSecret.from_bytes(secret, rnd["suite"]) for tag, secret in SECRETS.items()}
+    secrets = {Recipient(tag.encode()): SealSecret.from_bytes(secret) for tag, secret in SECRETS.items()}
     for raw in updates(rnd):
         header, seen = parse_header(raw), second.update(raw, SECRETS, **PARTS)
         assert masking.binding_of(header) == seen["binding"]
@@ -97,8 +97,7 @@ def test_the_second_implementation_knows_rfc_8439() -> None:
 
 
 def test_the_second_implementation_rejects_what_was_changed(rnd: dict[str, Any]) -> None:
-    size = {1: 113, 3: 1168}[rnd["suite"]]
-    for at in (-1, 208 + 40, 208 + size - 1):
+    for at in (-1, 207 + 40, 207 + 113 - 1):
         raw = bytearray(updates(rnd)[0])
         raw[at] ^= 1
         with pytest.raises(ValueError, match="wrong tag"):

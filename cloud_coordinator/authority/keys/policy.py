@@ -16,7 +16,7 @@ from fleetfed.shared.trust.policy import MINIMUM_COHORT, OtherCards, Policy
 from fleetfed.shared.wire.blobs import publishable_card
 from fleetfed.shared.wire.messages import Mode
 
-_LISTS: Final = frozenset({"modes", "suites", "cards", "models", "privacy.mechanisms"})
+_LISTS: Final = frozenset({"modes", "cards", "models", "privacy.mechanisms"})
 _WORDS: Final = frozenset({"cards", "models"})
 """Settings whose values are never numbers, although hex digits may look like one."""
 

@@ -77,7 +77,6 @@ SECURE = '[rounds]\nmode = "secure"\n'
     [
         ("minimum_cohort = 6\ncohort_cap = 5\nquorum_minimum = 5\n", r"exceeds cohort_cap \(5\), .* Raise cohort_cap"),
         ("minimum_owners = 6\n", r"minimum_owners \(6\) exceeds minimum_cohort \(5\), .* Raise minimum_cohort"),
-        ("suite = 2\n", "suite 2 is unknown. Set `suite` to 1"),
         ("minimum_cohort = 1\n", "not between 2 and"),
         ('robust = "mean"\n', "robust"),
     ],
@@ -87,7 +86,7 @@ def test_split_settings_that_cannot_work_are_rejected_with_what_to_do(tmp_path: 
         load(tmp_path, BASE + SECURE + text)
 
 
-@pytest.mark.parametrize("text", ["update_bytes = 4000\n", "suite = 3\n"])
+@pytest.mark.parametrize("text", ["update_bytes = 4000\n"])
 def test_what_only_secure_mode_has_is_rejected_in_plain_mode(tmp_path: Path, text: str) -> None:
     with pytest.raises(ConfigError, match=r"needs secure aggregation. Set .* = .*, or set mode = 'secure'"):
         load(tmp_path, BASE + '[rounds]\nmode = "plain"\n' + text)

@@ -11,29 +11,26 @@ from unittest import mock
 
 import numpy as np
 import pytest
-from fleetfed_testing.device_driver import Driver, held
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import manifest_of, plan_for
 
 from fleetfed.device import update
-from fleetfed.device.cosignatures import Cosignatures
 from fleetfed.device.events import CosignArrived, PlanVerdict, PreparedUpdate, SignUpdate
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.device.receiver import DeviceReceiver
-from fleetfed.device.stored_records import DurableState
 from fleetfed.device.training.trainer import Trained
 from fleetfed.models import zoo
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.secure import hybrid, masking
+from fleetfed.shared.secure import masking
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.policy import UNRESTRICTED, Policy, PrivacyFloor
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.envelope import Digest, MessageKind
-from fleetfed.shared.wire.masking import HYBRID, Cosign
-from fleetfed.shared.wire.messages import DeclineReason, Mode, Plan
+from fleetfed.shared.wire.masking import Cosign
+from fleetfed.shared.wire.messages import Mode, Plan
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 from fleetfed.shared.wire.update import BOX_SIZE, UpdateExtension
 
@@ -47,7 +44,6 @@ COORDINATOR = FLEET.signer("coordinator", Role.COORDINATOR, "_")
 GATEWAY_IDENTITY = FLEET.identity("g-north", Role.GATEWAY)
 GATEWAY = FLEET.signer("g-north")
 SITE = FLEET
-HYBRID_SITE = replace(FLEET, suite=HYBRID)
 COSIGN_TOPIC, PLAN_TOPIC = "ff1/demo/north/b/cosign", "ff1/demo/north/b/plan"
 PLAN_HASH = Digest(b"p" * 32)
 SMALL_ORDER = bytes(32)
@@ -139,50 +135,6 @@ def test_a_promise_of_privacy_that_cannot_be_kept() -> None:
     verdict = judged(plan(privacy=noisy))
     assert verdict.reason is RejectReason.WRONG_SHAPE
     assert "uniform weights" in verdict.detail
-
-
-def test_a_suite_that_nobody_here_knows() -> None:
-    asked = plan(secure=SITE.secure(suite=9))
-    assert judged(asked).reason is RejectReason.BELOW_POLICY
-    assert judged(asked, replace(UNRESTRICTED, suites=(1, 9))).reason is RejectReason.UNKNOWN_SUITE
-
-
-def test_a_plan_that_falls_back_to_a_suite_which_the_owners_forbid() -> None:
-    """A thief of the coordinator's key orders seals that a quantum computer could open later."""
-    only_hybrid = replace(UNRESTRICTED, suites=(HYBRID,))
-    verdict = judged(plan(), only_hybrid)
-    assert (verdict.reason, verdict.detail[:7]) == (RejectReason.BELOW_POLICY, "suite 1")
-    assert judged(plan(HYBRID_SITE), only_hybrid) == PlanVerdict()
-
-
-def test_a_device_without_the_library_of_a_suite_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked = plan(HYBRID_SITE)
-    word = HYBRID_SITE.cosign(asked, PLAN_HASH, GATEWAY).encode()
-    monkeypatch.setattr(hybrid, "_library", lambda: None)
-    verdict = judged(asked)
-    assert verdict.reason is RejectReason.UNKNOWN_SUITE
-    assert "pip install 'fleetfed[hybrid]'" in verdict.detail
-    # The cosignature cannot be looked into; that is no fault of the gateway's.
-    assert isinstance(receiver().receive(COSIGN_TOPIC, word, NOW), CosignArrived)
-    device = Driver(DurableState(models=(held(1),)))
-    _rejected, decline = device.plan(mode=Mode.SECURE, secure=asked.secure, verdict=verdict)
-    assert (decline.reason, decline.detail) == (DeclineReason.SUITE, f"unknown_suite: {verdict.detail}")
-
-
-def test_keys_of_another_suite_than_the_plans() -> None:
-    assert judged(plan(secure=HYBRID_SITE.secure(seal_key=SITE.seal().public))).reason is RejectReason.BAD_BOX
-
-
-def test_a_cosignature_with_a_key_of_another_suite_is_none() -> None:
-    """A gateway whose key is stolen may not take its devices' seals back to suite 1."""
-    asked = plan(HYBRID_SITE)
-    for site, expected in ((SITE, None), (HYBRID_SITE, HYBRID_SITE.seal("g-north").public)):
-        cosignatures = Cosignatures()
-        event = receiver().receive(COSIGN_TOPIC, site.cosign(asked, PLAN_HASH, GATEWAY).encode(), NOW)
-        assert cosignatures.add(event, current=asked.round)
-        signed = SignedPlan(asked, PLAN_HASH)
-        found = cosignatures.find(signed, NOW)
-        assert signed.mode.secrecy.gateway_key(found.seal_key if found else None) == expected
 
 
 def test_a_coordinators_key_of_small_order() -> None:
@@ -291,7 +243,7 @@ def test_the_header_says_what_a_gateway_checks() -> None:
     extension = UpdateExtension.decode(message.header)
     ring = derive_scheme(asked, SIZES).ring
     header = message.header.fields
-    assert (extension.mode, extension.suite) == (1, 1)
+    assert extension.mode == 1
     assert [len(box) for box in extension.boxes] == [BOX_SIZE] * 2
     assert header.body_size == header.raw_size == masking.body_size(ring.layout.n_words) == len(message.body)
     assert not header.compressed
@@ -337,4 +289,4 @@ def test_plain_updates_carry_no_boxes() -> None:
     asked = plan(mode=Mode.PLAIN, secure=None)
     message = update.sign(order(SITE, asked), signer=FLEET.signer("d-1"), now=NOW, hedge=lambda: bytes(32))
     extension = UpdateExtension.decode(message.header)
-    assert (extension.mode, extension.suite, extension.boxes) == (0, 0, ())
+    assert (extension.mode, extension.boxes) == (0, ())

@@ -14,12 +14,10 @@ from fleetfed_testing.gateway_harness import GatewayHarness
 from fleetfed_testing.masked_gateway_round import MaskedGatewayRound
 from fleetfed_testing.signed_fleet import SignedFleet, opened
 
-from fleetfed.gateway import events as ev
 from fleetfed.gateway.modes.base import Summation
 from fleetfed.gateway.modes.select import rules_of
 from fleetfed.gateway.round_state import GatewayContext
 from fleetfed.gateway.saved_round import RoundState
-from fleetfed.gateway.state_machine import GatewayMachine
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.errors import RejectReason, StorageError
 from fleetfed.shared.secure.masking import body_size
@@ -322,30 +320,6 @@ async def test_a_plan_below_the_policy_is_not_passed_on(gateway: GatewayHarness)
     gateway.open_round(3, secure=gateway.fleet.secure(minimum_cohort=5))
     await gateway.quiet()
     assert gateway.round().record.plan.round == 3
-
-
-@pytest.mark.parametrize(
-    ("change", "reason"),
-    [
-        ({"suite": 7}, RejectReason.UNKNOWN_SUITE),
-        ({"suite": 3}, RejectReason.BAD_BOX),
-    ],
-    ids=["suite", "key"],
-)
-def test_a_plan_that_contradicts_itself_or_is_too_new(
-    fleet: SignedFleet, change: dict[str, Any], reason: RejectReason
-) -> None:
-    machine = GatewayMachine("north", GatewayContext(gateway="g", direct=True))
-    sha256 = fleet.model(1)[0].sha256
-    machine.handle(ev.ModelServed(version=1, sha256=sha256, sizes=fleet.sizes), fleet.now)
-    plan, message = fleet.plan(1, secure=fleet.secure(**change))
-    (rejected,) = machine.handle(
-        ev.UpstreamPlanArrived(plan=plan, hash=message.header.hash, raw=message.encode()), fleet.now
-    )
-    assert isinstance(rejected, ev.CountRejection)
-    assert rejected.reason is reason
-    assert machine.round is None
-    machine.validate()
 
 
 @pytest.mark.parametrize("size", [0, 31, 33])

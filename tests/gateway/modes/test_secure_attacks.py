@@ -24,7 +24,7 @@ from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.chunks import split as chunks
 from fleetfed.shared.wire.envelope import HeaderFields
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
-from fleetfed.shared.wire.update import BOX_SIZE, PLAIN
+from fleetfed.shared.wire.update import BOX_SIZE, EXTENSION_SIZE, PLAIN
 
 EVIL = "d-evil"
 
@@ -112,8 +112,8 @@ async def test_g2_an_update_from_another_model(scene: Scene) -> None:
     await scene.rejected(scene.update(model_sha256=bytes(32)), RejectReason.WRONG_MODEL)
 
 
-@pytest.mark.parametrize("change", [{"mode": PLAIN}, {"suite": 2}, {"suite": 0}, {"bits": 4}, {"lane_bits": 64}])
-async def test_g2_another_mode_suite_or_ring(scene: Scene, change: dict[str, Any]) -> None:
+@pytest.mark.parametrize("change", [{"mode": PLAIN}, {"bits": 4}, {"lane_bits": 64}])
+async def test_g2_another_mode_or_ring(scene: Scene, change: dict[str, Any]) -> None:
     await scene.rejected(scene.update(**change), RejectReason.WRONG_SHAPE)
 
 
@@ -225,7 +225,7 @@ def _swapped_boxes(_: HeaderFields, body: bytes, boxes: tuple[bytes, ...]) -> tu
 
 
 def _of_another_header(header: HeaderFields, body: bytes, boxes: tuple[bytes, ...]) -> tuple[bytes, tuple[bytes, ...]]:
-    other = masking.binding(replace(header, sequence=header.sequence + 1), bytes(76))
+    other = masking.binding(replace(header, sequence=header.sequence + 1), bytes(EXTENSION_SIZE))
     return encrypt(memoryview(body[:-16]), secrets.token_bytes(32), other), boxes
 
 

@@ -23,6 +23,7 @@ from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.chunks import split as chunks
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
+from fleetfed.shared.wire.update import EXTENSION_SIZE
 
 # --- G6: one commit --------------------------------------------------------------------------------------------------
 
@@ -311,7 +312,7 @@ async def test_g9_nothing_that_anybody_says_before_the_commit_gets_a_sum_or_a_bo
         for kind in MessageKind:
             if signer is fleet.coordinator and kind is MessageKind.COMMIT:
                 continue
-            message = signer.sign(kind, content, now=fleet.now, round=1, extension=bytes(76))
+            message = signer.sign(kind, content, now=fleet.now, round=1, extension=bytes(EXTENSION_SIZE))
             for topic in topics:
                 gateway.receiver.receive(topic, message.encode())
                 for frame in chunks(message.id, message.encode()):

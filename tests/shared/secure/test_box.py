@@ -15,7 +15,6 @@ from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.secure import masking
 from fleetfed.shared.secure.box import Recipient, SealSecret, seal
 from fleetfed.shared.trust.signer import SignedMessage
-from fleetfed.shared.wire.masking import HYBRID, SEALED_BOX, suite_of
 from fleetfed.shared.wire.update import BOX_SIZE
 
 LAYOUT = LaneLayout(dimension=10, lane_bits=16, meta_words=3)
@@ -61,12 +60,6 @@ def test_a_secret_is_in_no_repr() -> None:
     assert SealSecret.from_bytes(secret.encode()).public == secret.public
 
 
-def test_a_key_pair_names_the_suite_of_its_public_key() -> None:
-    secret = SealSecret.from_bytes(b"s" * 32)
-    assert secret.suite == suite_of(secret.public) == SEALED_BOX
-
-
-@pytest.mark.parametrize("suite", [SEALED_BOX, HYBRID])
-def test_a_secret_can_be_sent_to_a_worker(suite: int) -> None:
-    secret = new_secret(suite)
+def test_a_secret_can_be_sent_to_a_worker() -> None:
+    secret = new_secret()
     assert pickle.loads(pickle.dumps(secret)).public == secret.public

@@ -26,7 +26,7 @@ from fleetfed.shared.trust.policy import (
     stricter_floor,
 )
 from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery, StatisticsQuery, VersionRef
-from fleetfed.shared.wire.masking import HYBRID, SecureAggregation
+from fleetfed.shared.wire.masking import SecureAggregation
 from fleetfed.shared.wire.messages import (
     ClassWeight,
     Eligibility,
@@ -108,7 +108,6 @@ def test_the_unrestricted_policy_forbids_nothing() -> None:
         (with_("quantization", lane_bits=9), "with minimum_lane_bits=9,"),
         (with_("quantization", bits=9), "with maximum_bits=9,"),
         (with_("quantization", weight_cap=101), "with weight_cap=101,"),
-        (with_("secure", suite=9), "suite 9 .* with suites=1,3,"),
         (with_("secure", minimum_cohort=9), "with minimum_cohort=9,"),
         (with_("secure", minimum_owners=2), "with minimum_owners=2,"),
         (replace(PLAN, privacy=None), "no differential privacy"),
@@ -145,12 +144,11 @@ def test_the_setting_that_a_rejection_names_allows_the_plan(plan: Plan) -> None:
 
 
 def test_each_gap_names_the_setting_that_closes_it() -> None:
-    secure = replace(SECURE, suite=HYBRID)
-    settings = re.findall(r"set ([^ `]+)", " ".join(policy_gaps(UNRESTRICTED, secure, PRIVACY)))
-    assert len(settings) == 8
-    assert policy_gaps(with_settings(UNRESTRICTED, settings), secure, PRIVACY) == []
+    settings = re.findall(r"set ([^ `]+)", " ".join(policy_gaps(UNRESTRICTED, SECURE, PRIVACY)))
+    assert len(settings) == 7
+    assert policy_gaps(with_settings(UNRESTRICTED, settings), SECURE, PRIVACY) == []
     for setting in settings:
-        (gap,) = policy_gaps(with_settings(UNRESTRICTED, set(settings) - {setting}), secure, PRIVACY)
+        (gap,) = policy_gaps(with_settings(UNRESTRICTED, set(settings) - {setting}), SECURE, PRIVACY)
         assert setting in gap
     assert policy_gaps(UNRESTRICTED, None, None) == []
     assert policy_gaps(Policy(), SecureAggregation(seal_key=bytes(32), minimum_cohort=MINIMUM_COHORT), None) == []

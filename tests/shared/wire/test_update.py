@@ -10,8 +10,7 @@ from fleetfed_testing.signed_fleet import T0, SignedFleet
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.envelope import MessageKind, digest
 from fleetfed.shared.wire.limits import MAX_USAGE
-from fleetfed.shared.wire.masking import HYBRID, SEALED_BOX
-from fleetfed.shared.wire.update import BOX_SIZE, UpdateExtension, Usage, box_size
+from fleetfed.shared.wire.update import BOX_SIZE, UpdateExtension, Usage
 
 SIGNER = SignedFleet().signer("d-1")
 PLAIN = UpdateExtension(bits=4, lane_bits=16, dimension=10, meta_words=3, plan=digest(b"plan"), model_sha256=bytes(32))
@@ -23,11 +22,9 @@ def decoded(extension: bytes, kind: MessageKind = MessageKind.UPDATE) -> UpdateE
 
 
 @pytest.mark.parametrize("usage", [None, Usage(1, 2, 3, 4)])
-@pytest.mark.parametrize(("suite", "boxes"), [(0, 0), (SEALED_BOX, 2), (HYBRID, 2)])
-def test_boxes_and_usage_are_told_apart_by_the_length(suite: int, boxes: int, usage: Usage | None) -> None:
-    extension = replace(
-        PLAIN, suite=suite, boxes=tuple(bytes([n]) * box_size(suite) for n in range(boxes)), usage=usage
-    )
+@pytest.mark.parametrize("boxes", [0, 2])
+def test_boxes_and_usage_are_told_apart_by_the_length(boxes: int, usage: Usage | None) -> None:
+    extension = replace(PLAIN, boxes=tuple(bytes([n]) * BOX_SIZE for n in range(boxes)), usage=usage)
     assert decoded(extension.encode()) == extension
 
 

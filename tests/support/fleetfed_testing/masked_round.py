@@ -12,13 +12,12 @@ from fleetfed.shared.secure import masking
 from fleetfed.shared.secure.box import SealSecret
 from fleetfed.shared.trust.signer import SignedMessage
 from fleetfed.shared.wire.envelope import SignedHeader
-from fleetfed.shared.wire.masking import SEALED_BOX
 from fleetfed_testing.signed_fleet import SignedFleet, masks_of
 
 
-def new_secret(suite: int = SEALED_BOX) -> SealSecret:
+def new_secret() -> SealSecret:
     """A key pair of a round."""
-    return SealSecret.from_bytes(secrets.token_bytes(32), suite)
+    return SealSecret.from_bytes(secrets.token_bytes(32))
 
 
 class MaskedRound:
@@ -30,9 +29,9 @@ class MaskedRound:
         hedge: the devices' own secret.
     """
 
-    def __init__(self, layout: LaneLayout, *, suite: int = SEALED_BOX) -> None:
+    def __init__(self, layout: LaneLayout) -> None:
         self.layout = layout
-        self.fleet = SignedFleet(suite=suite)
+        self.fleet = SignedFleet()
         self.coordinator = self.fleet.seal()
         self.gateway = self.fleet.seal("g-north")
         self.hedge = bytes(32)

@@ -183,7 +183,7 @@ class ScriptedGateway:
         arguments = {"site": site, "now": now, "lifetime": 0, **shape, **changes}
 
         def lie(header: HeaderFields, body: bytes, boxes: Boxes) -> tuple[bytes, Boxes]:
-            fixed = self.fleet.extension(plan, plan_hash, mode=SECURE, suite=self.fleet.suite, **shape).fixed()
+            fixed = self.fleet.extension(plan, plan_hash, mode=SECURE, **shape).fixed()
             return body, boxes if change is None else change(masked.binding(header, fixed), boxes)
 
         if self._mode(plan) == "secure":

@@ -39,7 +39,7 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.blobs import Publishable
 from fleetfed.shared.wire.chunks import Assembler
 from fleetfed.shared.wire.envelope import Digest, HeaderFields, MessageKind, SignedHeader, open_body, parse_header
-from fleetfed.shared.wire.masking import SEALED_BOX, Cosign, SecureAggregation
+from fleetfed.shared.wire.masking import Cosign, SecureAggregation
 from fleetfed.shared.wire.messages import (
     Commit,
     Decline,
@@ -59,7 +59,7 @@ from fleetfed.shared.wire.messages import (
 )
 from fleetfed.shared.wire.results import Results, RoundResult
 from fleetfed.shared.wire.revocations import extension_of
-from fleetfed.shared.wire.update import SECURE, UpdateExtension, box_size
+from fleetfed.shared.wire.update import BOX_SIZE, SECURE, UpdateExtension
 from fleetfed_testing.small_models import manifest_of, small_model
 from fleetfed_testing.trust_repository import Owners
 
@@ -85,7 +85,6 @@ class SignedFleet:
         predictable: whether `randomness` counts, so that message ids and nonces are the same in every run.
         sizes: values per tensor of the model.
         bits, lane_bits, cohort: the defaults of every plan.
-        suite: the encryption suite of masked rounds.
         owners: member to owner, for certificates that are issued from now on.
         policy: what the owners have signed.
         identities: the members so far, by name.
@@ -99,7 +98,6 @@ class SignedFleet:
     bits: int = 8
     lane_bits: int = 32
     cohort: int = 100
-    suite: int = SEALED_BOX
     owners: dict[str, str] = field(default_factory=dict)
     policy: Policy = field(default_factory=Policy)
     authority: SigningKey = field(default_factory=SigningKey.generate)
@@ -108,7 +106,7 @@ class SignedFleet:
         default_factory=lambda: {name: SigningKey.generate() for name in ("c-main", "coordinator")}
     )
     _signers: dict[str, Signer] = field(default_factory=dict)
-    _seals: dict[tuple[str, int], SealSecret] = field(default_factory=dict)
+    _seals: dict[str, SealSecret] = field(default_factory=dict)
     _serials: Any = field(default_factory=lambda: itertools.count(1))
     _drawn: Any = field(default_factory=lambda: itertools.count(1))
 
@@ -269,13 +267,13 @@ class SignedFleet:
 
     def seal(self, member: str = "c-main") -> SealSecret:
         """The keys that open the boxes for the coordinator ``c-main`` or a gateway."""
-        if (member, self.suite) not in self._seals:
-            self._seals[member, self.suite] = SealSecret.from_bytes(secrets.token_bytes(32), self.suite)
-        return self._seals[member, self.suite]
+        if member not in self._seals:
+            self._seals[member] = SealSecret.from_bytes(secrets.token_bytes(32))
+        return self._seals[member]
 
     def secure(self, **changes: Any) -> SecureAggregation:
         """How a plan masks updates, for ``plan(secure=...)``."""
-        return SecureAggregation(**{"suite": self.suite, "seal_key": self.seal().public, **changes})
+        return SecureAggregation(**{"seal_key": self.seal().public, **changes})
 
     def cosign(self, plan: Plan, hash: Digest, gateway: Signer, *, lifetime: int = 90_000) -> SignedMessage:
         """A gateway's cosignature of a plan, with its `seal`."""
@@ -406,7 +404,7 @@ class SignedFleet:
         secure = plan.secure
         assert secure is not None
         contribution = self.ring.layout.pack(self.values(number), self.meta()) if words is None else words.copy()
-        extension = self.extension(plan, hash, **{"mode": SECURE, "suite": secure.suite, **changes})
+        extension = self.extension(plan, hash, **{"mode": SECURE, **changes})
 
         def fill(header: HeaderFields) -> tuple[bytes, bytes]:
             body, sealed = masked.mask(
@@ -416,7 +414,6 @@ class SignedFleet:
                 coordinator_key=secure.seal_key,
                 randomness=randomness,
                 hedge=hedge or hashlib.sha256(device.encode()).digest(),
-                suite=self.suite,
             )
             if change is not None:
                 body, sealed = change(header, body, sealed)
@@ -427,7 +424,7 @@ class SignedFleet:
             MessageKind.UPDATE,
             fill,
             body_size=masked.body_size(contribution.size),
-            extension_size=len(extension.encode()) + box_size(self.suite) * count,
+            extension_size=len(extension.encode()) + BOX_SIZE * count,
             now=now or self.time(),
             round=plan.round if round is None else round,
             lifetime=lifetime,
