@@ -3,7 +3,7 @@
 This simulates the digits model on MNIST, averaged to 8 x 8 pixels: 2,000 devices with 30 examples each, about 200 per
 round. The clip is the median norm of a delta without DP. The seed does not determine the noise, so results vary.
 
-`simulate` cannot add noise at gateways or on devices, so `secure_central` and `skellam` are not measured.
+The devices are at four sites. If they add the noise, it is calibrated for 30 of the about 50 devices in a site's sum.
 
     python bench/privacy.py mnist.npz
 """
@@ -21,24 +21,26 @@ import numpy as np
 from fleetfed import partition, simulate
 from fleetfed.cloud_coordinator.coordinator.privacy import planner
 from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
+from fleetfed.sdk.simulation.data import by_device
 from fleetfed.shared import config
 from fleetfed.shared.privacy.noise import discrete_gaussian, skellam
 
 DEVICES: Final = 2000
 COHORT: Final = 200
 ROUNDS: Final = 60
+SITES: Final = 4
+HONEST: Final = 30
 SETTINGS: Final[dict[str, Any]] = {
     "learning_rate": 0.3,
     "weighting": "uniform",
     "fraction": COHORT / DEVICES,
+    "minimum_cohort": HONEST,
     "holdout": 0,
     "workers": 1,
     "progress": False,
 }
-ARMS: Final[dict[str, tuple[tuple[float, ...], dict[str, Any]]]] = {
-    "central": ((0.7, 1, 1.4, 2, 4, 8), {"participations": 11}),
-}
-"""The epsilons and the `[rounds.privacy]` table of each arm."""
+PRIVACY: Final[dict[str, Any]] = {"delta": 1e-6, "participations": 11, "sums": SITES}
+MECHANISMS: Final[dict[str, dict[str, Any]]] = {"coordinator": {}, "gateways": {}, "devices": {"honest": HONEST}}
 
 
 def time_samplers() -> None:
@@ -52,13 +54,23 @@ def time_samplers() -> None:
 
 def main() -> None:
     parser = mnist.parser(__doc__)
-    parser.add_argument("--arms", nargs="+", choices=ARMS, default=list(ARMS))
+    parser.add_argument("--epsilons", nargs="+", type=float, default=[8, 4, 2])
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
     time_samplers()
     training, test = (mnist.load(options.mnist, part, small=True) for part in ("train", "test"))
     devices = partition(training.x, training.y, devices=DEVICES, by="iid", seed=options.seed)
-    train = partial(simulate, "digits", devices, ROUNDS, validation=(test.x, test.y), seed=options.seed, **SETTINGS)
+    labels = {name: {"site": str(number % SITES)} for number, name in enumerate(by_device(devices))}
+    train = partial(
+        simulate,
+        "digits",
+        devices,
+        ROUNDS,
+        device_labels=labels,
+        validation=(test.x, test.y),
+        seed=options.seed,
+        **SETTINGS,
+    )
     norms = list[float]()
 
     def mean_and_norms(updates: dict[str, tuple[int, Any]]) -> Any:
@@ -70,20 +82,24 @@ def main() -> None:
     run = train(combine=mean_and_norms, clips={"bits": 8})
     baseline, clip = run.history[-1]["accuracy"], float(median(norms))
     fleet = planner.PlannedFleet(
-        devices=DEVICES, cohort=COHORT, rounds=ROUNDS, parameters=run.card.parameters, tensors=len(run.card.tensors)
+        devices=DEVICES,
+        cohort=COHORT,
+        rounds=ROUNDS,
+        parameters=run.card.parameters,
+        tensors=len(run.card.tensors),
+        sites=SITES,
     )
     print(f"\nwithout DP: accuracy {baseline:.1%}, median norm {clip:.3f}")
-    print(f"{'':<10}{'epsilon':>8}{'devices':>9}{'noise/signal':>14}{'accuracy':>10}{'points lost':>13}")
-    for name in options.arms:
-        epsilons, table = ARMS[name]
-        for epsilon in epsilons:
-            privacy = table | {"epsilon": epsilon, "delta": 1e-6, "clip": clip}
+    print(f"{'noise by':<12}{'epsilon':>8}{'devices':>9}{'noise/signal':>14}{'accuracy':>10}{'points lost':>13}")
+    for epsilon in options.epsilons:
+        for name, table in MECHANISMS.items():
+            privacy = PRIVACY | table | {"mechanism": name, "epsilon": epsilon, "clip": clip}
             history = train(privacy=privacy).history
             assert len(history) == ROUNDS
             ratio = planner.plan(config.build(PrivacyConfig, privacy, where=name), fleet)["noise_to_signal_run"]
             cohort, accuracy = fmean(row["contributors"] for row in history), history[-1]["accuracy"]
             lost = 100 * (baseline - accuracy)
-            print(f"{name:<10}{epsilon:8g}{cohort:9.0f}{ratio:14.3f}{accuracy:10.1%}{lost:13.1f}", flush=True)
+            print(f"{name:<12}{epsilon:8g}{cohort:9.0f}{ratio:14.3f}{accuracy:10.1%}{lost:13.1f}", flush=True)
 
 
 if __name__ == "__main__":

@@ -32,7 +32,7 @@ def privacy() -> None:
 @privacy.command(
     epilog=output.example(
         "fleetfed privacy plan --epsilon 8 --delta 1e-6 --rounds 200 --devices 2000 --cohort 200",
-        "fleetfed privacy plan --epsilon 4 --rounds 256 --mechanism skellam --honest 80 --participations 16",
+        "fleetfed privacy plan --epsilon 4 --rounds 256 --mechanism devices --honest 80 --participations 16",
     )
 )
 @click.option("--epsilon", type=click.FloatRange(0.001, 1000), default=8.0, show_default=True, help="Privacy budget.")
@@ -47,9 +47,9 @@ def privacy() -> None:
 @click.option(
     "--mechanism",
     type=click.Choice([each.value for each in Mechanism]),
-    default=Mechanism.CENTRAL.value,
+    default=Mechanism.COORDINATOR.value,
     show_default=True,
-    help="Noise mechanism.",
+    help="Who adds the noise.",
 )
 @click.option(
     "--devices",
@@ -77,7 +77,7 @@ def privacy() -> None:
 @click.option(
     "--honest",
     type=click.IntRange(2, 100_000),
-    help="Skellam mechanism: number of devices assumed to be honest.  [default: 4/5 of the cohort]",
+    help="If devices add the noise: number of honest devices in each site's sum.  [default: 4/5 of them]",
 )
 @click.option(
     "--model",
@@ -138,7 +138,7 @@ def plan(
         delta=delta,
         participations=most,
         separation=separation,
-        honest=(honest or max(cohort * 4 // 5, 2)) if chosen is Mechanism.SKELLAM else 0,
+        honest=(honest or max(cohort // sites * 4 // 5, 2)) if chosen is Mechanism.DEVICES else 0,
         sums=sites,
         clip=clip,
         resolution=resolution,

@@ -21,6 +21,7 @@ from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.sdk.run import Run, make_row
 from fleetfed.sdk.simulation import robust
+from fleetfed.sdk.simulation.gateway_noise import gateways_add_noise, noisy_site_sums
 from fleetfed.sdk.simulation.server import SimulatedServer
 from fleetfed.sdk.simulation.worker import SITE, RoundWork, SimulatedDevice, TaskResult, TrainerFactory, run_task
 from fleetfed.shared.aggregate.accumulator import Ring, decode_words
@@ -67,7 +68,7 @@ class SimulatedRounds:
         began, config, masked = time.perf_counter(), self.config, self.config.mode is Mode.SECURE
         ring = ring_of(signed.plan, self.server.run.card)
         chosen, missing = self._choose(signed, only)
-        results = self._train(signed, chosen)
+        results = self._train(signed, chosen, by_site=gateways_add_noise(ring))
         self._warn(results)
         reports = {name: words for each in results for name, words in each.reports.items()}
         if signed.plan.robust is not Robust.NONE:
@@ -142,8 +143,8 @@ class SimulatedRounds:
                 chosen.append(replace(device, pace=pace, correction=correction))
         return chosen, missing
 
-    def _train(self, signed: SignedPlan, chosen: list[SimulatedDevice]) -> list[TaskResult]:
-        """Divide the devices among tasks, and wait for all of them."""
+    def _train(self, signed: SignedPlan, chosen: list[SimulatedDevice], *, by_site: bool) -> list[TaskResult]:
+        """Divide the devices among tasks, and wait for all of them. With ``by_site``, no task mixes sites."""
         run, tasks = self.server.run, self.tasks
         work = RoundWork(
             plan=signed.plan,
@@ -154,12 +155,12 @@ class SimulatedRounds:
             trainer=self.trainer,
             single=self.combine is not None or signed.plan.robust is not Robust.NONE,
         )
-        places: defaultdict[Executor, list[SimulatedDevice]] = defaultdict(list)
+        places: defaultdict[tuple[Executor, str], list[SimulatedDevice]] = defaultdict(list)
         for device in chosen:
-            places[self.executors[device.id]].append(device)
+            places[self.executors[device.id], device.labels.get(SITE, "") if by_site else ""].append(device)
         futures = [
             executor.submit(run_task, work, devices[at::tasks])
-            for executor, devices in places.items()
+            for (executor, _), devices in places.items()
             for at in range(min(tasks, len(devices)))
         ]
         try:
@@ -181,8 +182,15 @@ class SimulatedRounds:
         """Make and evaluate the next version; return its part of the row."""
         config = self.config
         summed = RoundSum(ring, capacity=signed.plan.quorum.cohort_cap, robust=signed.plan.robust)
-        for each in (each for each in results if each.seconds):
-            summed.add(min(each.seconds), decode_words(each.words, ring, count=len(each.seconds)))
+        sums = {
+            min(each.seconds): decode_words(each.words, ring, count=len(each.seconds))
+            for each in results
+            if each.seconds
+        }
+        if gateways_add_noise(ring):
+            sums = noisy_site_sums(sums, {device.id: device.labels.get(SITE, "") for device in self.devices}, ring)
+        for name, partial in sums.items():
+            summed.add(name, partial)
         rule: MeanRule | None = summed.robust_mean()
         if self.combine is not None:
             rule = _OwnRule(self.combine, ring, {name: body for each in results for name, body in each.bodies.items()})

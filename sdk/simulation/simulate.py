@@ -174,7 +174,7 @@ def simulate(
     if scaffold:
         check_scaffold(configured.rounds, start.card)
     _check_enough(configured.rounds, len(devices))
-    _check_robust(configured.rounds, devices)
+    _check_sites(configured.rounds, devices)
     _check_executors(executor, devices)
     lowered = "minimum_cohort" not in table and configured.rounds.mode is Mode.SECURE
     if progress and lowered and (warning := cohort_warning(configured.rounds.minimum_cohort)):
@@ -247,12 +247,8 @@ def _devices(data: FleetData, labels: Mapping[str, Mapping[str, str]], defaults:
 def _check_possible(config: RoundConfig, start: Run, *, combines: bool) -> None:
     """Reject what a simulation would otherwise ignore, although it changes the model or its guarantee."""
     privacy = config.privacy
-    for given, what in (
-        (config.training.keep_state, "keep_state"),
-        (privacy and privacy.mechanism is not Mechanism.CENTRAL, "gateway or device noise"),
-    ):
-        if given:
-            raise ConfigError(f"{what} cannot be simulated. Use `fleetfed quickstart` to run a real fleet locally")
+    if config.training.keep_state:
+        raise ConfigError("keep_state cannot be simulated. Use `fleetfed quickstart` to run a real fleet locally")
     if combines and (privacy or config.robust is not Robust.NONE):
         raise ConfigError("`combine` replaces averaging, so it cannot be used with `privacy` or `robust`")
     if privacy and any(row["epsilon"] for row in start.history):
@@ -275,9 +271,11 @@ def _check_enough(config: RoundConfig, devices: int) -> None:
             )
 
 
-def _check_robust(config: RoundConfig, devices: list[SimulatedDevice]) -> None:
-    """Reject a robust rule that would do nothing."""
+def _check_sites(config: RoundConfig, devices: list[SimulatedDevice]) -> None:
+    """Reject settings that do not fit the number of sites."""
     sites = len({device.labels.get(SITE) for device in devices})
+    if config.privacy is not None and config.privacy.mechanism is Mechanism.GATEWAYS and sites > config.privacy.sums:
+        raise ConfigError(f"privacy.sums is {config.privacy.sums}, but {sites} sites add noise. Raise privacy.sums")
     if config.robust is not Robust.NONE and config.mode is Mode.SECURE and sites < FEWEST:
         raise ConfigError(
             f"`robust` compares the sums of sites in secure mode: expected at least {FEWEST} sites, found {sites}. "

@@ -32,9 +32,9 @@ from fleetfed.device.training.trainer import (
 from fleetfed.device.update import TrainingJob, make_update, seed_of
 from fleetfed.sdk.simulation.data import DataSource
 from fleetfed.sdk.simulation.scaffold import own_variate
-from fleetfed.shared.aggregate.accumulator import Accumulator, encode_words
+from fleetfed.shared.aggregate.accumulator import Accumulator, Ring, encode_words
 from fleetfed.shared.aggregate.body import decode_body
-from fleetfed.shared.aggregate.lanes import Words
+from fleetfed.shared.aggregate.lanes import Values, Words
 from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
 from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.errors import RejectReason
@@ -134,9 +134,7 @@ def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
                     result.declined[device.id] = str(RejectReason.LATE)
                     continue
                 body = bytes(update.body)
-                values, meta = decode_body(
-                    body, dimension=update.dimension, limit=ring.own_limit, meta_words=update.meta_words
-                )
+                values, meta = _decode(update, ring)
                 total.accumulate(values, meta, checked=True)
                 result.seconds[device.id] = took
                 result.size += len(body)
@@ -149,6 +147,13 @@ def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
     if total.count:
         result.words = encode_words(total.report())
     return result
+
+
+def _decode(update: PreparedUpdate, ring: Ring) -> tuple[Values, Words]:
+    """Return the values and meta words of an update. That of a secure round is packed, and not masked yet."""
+    if isinstance(update.body, bytes):
+        return decode_body(update.body, dimension=update.dimension, limit=ring.own_limit, meta_words=update.meta_words)
+    return ring.layout.unpack(update.body)
 
 
 class _Workspace:

@@ -42,7 +42,7 @@ def continuous(sigma: float) -> float:
 
 def gaussian_precision(given: Parameters) -> float:
     """Squared sensitivity over variance of all Gaussian noise in one participation; 0 for none."""
-    if given.mechanism is Mechanism.SKELLAM:
+    if given.mechanism is Mechanism.DEVICES:
         return 0.0
     return given.clip**2 / continuous(given.noise_multiplier * given.clip)
 
@@ -82,7 +82,7 @@ def participation_cost(privacy: Privacy, dimension: int) -> Cost:
         privacy: the plan's DP parameters.
         dimension: coordinates of a contribution.
     """
-    if privacy.mechanism is not Mechanism.SKELLAM:
+    if privacy.mechanism is not Mechanism.DEVICES:
         return gaussian_precision(privacy), 0.0, 0.0, 0.0, 0.0
     first, second = skellam_bounds(privacy.clip, dimension, (privacy.noise_multiplier * privacy.clip) ** 2)
     return 0.0, *first, *second

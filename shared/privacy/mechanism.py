@@ -3,9 +3,9 @@
 ===============  ======================  ==========================  ======================================
 mechanism        a device                a leaf gateway, per sum     the coordinator, to the sum of all
 ===============  ======================  ==========================  ======================================
-central          -                       -                           discrete Gaussian
-secure_central    -                       discrete Gaussian           discrete Gaussian
-skellam          a share, Skellam        -                           -
+coordinator      -                       -                           discrete Gaussian
+gateways         -                       discrete Gaussian           discrete Gaussian
+devices          a share, Skellam        -                           -
 ===============  ======================  ==========================  ======================================
 
 All noise is integer, in levels, and drawn from a key (`noise`). A device uses a fresh key for its one update per round,
@@ -39,19 +39,19 @@ LEAST_SIGMA: Final = 4.0
 
 def device_sigma(privacy: Privacy) -> float:
     """Return the deviation of a device's share of the noise, in levels; 0 for none."""
-    if privacy.mechanism is not Mechanism.SKELLAM:
+    if privacy.mechanism is not Mechanism.DEVICES:
         return 0.0
     return privacy.noise_multiplier * privacy.clip / math.sqrt(privacy.honest)
 
 
 def gateway_sigma(privacy: Privacy) -> float:
     """Return the deviation of the noise that a leaf gateway adds to the sum that it reveals, in levels; 0 for none."""
-    return privacy.noise_multiplier * privacy.clip if privacy.mechanism is Mechanism.SECURE_CENTRAL else 0.0
+    return privacy.noise_multiplier * privacy.clip if privacy.mechanism is Mechanism.GATEWAYS else 0.0
 
 
 def coordinator_sigma(privacy: Privacy) -> float:
     """Return the deviation of the noise that the coordinator adds to the total, in levels; 0 for none."""
-    return 0.0 if privacy.mechanism is Mechanism.SKELLAM else privacy.noise_multiplier * privacy.clip
+    return 0.0 if privacy.mechanism is Mechanism.DEVICES else privacy.noise_multiplier * privacy.clip
 
 
 def total_sigma(privacy: Privacy, count: int) -> float:
@@ -87,11 +87,11 @@ def check_privacy(plan: Plan) -> None:
         )
     unrounded_norm(privacy.clip, plan.noised_coordinates)
     secure = plan.secure if plan.mode is Mode.SECURE else None
-    if privacy.mechanism in (Mechanism.SKELLAM, Mechanism.SECURE_CENTRAL) and secure is None:
+    if not privacy.mechanism.trusts_coordinator and secure is None:
         # In plain mode gateway and brokers read each update, and its compressed size depends on the data.
-        raise ValueError(f"the {privacy.mechanism} mechanism provides its guarantee only in secure mode")
+        raise ValueError(f"noise that {privacy.mechanism} add provides its guarantee only in secure mode")
     if (
-        privacy.mechanism is Mechanism.SKELLAM
+        privacy.mechanism is Mechanism.DEVICES
         and secure is not None
         and not 2 <= privacy.honest <= secure.minimum_cohort
     ):
@@ -99,7 +99,7 @@ def check_privacy(plan: Plan) -> None:
             f"`honest` must be between 2 and minimum_cohort ({secure.minimum_cohort}), not {privacy.honest}"
         )
     least = device_sigma(privacy) or coordinator_sigma(privacy)
-    most = noise.MOST_SKELLAM if privacy.mechanism is Mechanism.SKELLAM else noise.MOST_SIGMA
+    most = noise.MOST_SKELLAM if privacy.mechanism is Mechanism.DEVICES else noise.MOST_SIGMA
     if not LEAST_SIGMA <= least <= most:
         raise ValueError(
             f"the noise scale ({least:g} quantization levels) is outside the supported range of "

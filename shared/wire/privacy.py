@@ -12,14 +12,19 @@ from fleetfed.shared.wire.fields import Count
 
 
 class Mechanism(StrEnum):
-    """Where the noise is added, which determines against whom it protects."""
+    """Who adds the noise, which determines against whom it protects."""
 
-    CENTRAL = "central"
-    """The coordinator, to the decoded sum: protects against everybody who sees models."""
-    SECURE_CENTRAL = "secure_central"
-    """Every leaf gateway to its sum, and the coordinator again: protects against either of them."""
-    SKELLAM = "skellam"
-    """Every device a part of it, so that no single party can leave it out."""
+    COORDINATOR = "coordinator"
+    """The coordinator adds it to the total (central DP). It protects against everybody who sees only models."""
+    GATEWAYS = "gateways"
+    """Each leaf gateway adds it to its sum, and the coordinator adds it again. It protects against either of them."""
+    DEVICES = "devices"
+    """Each device adds a share of Skellam noise (distributed DP), so that no single party can omit it."""
+
+    @property
+    def trusts_coordinator(self) -> bool:
+        """Whether the coordinator sees exact sums, and could omit all of the noise."""
+        return self is Mechanism.COORDINATOR
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -36,9 +41,9 @@ class Privacy:
         noise_multiplier: standard deviation of the noise in the sum over ``clip``.
         max_participations: rounds that one device may take part in, ever, under this guarantee.
         min_separation: fewest rounds from one to the next; 1 allows every round.
-        sums: for `SECURE_CENTRAL`, most sums that gateways add noise to in one round;
+        sums: for `GATEWAYS`, most sums that gateways add noise to in one round;
             it sizes the lanes, and has no part in the guarantee.
-        honest: for `SKELLAM`, devices whose noise is certain to be in the sum; the noise of each is
+        honest: for `DEVICES`, devices whose noise is certain to be in the sum; the noise of each is
             ``noise_multiplier * clip / sqrt(honest)``.
         epsilon, delta: the guarantee over ``max_participations`` rounds, as the coordinator's accountant says.
     """

@@ -17,7 +17,7 @@ from fleetfed.cli.app import cli
 @pytest.mark.slow
 @pytest.mark.smoke
 def test_the_command_speaks_to_people_and_programs() -> None:
-    call = ["privacy", "plan", "--epsilon", "4", "--rounds", "64", "--mechanism", "central"]
+    call = ["privacy", "plan", "--epsilon", "4", "--rounds", "64", "--mechanism", "coordinator"]
     said = CliRunner().invoke(cli, call, catch_exceptions=False)
     assert said.exit_code == 0
     assert "noise multiplier" in said.output

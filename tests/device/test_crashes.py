@@ -57,7 +57,7 @@ COORDINATOR = FLEET.signer("coordinator", Role.COORDINATOR, "_")
 GATEWAY = FLEET.signer("g-north", Role.GATEWAY)
 UNIFORM = Quantization(bits=4, lane_bits=16, clips=(0.05,) * len(CARD.tensors), weight_cap=1)
 NOISY = Privacy(
-    mechanism=Mechanism.CENTRAL, clip=100.0, noise_multiplier=1.0, max_participations=2, epsilon=10.0, delta=1e-6
+    mechanism=Mechanism.COORDINATOR, clip=100.0, noise_multiplier=1.0, max_participations=2, epsilon=10.0, delta=1e-6
 )
 TOPICS = SiteTopics(fleet="demo", site="north")
 

@@ -26,7 +26,12 @@ from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 def noisy_plan() -> dict[str, Any]:
     noisy = Privacy(
-        mechanism=Mechanism.CENTRAL, clip=100.0, noise_multiplier=1.0, max_participations=1, epsilon=10.0, delta=1e-6
+        mechanism=Mechanism.COORDINATOR,
+        clip=100.0,
+        noise_multiplier=1.0,
+        max_participations=1,
+        epsilon=10.0,
+        delta=1e-6,
     )
     quantization = Quantization(bits=4, lane_bits=16, clips=(0.05,) * len(CARD.tensors), weight_cap=1)
     return {"privacy": noisy, "quantization": quantization, "weighting": Weighting.UNIFORM}
@@ -51,9 +56,8 @@ def test_who_declines_a_noisy_round_says_no_number_of_its_data(site: Site) -> No
 
 
 def test_the_owners_floor_applies_to_plans_statistics_and_the_ledger(site: Site) -> None:
-    floor = (
-        '[policy]\nmodes = ["plain"]\nsame_work = false\n[policy.privacy]\nmax_epsilon = 6.0\nmechanisms = ["central"]'
-    )
+    floor = '[policy]\nmodes = ["plain"]\nsame_work = false\n'
+    floor += '[policy.privacy]\nmax_epsilon = 6.0\nmechanisms = ["coordinator"]'
     site.thread(text=f'[data]\npath = "data.npz"\n{floor}')
     site.publish_model()
     site.next_plan(evaluation=True, statistics=StatisticsQuery())

@@ -36,7 +36,7 @@ def cosign(round_: int = 1, of: bytes | None = None, **changes: Any) -> events.C
 
 def noisy(most: int = 3, apart: int = 1) -> Privacy:
     return Privacy(
-        mechanism=Mechanism.CENTRAL,
+        mechanism=Mechanism.COORDINATOR,
         clip=10.0,
         noise_multiplier=1.0,
         max_participations=most,

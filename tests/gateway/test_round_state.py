@@ -506,7 +506,7 @@ def test_in_a_private_round_no_reason_tells_of_a_devices_data(make: Make, reason
     machine.handle(declined("a", reason), T0)
     assert machine.outcomes()["a"] == (DeviceOutcome.DECLINED, reason)
     private = Privacy(
-        mechanism=Mechanism.CENTRAL, clip=1.0, noise_multiplier=1.0, max_participations=1, epsilon=1.0, delta=1e-6
+        mechanism=Mechanism.COORDINATOR, clip=1.0, noise_multiplier=1.0, max_participations=1, epsilon=1.0, delta=1e-6
     )
     machine = make("a", "b", plan=replace(PLAN, privacy=private))
     machine.handle(declined("a", reason), T0)

@@ -43,7 +43,7 @@ pytestmark = pytest.mark.slow
 GATEWAY, DEVICE = "g-north", "d-01"
 ROUNDS = {
     "privacy": {
-        "mechanism": "secure_central",
+        "mechanism": "gateways",
         "sums": 1,
         "noise_multiplier": 40.0,
         "participations": 9,

@@ -49,7 +49,7 @@ async def test_the_metrics_of_a_fleet_are_those_of_its_pooled_data(tmp_path: Pat
             assert_equal_to_sklearn(fleet.metrics(site).holdout, y, before.predict(x))
 
         exact = np.mean([run.evaluate(*held_out([each], 0.2))["accuracy"] for each in parts.values()])
-        privacy = {"mechanism": "skellam", "honest": 2, "epsilon": 1000, "participations": 1}
+        privacy = {"mechanism": "devices", "honest": 2, "epsilon": 1000, "participations": 1}
         private = fleet.fit(1, metrics=["accuracy"], privacy=privacy, update_bytes=3000)
         (row,) = private.history
         assert row["epsilon"]

@@ -21,10 +21,10 @@ DEVICES, Z = 6, 40.0
     ("mechanism", "variance"),
     # In units of one mechanism's whole noise: two leaf gateways and the coordinator; six shares where three would do.
     [
-        pytest.param({"mechanism": "secure_central", "sums": 2}, 3.0, marks=pytest.mark.slow),
-        pytest.param({"mechanism": "skellam", "honest": 3}, 2.0, marks=pytest.mark.slow),
+        pytest.param({"mechanism": "gateways", "sums": 2}, 3.0, marks=pytest.mark.slow),
+        pytest.param({"mechanism": "devices", "honest": 3}, 2.0, marks=pytest.mark.slow),
     ],
-    ids=["secure_central", "skellam"],
+    ids=["gateways", "devices"],
 )
 async def test_a_masked_fleet_makes_versions_with_everybodys_noise(
     tmp_path: Path, mechanism: dict[str, Any], variance: float

@@ -17,7 +17,7 @@ from fleetfed.shared.wire.messages import Command
 
 pytestmark = pytest.mark.slow
 
-PRIVATE = {"privacy": {"mechanism": "central", "noise_multiplier": 9.0, "participations": 9, "epsilon": 8.0}}
+PRIVATE = {"privacy": {"mechanism": "coordinator", "noise_multiplier": 9.0, "participations": 9, "epsilon": 8.0}}
 
 
 async def fleetfed(*words: object) -> str:

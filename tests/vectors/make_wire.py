@@ -160,7 +160,7 @@ SECURE_MODE: dict[str, tuple[MessageKind, Role, Any]] = {
             mode=m.Mode.SECURE,
             secure=masking.SecureAggregation(seal_key=b"k" * 32, minimum_cohort=3, minimum_owners=2),
             privacy=Privacy(
-                mechanism=Mechanism.SECURE_CENTRAL,
+                mechanism=Mechanism.GATEWAYS,
                 clip=100.0,
                 noise_multiplier=5.0,
                 max_participations=50,

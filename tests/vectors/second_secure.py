@@ -64,8 +64,9 @@ def exclusive_or(a: bytes, b: bytes) -> bytes:
     return bytes(x ^ y for x, y in zip(a, b, strict=True))
 
 
-def open_aead(key: bytes, sealed: bytes, associated: bytes, nonce: bytes = bytes(12)) -> bytes:
-    """ChaCha20-Poly1305, by default with a nonce of zeros; ValueError for a wrong tag."""
+def open_aead(key: bytes, sealed: bytes, associated: bytes) -> bytes:
+    """ChaCha20-Poly1305 with a nonce of zeros; ValueError for a wrong tag."""
+    nonce = bytes(12)
     text, tag = sealed[:-16], sealed[-16:]
     padded = b"".join(part + bytes(-len(part) % 16) for part in (associated, text))
     lengths = struct.pack("<QQ", len(associated), len(text))

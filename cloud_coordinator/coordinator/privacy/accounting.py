@@ -39,9 +39,9 @@ _DIGITS: Final = 4
 _HOPELESS: Final = 100.0
 
 TRUSTED: Final = {
-    Mechanism.CENTRAL: "the coordinator; in plain mode, also the device's gateway and the brokers in between",
-    Mechanism.SECURE_CENTRAL: "the device's gateway or the coordinator: each protects against the other and outsiders",
-    Mechanism.SKELLAM: "the gateway or the coordinator (no collusion), and the assumed number of devices adding noise",
+    Mechanism.COORDINATOR: "the coordinator; in plain mode, also the device's gateway and the brokers in between",
+    Mechanism.GATEWAYS: "the device's gateway or the coordinator: each protects against the other and outsiders",
+    Mechanism.DEVICES: "the gateway or the coordinator (no collusion), and the assumed number of devices adding noise",
 }
 """The parties that must be honest for the guarantee to hold, by mechanism."""
 
@@ -142,7 +142,7 @@ def epsilon(segments: tuple[Segment, ...], delta: float) -> float:
         ConfigError: dp-accounting is not installed.
     """
     precision = math.fsum(_precision(segment) for segment in segments)
-    shared = [segment for segment in segments if segment.mechanism is Mechanism.SKELLAM and segment.participations]
+    shared = [segment for segment in segments if segment.mechanism is Mechanism.DEVICES and segment.participations]
     if not shared:
         return _gaussian(math.sqrt(precision), delta)
     # Both bounds hold, so the smaller one does.
@@ -182,7 +182,7 @@ def calibrate(segment: Segment, budget: float, delta: float) -> float:
 def costing(epsilon: float, delta: float) -> Segment:
     """Return one Gaussian round that costs at least ``epsilon``, for rounds of which only the cost is known."""
     segment = Segment(
-        mechanism=Mechanism.CENTRAL,
+        mechanism=Mechanism.COORDINATOR,
         clip=1e6,
         noise_multiplier=1.0,
         max_participations=1,

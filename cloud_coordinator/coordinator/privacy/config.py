@@ -33,9 +33,8 @@ class PrivacyConfig:
     """The settings in ``[rounds.privacy]``, which make every round of a run differentially private.
 
     Attributes:
-        mechanism: Who adds the noise. With ``central``, the coordinator adds it. With ``secure_central``, leaf gateways
-            add it too. With ``skellam``,
-            each device adds a share.
+        mechanism: Who adds the noise. With ``coordinator``, devices must trust the coordinator to do so. With
+            ``gateways``, each leaf gateway adds it too. With ``devices``, each device adds a share.
         epsilon: The privacy budget. If a round would take any device over the budget, it is rejected and the rounds
             pause.
         delta: The delta of the (epsilon, delta) guarantee. It must be at most 1 / n^1.1 for n enrolled devices.
@@ -47,12 +46,12 @@ class PrivacyConfig:
         clip: The maximum L2 norm of a delta, in the units of the weights.
         resolution: The number of quantization levels for a typical coordinate. Fewer levels give narrower lanes but
             more rounding noise.
-        sums: With ``secure_central``, the maximum number of sums that gateways reveal in one round.
-        honest: With ``skellam``, the number of devices in every sum that are assumed to add their noise. It must not
+        sums: With ``gateways``, the maximum number of sums that gateways reveal in one round.
+        honest: With ``devices``, the number of devices in every sum that are assumed to add their noise. It must not
             exceed the plan's minimum cohort.
     """
 
-    mechanism: Mechanism = Mechanism.CENTRAL
+    mechanism: Mechanism = Mechanism.COORDINATOR
     epsilon: Annotated[float, Range(1e-3, 1000.0)] = 8.0
     delta: Annotated[float, Range(1e-15, 0.01)] = 1e-6
     participations: Annotated[int, Range(1, 1_000_000)] = 100
@@ -64,14 +63,14 @@ class PrivacyConfig:
     honest: Count = 0
 
     def __post_init__(self) -> None:
-        if self.mechanism is Mechanism.SKELLAM and self.honest < 2:
+        if self.mechanism is Mechanism.DEVICES and self.honest < 2:
             raise ConfigError(
-                "the skellam mechanism requires `honest` to be at least 2. Set it to the number of devices in each "
+                "mechanism = 'devices' requires `honest` to be at least 2. Set it to the number of devices in each "
                 "sum that you trust to add noise."
             )
-        if self.honest and self.mechanism is not Mechanism.SKELLAM:
+        if self.honest and self.mechanism is not Mechanism.DEVICES:
             raise ConfigError(
-                "`honest` applies only to the skellam mechanism. Remove `honest`, or set mechanism = 'skellam'."
+                "`honest` applies only if devices add the noise. Remove `honest`, or set mechanism = 'devices'."
             )
 
 
@@ -92,7 +91,7 @@ def privacy_of(config: PrivacyConfig, dimension: int) -> Privacy:
         noise_multiplier=config.noise_multiplier or 1.0,
         max_participations=config.participations,
         min_separation=config.separation,
-        sums=config.sums if config.mechanism is Mechanism.SECURE_CENTRAL else 1,
+        sums=config.sums if config.mechanism is Mechanism.GATEWAYS else 1,
         honest=config.honest,
         epsilon=0.0,
         delta=config.delta,

@@ -86,10 +86,9 @@ def test_split_settings_that_cannot_work_are_rejected_with_what_to_do(tmp_path: 
         load(tmp_path, BASE + SECURE + text)
 
 
-@pytest.mark.parametrize("text", ["update_bytes = 4000\n"])
-def test_what_only_secure_mode_has_is_rejected_in_plain_mode(tmp_path: Path, text: str) -> None:
+def test_what_only_secure_mode_has_is_rejected_in_plain_mode(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"needs secure aggregation. Set .* = .*, or set mode = 'secure'"):
-        load(tmp_path, BASE + '[rounds]\nmode = "plain"\n' + text)
+        load(tmp_path, BASE + '[rounds]\nmode = "plain"\nupdate_bytes = 4000\n')
 
 
 def test_split_settings_load(tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 def noisy(most: int, apart: int = 1) -> Privacy:
     return Privacy(
-        mechanism=Mechanism.SKELLAM,
+        mechanism=Mechanism.DEVICES,
         clip=10.0,
         noise_multiplier=1.0,
         max_participations=most,

@@ -11,7 +11,7 @@ from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 SECURE = SecureAggregation(seal_key=bytes(range(32)))
 PRIVACY = Privacy(
-    mechanism=Mechanism.CENTRAL, clip=100.0, noise_multiplier=1.0, max_participations=1, epsilon=10.0, delta=1e-6
+    mechanism=Mechanism.COORDINATOR, clip=100.0, noise_multiplier=1.0, max_participations=1, epsilon=10.0, delta=1e-6
 )
 
 

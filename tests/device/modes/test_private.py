@@ -43,14 +43,14 @@ def plan_of(mechanism: Mechanism, **given: Any) -> Plan:
         clip=65.0,
         noise_multiplier=2.0,
         max_participations=3,
-        honest=4 if mechanism is Mechanism.SKELLAM else 0,
+        honest=4 if mechanism is Mechanism.DEVICES else 0,
         epsilon=8.0,
         delta=1e-6,
         **given,
     )
     noise = ring_noise(privacy)
     assert noise is not None
-    secure = SecureAggregation(seal_key=bytes(32), minimum_cohort=5) if mechanism is Mechanism.SKELLAM else None
+    secure = SecureAggregation(seal_key=bytes(32), minimum_cohort=5) if mechanism is Mechanism.DEVICES else None
     return Plan(
         round=1,
         model_version=1,
@@ -85,7 +85,7 @@ def prepared(made: Trained, plan: Plan, rng: np.random.Generator) -> PreparedUpd
 @given(seed=st.integers(0, 2**32), length=st.floats(1e-3, 1e3))
 @settings(max_examples=40, deadline=None)
 def test_what_leaves_is_never_longer_than_the_clip(seed: int, length: float) -> None:
-    plan = plan_of(Mechanism.CENTRAL)
+    plan = plan_of(Mechanism.COORDINATOR)
     ring = derive_scheme(plan, SIZES).ring
     rng = np.random.default_rng(seed)
     delta = rng.normal(size=sum(SIZES))
@@ -99,7 +99,7 @@ def test_what_leaves_is_never_longer_than_the_clip(seed: int, length: float) -> 
 
 
 def test_a_share_of_the_noise_is_in_it_and_is_not_drawn_from_the_rounding() -> None:
-    plan = plan_of(Mechanism.SKELLAM)
+    plan = plan_of(Mechanism.DEVICES)
     assert plan.privacy is not None
     layout = derive_scheme(plan, SIZES).ring.layout
     sent = []
@@ -115,21 +115,21 @@ def test_a_share_of_the_noise_is_in_it_and_is_not_drawn_from_the_rounding() -> N
 def test_a_delta_that_is_not_finite_is_rejected_as_ever() -> None:
     delta = np.full(sum(SIZES), np.nan, dtype=np.float32)
     with pytest.raises(NonFiniteDeltaError):
-        prepared(trained(delta), plan_of(Mechanism.CENTRAL), np.random.default_rng(1))
+        prepared(trained(delta), plan_of(Mechanism.COORDINATOR), np.random.default_rng(1))
 
 
 @pytest.mark.parametrize("result", [TrainingDeclinedError(DeclineReason.DIVERGED, "loss nan"), "not finite"])
 def test_a_training_that_diverges_looks_like_any_other(result: Any) -> None:
     if result == "not finite":
         result = Trained(delta=np.full(sum(SIZES), np.nan, "f4"), examples=1, seen=1, steps=1, training_loss=0.0)
-    job = replace(training_jobs.job(), plan=training_jobs.signed(plan_of(Mechanism.CENTRAL)), card=CARD)
+    job = replace(training_jobs.job(), plan=training_jobs.signed(plan_of(Mechanism.COORDINATOR)), card=CARD)
     made = make_update(training_jobs.Fixed(result), job, lambda: False)
     values, _ = decode_body(bytes(made.body), dimension=made.dimension, limit=127, meta_words=made.meta_words)
     assert not values.any()
 
 
 def test_the_floor_bounds_all_tasks_together(tmp_path: Path) -> None:
-    plan, ledger = plan_of(Mechanism.SKELLAM), Ledger(tmp_path / "ledger", disk=Disk())
+    plan, ledger = plan_of(Mechanism.DEVICES), Ledger(tmp_path / "ledger", disk=Disk())
     assert plan.privacy is not None
     rules, fresh = DifferentialPrivacy(plan, plan.privacy), PrivacySpending()
     once = rules.debit(fresh, Digest(b"1" * 32), None, b"")

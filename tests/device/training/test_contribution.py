@@ -55,7 +55,12 @@ def test_a_straggler_with_enough_work_contributes(steps: int, planned: int) -> N
 @pytest.mark.parametrize("result", [trained(0.0), TrainingDeclinedError(DeclineReason.DIVERGED, "the loss is nan")])
 def test_a_secure_dp_round_gets_zeros_only_under_a_floor(result: object) -> None:
     privacy = Privacy(
-        mechanism=Mechanism.CENTRAL, clip=100.0, noise_multiplier=1.0, max_participations=1, epsilon=10.0, delta=1e-6
+        mechanism=Mechanism.COORDINATOR,
+        clip=100.0,
+        noise_multiplier=1.0,
+        max_participations=1,
+        epsilon=10.0,
+        delta=1e-6,
     )
     private = job(**SECURE, privacy=privacy, weighting=Weighting.UNIFORM)
     with pytest.raises(TrainingDeclinedError):

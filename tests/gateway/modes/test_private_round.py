@@ -21,7 +21,7 @@ from fleetfed.shared.wire.messages import Quantization, Weighting
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 PRIVACY = Privacy(
-    mechanism=Mechanism.SECURE_CENTRAL,
+    mechanism=Mechanism.GATEWAYS,
     clip=300.0,
     noise_multiplier=1.0,
     max_participations=10,

@@ -12,14 +12,14 @@ from fleetfed.shared.privacy.cost import check_promise, gaussian_delta
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 
-def privacy(mechanism: Mechanism = Mechanism.SECURE_CENTRAL, **given: Any) -> Privacy:
+def privacy(mechanism: Mechanism = Mechanism.GATEWAYS, **given: Any) -> Privacy:
     defaults: dict[str, Any] = {
         "clip": 1e6,
         "noise_multiplier": 5.0,
         "max_participations": 50,
         "epsilon": 7.287,
         "delta": 1e-6,
-        "honest": 8 if mechanism is Mechanism.SKELLAM else 0,
+        "honest": 8 if mechanism is Mechanism.DEVICES else 0,
     }
     return Privacy(mechanism=mechanism, **(defaults | given))
 
@@ -47,7 +47,7 @@ def test_the_published_numbers() -> None:
 @pytest.mark.parametrize("mechanism", list(Mechanism))
 def test_what_the_noise_does_not_earn_may_not_be_promised(mechanism: Mechanism, change: dict[str, Any]) -> None:
     """A coordinator that noise is to protect from could write any number into its plan."""
-    if mechanism is Mechanism.SKELLAM and "clip" in change:
+    if mechanism is Mechanism.DEVICES and "clip" in change:
         pytest.skip("its noise does not get coarser with fewer levels, or hardly")
     honest = privacy(mechanism)
     low, high = 1.0, 100.0

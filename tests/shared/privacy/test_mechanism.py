@@ -41,14 +41,14 @@ SECRET = b"k" * 32
 SECURE = SecureAggregation(seal_key=bytes(32), minimum_cohort=10)
 
 
-def privacy(mechanism: Mechanism = Mechanism.CENTRAL, **given: Any) -> Privacy:
+def privacy(mechanism: Mechanism = Mechanism.COORDINATOR, **given: Any) -> Privacy:
     defaults: dict[str, Any] = {
         "clip": 300.0,
         "noise_multiplier": 1.0,
         "max_participations": 10,
         "epsilon": 40.0,
         "delta": 1e-6,
-        "honest": 8 if mechanism is Mechanism.SKELLAM else 0,
+        "honest": 8 if mechanism is Mechanism.DEVICES else 0,
     }
     return Privacy(mechanism=mechanism, **(defaults | given))
 
@@ -56,7 +56,7 @@ def privacy(mechanism: Mechanism = Mechanism.CENTRAL, **given: Any) -> Privacy:
 def plan_of(private: Privacy, *, cohort: int = 50, **given: Any) -> Plan:
     noise = ring_noise(private)
     assert noise is not None
-    secure = SECURE if private.mechanism in (Mechanism.SKELLAM, Mechanism.SECURE_CENTRAL) else None
+    secure = SECURE if private.mechanism in (Mechanism.DEVICES, Mechanism.GATEWAYS) else None
     defaults: dict[str, Any] = {
         "quantization": Quantization(
             bits=8,
@@ -93,7 +93,7 @@ def test_lanes_have_room_for_the_cohort_and_its_noise(mechanism: Mechanism, coho
     ring = ring_of(privacy(mechanism, sums=4), cohort)
     assert ring.capacity >= cohort
     assert ring.limit(ring.capacity) <= ring.layout.lane_max < ring.limit(ring.capacity + 1)
-    if mechanism is Mechanism.CENTRAL:
+    if mechanism is Mechanism.COORDINATOR:
         # The coordinator adds its noise to decoded integers: nothing that travels is wider.
         assert ring.limit(cohort) == cohort * 127
         assert ring.own_limit == 127
@@ -102,14 +102,14 @@ def test_lanes_have_room_for_the_cohort_and_its_noise(mechanism: Mechanism, coho
 
 
 def test_a_gateway_lets_no_device_use_the_room_for_its_own_noise() -> None:
-    ring = ring_of(privacy(Mechanism.SECURE_CENTRAL))
+    ring = ring_of(privacy(Mechanism.GATEWAYS))
     assert ring.own_limit == 127 < ring.limit(1)
 
 
 @given(seed=st.integers(0, 2**32), devices=st.integers(1, 20), sites=st.integers(1, 4))
 @settings(max_examples=25, deadline=None)
 def test_noised_sums_pass_every_check_and_hold_sum_plus_noise(seed: int, devices: int, sites: int) -> None:
-    private = privacy(Mechanism.SECURE_CENTRAL, sums=4)
+    private = privacy(Mechanism.GATEWAYS, sums=4)
     ring = ring_of(private, cohort=80)
     rng = np.random.default_rng(seed)
     top = Accumulator(ring, capacity=80)
@@ -133,7 +133,7 @@ def test_noised_sums_pass_every_check_and_hold_sum_plus_noise(seed: int, devices
 
 
 def test_noise_goes_into_masked_words_as_into_plain_ones() -> None:
-    private = privacy(Mechanism.SECURE_CENTRAL)
+    private = privacy(Mechanism.GATEWAYS)
     ring = ring_of(private)
     mask = np.random.default_rng(1).integers(0, 2**64, ring.layout.n_words, dtype=np.uint64)
     words = ring.layout.pack(np.full(1000, 5, dtype=np.int64), private_meta())
@@ -146,7 +146,7 @@ def test_noise_goes_into_masked_words_as_into_plain_ones() -> None:
 
 
 def test_one_sum_has_one_noise_and_another_sum_or_secret_another() -> None:
-    ring = ring_of(privacy(Mechanism.SECURE_CENTRAL))
+    ring = ring_of(privacy(Mechanism.GATEWAYS))
     words = ring.layout.pack(np.full(1000, 5, dtype=np.int64), private_meta())
 
     def noise_on(words: Any, count: int, secret: bytes) -> Any:
@@ -183,7 +183,7 @@ def test_what_a_gateway_lets_out_is_a_function_of_sum_plus_noise_and_of_nothing_
 
 
 def test_shares_that_exceed_their_lanes_add_up_in_the_ring() -> None:
-    private = privacy(Mechanism.SKELLAM)
+    private = privacy(Mechanism.DEVICES)
     ring = Ring.of(SIZES, bits=6, lane_bits=8, weight_cap=1, noise=ring_noise(private))
     words, total = ring.layout.zeros(), np.zeros(sum(SIZES), dtype=np.int64)
     for i in range(8):
@@ -195,7 +195,7 @@ def test_shares_that_exceed_their_lanes_add_up_in_the_ring() -> None:
 
 
 def test_shares_of_devices_add_up_to_the_noise() -> None:
-    private = privacy(Mechanism.SKELLAM)
+    private = privacy(Mechanism.DEVICES)
     assert device_sigma(private) == pytest.approx(300 / math.sqrt(8))
     ring = ring_of(private)
     total = Accumulator(ring, capacity=50)
@@ -225,12 +225,12 @@ def test_a_dp_sum_with_a_wrong_count_is_rejected() -> None:
         ({"privacy": privacy(noise_multiplier=0.01)}, "supported range"),
         ({"privacy": privacy(clip=1e12, noise_multiplier=1e4)}, "supported range"),
         ({"privacy": privacy(epsilon=8.0)}, "does not achieve"),
-        ({"privacy": privacy(Mechanism.SKELLAM)}, "only in secure mode"),
-        ({"privacy": privacy(Mechanism.SECURE_CENTRAL)}, "only in secure mode"),
-        ({"privacy": privacy(Mechanism.SKELLAM, honest=11), "mode": Mode.SECURE, "secure": SECURE}, "honest"),
-        ({"privacy": privacy(Mechanism.SKELLAM, honest=1), "mode": Mode.SECURE, "secure": SECURE}, "honest"),
+        ({"privacy": privacy(Mechanism.DEVICES)}, "only in secure mode"),
+        ({"privacy": privacy(Mechanism.GATEWAYS)}, "only in secure mode"),
+        ({"privacy": privacy(Mechanism.DEVICES, honest=11), "mode": Mode.SECURE, "secure": SECURE}, "honest"),
+        ({"privacy": privacy(Mechanism.DEVICES, honest=1), "mode": Mode.SECURE, "secure": SECURE}, "honest"),
         (
-            {"privacy": privacy(Mechanism.SECURE_CENTRAL, clip=30_000.0), "mode": Mode.SECURE, "secure": SECURE},
+            {"privacy": privacy(Mechanism.GATEWAYS, clip=30_000.0), "mode": Mode.SECURE, "secure": SECURE},
             "cohort",
         ),
     ],

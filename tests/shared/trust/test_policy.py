@@ -40,7 +40,7 @@ from fleetfed.shared.wire.messages import (
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 FLOOR = PrivacyFloor(
-    mechanisms=(Mechanism.SECURE_CENTRAL,),
+    mechanisms=(Mechanism.GATEWAYS,),
     noise_multiplier=2.0,
     max_participations=50,
     min_separation=4,
@@ -61,7 +61,7 @@ POLICY = replace(
 )
 SECURE = SecureAggregation(seal_key=bytes(32), minimum_cohort=10, minimum_owners=3)
 PRIVACY = Privacy(
-    mechanism=Mechanism.SECURE_CENTRAL,
+    mechanism=Mechanism.GATEWAYS,
     clip=100.0,
     noise_multiplier=2.0,
     max_participations=50,
@@ -111,7 +111,7 @@ def test_the_unrestricted_policy_forbids_nothing() -> None:
         (with_("secure", minimum_cohort=9), "with minimum_cohort=9,"),
         (with_("secure", minimum_owners=2), "with minimum_owners=2,"),
         (replace(PLAN, privacy=None), "no differential privacy"),
-        (with_("privacy", mechanism=Mechanism.CENTRAL), "mechanism central"),
+        (with_("privacy", mechanism=Mechanism.COORDINATOR), "mechanism coordinator"),
         (with_("privacy", noise_multiplier=1.9), "with privacy.noise_multiplier=1.9,"),
         (with_("privacy", max_participations=51), "with privacy.max_participations=51,"),
         (with_("privacy", min_separation=3), "with privacy.min_separation=3,"),
@@ -133,7 +133,7 @@ def test_a_plan_below_any_rule_is_rejected(plan: Plan, said: str) -> None:
         with_("quantization", bits=9),
         with_("secure", minimum_cohort=9),
         replace(PLAN, privacy=None),
-        with_("privacy", mechanism=Mechanism.CENTRAL),
+        with_("privacy", mechanism=Mechanism.COORDINATOR),
         with_("privacy", delta=1e-5),
     ],
 )
@@ -212,8 +212,8 @@ def test_a_plan_cannot_ask_how_many_examples_a_device_has(plan: Plan, policy: Po
 
 def test_two_floors_combine_to_the_stricter_value_of_each_setting() -> None:
     first = PrivacyFloor(noise_multiplier=2.0, max_participations=10, max_epsilon=8.0, max_delta=1e-7)
-    second = PrivacyFloor(mechanisms=(Mechanism.SKELLAM,), min_separation=3, max_epsilon=4.0, max_delta=1e-5)
-    both = replace(first, mechanisms=(Mechanism.SKELLAM,), min_separation=3, max_epsilon=4.0)
+    second = PrivacyFloor(mechanisms=(Mechanism.DEVICES,), min_separation=3, max_epsilon=4.0, max_delta=1e-5)
+    both = replace(first, mechanisms=(Mechanism.DEVICES,), min_separation=3, max_epsilon=4.0)
     assert stricter_floor(first, second) == stricter_floor(second, first) == both
     assert stricter_floor(first, None) == stricter_floor(None, first) == first
     assert stricter_floor(None, None) is None
@@ -237,7 +237,7 @@ def test_a_floor_with_one_setting_binds_the_coordinator(setting: str) -> None:
     for plan, said in (
         (with_("privacy", delta=1.0), "max_delta"),
         (with_("privacy", epsilon=5000.0), "max_epsilon"),
-        (with_("privacy", mechanism=Mechanism.CENTRAL), "can omit the noise"),
+        (with_("privacy", mechanism=Mechanism.COORDINATOR), "can omit the noise"),
     ):
         with pytest.raises(RemoteProtocolError, match=said):
             check_plan(plan, policy)
@@ -248,7 +248,7 @@ def test_a_delta_that_voids_the_floor_is_rejected() -> None:
         with_settings(Policy(), ["privacy.max_delta=1"])
 
 
-@pytest.mark.parametrize("setting", ["max_epsilon=9", "max_delta=1e-5", "mechanisms=central,secure_central"])
+@pytest.mark.parametrize("setting", ["max_epsilon=9", "max_delta=1e-5", "mechanisms=coordinator,gateways"])
 def test_a_floor_that_is_weaker_than_the_rounds_is_a_gap(setting: str) -> None:
     policy = with_settings(Policy(), [f"privacy.{setting}"])
     (gap,) = policy_gaps(policy, None, PRIVACY)
@@ -262,8 +262,8 @@ def test_rounds_calibrated_just_below_the_floor_leave_no_gap() -> None:
 
 
 def test_the_gap_of_central_rounds_names_the_mechanisms_that_a_floor_needs() -> None:
-    (gap,) = policy_gaps(Policy(), None, replace(PRIVACY, mechanism=Mechanism.CENTRAL))
-    assert "requires rounds with mechanism secure_central or skellam" in gap
+    (gap,) = policy_gaps(Policy(), None, replace(PRIVACY, mechanism=Mechanism.COORDINATOR))
+    assert "requires rounds with mechanism gateways or devices" in gap
 
 
 def test_a_list_of_cards_excludes_others_unless_they_are_allowed() -> None:

@@ -29,7 +29,7 @@ ROUNDS: Final = {
 }
 SMALL_COHORT: Final = {"cohort_cap": 20}
 PRIVATE: Final = {
-    "mechanism": "skellam",
+    "mechanism": "devices",
     "honest": 2,
     "noise_multiplier": 40.0,
     "participations": 500,

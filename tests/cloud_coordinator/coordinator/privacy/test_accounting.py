@@ -29,7 +29,7 @@ DELTA = 1e-6
 RELATION = dpa.NeighboringRelation.REPLACE_SPECIAL
 
 
-def segment(mechanism: Mechanism = Mechanism.CENTRAL, *, z: float = 5.0, times: int = 50, **given: Any) -> Segment:
+def segment(mechanism: Mechanism = Mechanism.COORDINATOR, *, z: float = 5.0, times: int = 50, **given: Any) -> Segment:
     defaults: dict[str, Any] = {
         # So many levels that a discrete Gaussian is a continuous one to every digit shown.
         "clip": 1e6,
@@ -84,7 +84,7 @@ def test_skellam_against_the_table_of_lane_widths(
     clip = rounded_norm(norm, dimension)
     assert clip / norm == pytest.approx(inflation, rel=4e-3)
     assert cost(segment(z=z, times=times)) == pytest.approx(gaussian, rel=2e-3)
-    noisy = segment(Mechanism.SKELLAM, z=z * norm / clip, times=times, clip=clip, honest=n)
+    noisy = segment(Mechanism.DEVICES, z=z * norm / clip, times=times, clip=clip, honest=n)
     assert cost(noisy) == pytest.approx(skellam, rel=1e-3)
     assert published * (1 - 1e-3) <= cost(noisy) < published * 1.04
 
@@ -124,7 +124,7 @@ def test_only_one_accountant_knows_what_skellam_noise_needs() -> None:
 def test_an_event_that_the_library_does_not_know_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(accounting, "_skellam", lambda *_: (dpa.UnsupportedDpEvent(), dpa.UnsupportedDpEvent()))
     with pytest.raises(ConfigError, match="does not support"):
-        cost(segment(Mechanism.SKELLAM))
+        cost(segment(Mechanism.DEVICES))
 
 
 def test_without_the_library_the_message_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -147,7 +147,7 @@ def test_skellam_noise_is_paid_for_at_whole_orders_only(monkeypatch: pytest.Monk
         return real(orders, relation)
 
     monkeypatch.setattr(rdp, "RdpAccountant", accountant)
-    cost(segment(Mechanism.SKELLAM))
+    cost(segment(Mechanism.DEVICES))
     assert asked
     assert all(isinstance(order, int) and order >= 2 for order in asked)
 
@@ -199,9 +199,9 @@ def test_devices_believe_what_the_accountant_says_and_nothing_better(
 
 def test_devices_add_up_as_the_accountant_does() -> None:
     parts = [
-        segment(Mechanism.CENTRAL, z=9.0, times=7, clip=50.0, dimension=1000),
-        segment(Mechanism.SKELLAM, z=11.0, times=20, clip=80.0, dimension=1000),
-        segment(Mechanism.SECURE_CENTRAL, z=14.0, times=3, clip=80.0, min_separation=4, dimension=1000).full(),
+        segment(Mechanism.COORDINATOR, z=9.0, times=7, clip=50.0, dimension=1000),
+        segment(Mechanism.DEVICES, z=11.0, times=20, clip=80.0, dimension=1000),
+        segment(Mechanism.GATEWAYS, z=14.0, times=3, clip=80.0, min_separation=4, dimension=1000).full(),
     ]
     for some in (parts, parts[:1], parts[1:2], parts[::2]):
         spent: worth.Cost = ()
@@ -310,7 +310,7 @@ def test_a_separation_lets_rounds_pass_for_nothing() -> None:
 def test_what_is_promised_at_most_counts_what_other_settings_cost_before() -> None:
     first, second = segment(z=5.0, times=50), segment(z=4.0, times=50)
     private = Privacy(
-        mechanism=Mechanism.CENTRAL,
+        mechanism=Mechanism.COORDINATOR,
         clip=second.clip,
         noise_multiplier=4.0,
         max_participations=50,
@@ -356,5 +356,5 @@ def test_changed_settings_close_a_mechanism_and_their_costs_add_up() -> None:
     assert [each.rounds for each in account.segments] == [2, 1, 1]
     precision = 3 / 25 + 1 / 16
     assert account.epsilon(DELTA) == pytest.approx(dpa.get_epsilon_gaussian(1 / math.sqrt(precision), DELTA))
-    mixed = Account().after(first, 1).after(segment(Mechanism.SKELLAM), 2)
-    assert mixed.epsilon(DELTA) > Account().after(segment(Mechanism.SKELLAM), 2).epsilon(DELTA)
+    mixed = Account().after(first, 1).after(segment(Mechanism.DEVICES), 2)
+    assert mixed.epsilon(DELTA) > Account().after(segment(Mechanism.DEVICES), 2).epsilon(DELTA)

@@ -22,13 +22,13 @@ from fleetfed.shared.wire.privacy import Mechanism
 pytest.importorskip("dp_accounting")
 
 EXTRA: dict[Mechanism, dict[str, Any]] = {
-    Mechanism.CENTRAL: {},
-    Mechanism.SECURE_CENTRAL: {},
-    Mechanism.SKELLAM: {"honest": 20},
+    Mechanism.COORDINATOR: {},
+    Mechanism.GATEWAYS: {},
+    Mechanism.DEVICES: {"honest": 20},
 }
 
 
-SECURE = (Mechanism.SKELLAM, Mechanism.SECURE_CENTRAL)
+SECURE = (Mechanism.DEVICES, Mechanism.GATEWAYS)
 
 
 def plan_of(settings: PrivacyConfig, *, sizes: tuple[int, ...] = (3000, 62), cohort: int = 100) -> Plan:
@@ -88,7 +88,7 @@ def test_the_noise_covers_the_clip_after_rounding() -> None:
 @pytest.mark.parametrize(
     ("change", "says"),
     [
-        ({"mechanism": Mechanism.SKELLAM}, "honest"),
+        ({"mechanism": Mechanism.DEVICES}, "honest"),
         ({"honest": 4}, "`honest` applies only"),
     ],
 )

@@ -18,7 +18,7 @@ COUNT = 10
 KEY = b"n" * 32
 
 
-def privacy(mechanism: Mechanism = Mechanism.CENTRAL, **given: Any) -> Privacy:
+def privacy(mechanism: Mechanism = Mechanism.COORDINATOR, **given: Any) -> Privacy:
     defaults: dict[str, Any] = {"clip": 300.0, "noise_multiplier": 1.0, "max_participations": 4}
     return Privacy(mechanism=mechanism, epsilon=8.0, delta=1e-6, **(defaults | given))
 

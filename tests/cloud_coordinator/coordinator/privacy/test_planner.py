@@ -30,9 +30,9 @@ def test_the_noise_is_what_the_library_says() -> None:
 
 def test_each_mechanism_says_whom_it_protects_against() -> None:
     for mechanism, extra, knows in (
-        (Mechanism.CENTRAL, {}, "exact sums"),
-        (Mechanism.SECURE_CENTRAL, {}, "gateway's noise"),
-        (Mechanism.SKELLAM, {"honest": 160}, "devices' noise"),
+        (Mechanism.COORDINATOR, {}, "exact sums"),
+        (Mechanism.GATEWAYS, {}, "gateway's noise"),
+        (Mechanism.DEVICES, {"honest": 160}, "devices' noise"),
     ):
         found = planner.plan(PrivacyConfig(mechanism=mechanism, participations=12, **extra), FLEET)
         rows = {row["who"]: row["learns"] for row in found["adversaries"]}
@@ -47,7 +47,7 @@ def test_each_mechanism_says_whom_it_protects_against() -> None:
         assert knows in rows["coordinator"]
         assert "every update" in rows["gateway and coordinator"]
         # This one runs in plain mode too, where nothing is encrypted to anybody.
-        plain = mechanism is Mechanism.CENTRAL
+        plain = mechanism is Mechanism.COORDINATOR
         assert ("plain mode" in rows["gateway"]) == ("plain mode" in rows["broker"]) == plain
         assert ("brokers" in found["honest"]) == plain
 

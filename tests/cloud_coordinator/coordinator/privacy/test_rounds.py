@@ -107,11 +107,11 @@ async def test_without_the_library_rounds_pause_and_say_why(tmp_path: Path, monk
     ("given", "says"),
     [
         ({"weighting": Weighting.EXAMPLES}, "uniform"),
-        ({"privacy": PrivacyConfig(mechanism=Mechanism.SKELLAM, honest=4)}, "secure"),
-        ({"privacy": PrivacyConfig(mechanism=Mechanism.SECURE_CENTRAL)}, "secure"),
+        ({"privacy": PrivacyConfig(mechanism=Mechanism.DEVICES, honest=4)}, "secure"),
+        ({"privacy": PrivacyConfig(mechanism=Mechanism.GATEWAYS)}, "secure"),
         (
             {
-                "privacy": PrivacyConfig(mechanism=Mechanism.SKELLAM, honest=9),
+                "privacy": PrivacyConfig(mechanism=Mechanism.DEVICES, honest=9),
                 "mode": Mode.SECURE,
                 "minimum_cohort": 5,
             },
