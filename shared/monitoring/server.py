@@ -1,7 +1,7 @@
 """Serve ``/metrics``, ``/healthz`` and ``/readyz`` on a separate port for Prometheus, containers and load balancers.
 
-Requests are served on a separate event loop in a thread, but the role's state is read on the role's loop. A loop that
-does not answer in time is reported as unhealthy.
+Requests are served in threads, but the role's state is read on the role's loop. A loop that does not answer in time is
+reported as unhealthy. The server is the standard library's, so that a gateway needs no web framework.
 
     ========  ============================================  =====================================================
     path      200                                           503
@@ -15,18 +15,22 @@ does not answer in time is reported as unhealthy.
 from __future__ import annotations
 
 import asyncio
+import io
 import logging
+import socket
+import socketserver
 import threading
+import time
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Final, Protocol, TypeVar
+from http.server import BaseHTTPRequestHandler
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from prometheus_client import CONTENT_TYPE_LATEST, ProcessCollector, generate_latest
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.monitoring.config import MonitoringConfig, address
 from fleetfed.shared.monitoring.samples import Samples
-from fleetfed.shared.system.http import TEXT, HttpRequest, HttpResponse, HttpServer
 
 _log = logging.getLogger(__name__)
 
@@ -35,6 +39,14 @@ T = TypeVar("T")
 _PATIENCE: Final = 5.0
 """Seconds within which a loop that turns answers."""
 _CONNECTIONS: Final = 64
+_REQUEST_BYTES: Final = 8192
+_REQUEST_SECONDS: Final = 5.0
+
+
+class _Response(NamedTuple):
+    status: HTTPStatus
+    body: bytes
+    content_type: str = "text/plain; charset=utf-8"
 
 
 class MonitoredRole(Protocol):
@@ -68,63 +80,110 @@ class MonitoringServer:
         self._watched = watched
         self._patience = patience
         self._process = ProcessCollector(registry=None)
-        self._http = HttpServer(self.answer, connections=_CONNECTIONS, seconds=_PATIENCE + patience)
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._http: _Server | None = None
         if not config.listen:
             return
-        self._loop = asyncio.new_event_loop()
-        self._thread = threading.Thread(target=self._loop.run_forever, name="monitoring", daemon=True)
-        self._thread.start()
         try:
-            asyncio.run_coroutine_threadsafe(self._http.start(*address(config.listen)), self._loop).result()
+            self._http = _Server(*address(config.listen), self._answer)
         except OSError as error:
-            self.close()
             raise ConfigError(
                 f"monitoring.listen: cannot listen on {config.listen}: {error.strerror or error}; choose another "
                 "port, or leave the setting empty"
             ) from error
-        self.port = self._http.port
+        self.port = self._http.server_address[1]
+        threading.Thread(target=self._http.serve_forever, name="monitoring", daemon=True).start()
         _log.info("metrics on http://%s:%d/metrics", config.listen.rpartition(":")[0], self.port)
 
     def close(self) -> None:
         """Stop listening; may be called again."""
-        loop, self._loop = self._loop, None
-        if loop is not None:
-            asyncio.run_coroutine_threadsafe(self._http.stop(), loop).result()
-            loop.call_soon_threadsafe(loop.stop)
-            self._thread.join()
-            loop.close()
+        if self._http is not None:
+            self._http.shutdown()
+            self._http.server_close()
 
-    async def answer(self, request: HttpRequest) -> HttpResponse:
-        """Return the response to one request."""
+    def _answer(self, path: str) -> _Response:
         try:
-            match request.path:
+            match path:
                 case "/healthz":
-                    await self._ask(lambda: None)
+                    self._ask(lambda: None)
                     return _text("ok")
                 case "/readyz":
-                    reason = await self._ask(self._watched.not_ready_reason)
+                    reason = self._ask(self._watched.not_ready_reason)
                     return _text(reason, HTTPStatus.SERVICE_UNAVAILABLE) if reason else _text("ok")
                 case "/metrics":
-                    samples = await self._ask(self._watched.collect_all)
-                    # In a thread, since a slow disk must not keep a health check waiting.
-                    metrics = await asyncio.to_thread(generate_latest, samples)
-                    return HttpResponse(HTTPStatus.OK, metrics + generate_latest(self._process), CONTENT_TYPE_LATEST)
+                    metrics = generate_latest(self._ask(self._watched.collect_all))
+                    return _Response(HTTPStatus.OK, metrics + generate_latest(self._process), CONTENT_TYPE_LATEST)
         except TimeoutError:
             return _text(
                 f"the event loop has made no progress for {self._patience:g} s", HTTPStatus.SERVICE_UNAVAILABLE
             )
+        except Exception:  # noqa: BLE001 - a failed scrape must not end the service
+            _log.exception("the request for %s failed", path)
+            return _text("see the service's log for details", HTTPStatus.INTERNAL_SERVER_ERROR)
         return _text("the available paths are /metrics, /healthz and /readyz", HTTPStatus.NOT_FOUND)
 
-    async def _ask(self, question: Callable[[], T]) -> T:
+    def _ask(self, question: Callable[[], T]) -> T:
         """Call a function on the role's event loop and return its result."""
 
         async def ask() -> T:
             return question()
 
-        async with asyncio.timeout(self._patience):
-            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(ask(), self._role_loop))
+        answer = asyncio.run_coroutine_threadsafe(ask(), self._role_loop)
+        return answer.result(self._patience)
 
 
-def _text(line: str, status: HTTPStatus = HTTPStatus.OK) -> HttpResponse:
-    return HttpResponse(status, f"{line}\n".encode(), TEXT)
+def _text(line: str, status: HTTPStatus = HTTPStatus.OK) -> _Response:
+    return _Response(status, f"{line}\n".encode())
+
+
+class _Server(socketserver.ThreadingTCPServer):
+    """A server with one thread for each of at most `_CONNECTIONS` connections."""
+
+    allow_reuse_address = daemon_threads = True
+    request_queue_size = _CONNECTIONS
+
+    def __init__(self, host: str, port: int, answer: Callable[[str], _Response]) -> None:
+        self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        self.answer = answer
+        self._free = threading.Semaphore(_CONNECTIONS)
+        super().__init__((host, port), _Handler)
+
+    def verify_request(self, request: Any, client_address: Any) -> bool:
+        return self._free.acquire(blocking=False)
+
+    def finish_request(self, request: Any, client_address: Any) -> None:
+        try:
+            super().finish_request(request, client_address)
+        except OSError as error:
+            _log.debug("the connection from %s failed: %s", client_address[0], error)
+        finally:
+            self._free.release()
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: _Server
+
+    def handle(self) -> None:
+        # The standard library would accept megabytes of headers, however slowly they arrive.
+        request, deadline = b"", time.monotonic() + _REQUEST_SECONDS
+        self.connection.settimeout(_REQUEST_SECONDS)
+        while b"\r\n\r\n" not in request:
+            request += (part := self.connection.recv(_REQUEST_BYTES))
+            if not part or len(request) > _REQUEST_BYTES or time.monotonic() > deadline:
+                return
+        self.rfile = io.BytesIO(request)
+        self.handle_one_request()
+
+    def do_GET(self) -> None:
+        response = self.server.answer(self.path.partition("?")[0])
+        self.send_response_only(response.status)
+        self.send_header("Content-Type", response.content_type)
+        self.send_header("Content-Length", str(len(response.body)))
+        self.end_headers()
+        if self.command == "GET":
+            self.wfile.write(response.body)
+
+    def do_HEAD(self) -> None:
+        self.do_GET()
+
+    def log_message(self, format: str, *args: Any) -> None:
+        """Log nothing, because anyone could fill the log with malformed requests."""

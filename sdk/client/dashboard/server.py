@@ -29,12 +29,13 @@ import secrets
 import shutil
 import tempfile
 import threading
-import urllib.parse
 import webbrowser
 from collections.abc import Mapping
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, Self
+
+from aiohttp import web
 
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.dashboard import page
@@ -44,7 +45,6 @@ from fleetfed.shared.control.access import controls_fleet
 from fleetfed.shared.control.errors import NoAnswerError, RejectedError
 from fleetfed.shared.control.tables import Table
 from fleetfed.shared.errors import ConfigError, FleetFedError
-from fleetfed.shared.system.http import JSON, HttpRequest, HttpResponse, HttpServer
 from fleetfed.shared.wire.messages import Command
 
 HOST: Final = "127.0.0.1"
@@ -65,12 +65,16 @@ ALLOWED: Final = frozenset(
 _NAMES: Final = frozenset({"127.0.0.1", "localhost", "[::1]"})
 _MOST: Final = 16_384
 """Bytes of a command."""
-_HEADERS: Final = 1 << 16
-"""Bytes of a request's headers: a browser sends the cookies of every program that ever served a page here."""
-_CONNECTIONS: Final = 64
-_SECONDS: Final = 60.0
-"""Longest time for a request; a command waits for the coordinator."""
-_HTML: Final = "text/html; charset=utf-8"
+_MAX_HEADER: Final = 1 << 16
+"""Bytes of one request header: a browser sends the cookies of every program that ever served a page here."""
+_HTML: Final = "text/html"
+_JSON: Final = "application/json"
+_SECURITY_HEADERS: Final = {
+    "Cache-Control": "no-store",
+    "Referrer-Policy": "no-referrer",
+    "X-Content-Type-Options": "nosniff",
+    "X-Frame-Options": "DENY",
+}
 
 
 class Changes:
@@ -114,9 +118,6 @@ class Dashboard:
         self.token = secrets.token_urlsafe(24)
         self._client = client
         self._port = port
-        self._http = HttpServer(
-            self.answer, connections=_CONNECTIONS, seconds=_SECONDS, max_body=64 * _MOST, max_headers=_HEADERS
-        )
         self._changes = Changes()
         self._redirects: list[Path] = []
         self._fixed = {"read_only": self.read_only, "config": config}
@@ -127,12 +128,17 @@ class Dashboard:
         Raises:
             ConfigError: the port cannot be listened on.
         """
+        server = web.Server(self._answer, access_log=None, auto_decompress=False, max_field_size=_MAX_HEADER)
+        self._runner = web.ServerRunner(server, shutdown_timeout=0.1)
+        await self._runner.setup()
         try:
-            await self._http.start(HOST, self._port)
+            await web.TCPSite(self._runner, HOST, self._port).start()
         except OSError as error:
+            await self._runner.cleanup()
             raise ConfigError(
                 f"cannot listen on port {self._port}: {error.strerror}. Use a different --port."
             ) from error
+        self._port = self._runner.addresses[0][1]
         self._following = asyncio.create_task(self.feed.run(), name="dashboard-feed")
         return self
 
@@ -140,14 +146,14 @@ class Dashboard:
         self._following.cancel()
         for directory in self._redirects:
             shutil.rmtree(directory, ignore_errors=True)
-        await self._http.stop()
+        await self._runner.cleanup()
         with contextlib.suppress(asyncio.CancelledError, FleetFedError):
             await self._following
 
     @property
     def address(self) -> str:
         """The page's address with its token: anybody who has it can use the page's buttons."""
-        return f"http://{HOST}:{self._http.port}/#{self.token}"
+        return f"http://{HOST}:{self._port}/#{self.token}"
 
     async def open_in_browser(self) -> None:
         """Open the page through a file that only this user can read, as Jupyter does. It is deleted at the end."""
@@ -165,38 +171,41 @@ class Dashboard:
 
     # --- Answers ------------------------------------------------------------------------------------------------------
 
-    async def answer(self, request: HttpRequest) -> HttpResponse:
+    async def _answer(self, request: web.BaseRequest) -> web.Response:
         """Return the response to one request."""
         try:
             _check_host(request)
             if request.path == "/":
-                return _found(page.render(), _HTML)
-            if not hmac.compare_digest(request.headers.get("x-token", "").encode(), self.token.encode()):
+                return _response(page.render(), _HTML)
+            token = request.headers.get("x-token", "").encode(errors="replace")
+            if not hmac.compare_digest(token, self.token.encode()):
                 raise _Rejection(HTTPStatus.FORBIDDEN, "open the address that `fleetfed dashboard` printed")
             # Pages of a large fleet take long to write, so a thread does it.
             match request.method, request.path:
                 case "GET", "/view":
-                    after = _whole(urllib.parse.parse_qs(request.query).get("after", ["0"])[0])
-                    return _found(await asyncio.to_thread(self._changes_since, after), JSON)
+                    after = _whole(request.query.get("after", "0"))
+                    return _response(await asyncio.to_thread(self._changes_since, after), _JSON)
                 case "GET", "/copy":
-                    return _found(await asyncio.to_thread(page.saved_copy, self.feed.view, now=unix_ms()), _HTML)
+                    return _response(await asyncio.to_thread(page.saved_copy, self.feed.view, now=unix_ms()), _HTML)
                 case "POST", "/command":
-                    return _found(page.to_json(await self._command(request.body)), JSON)
+                    return _response(page.to_json(await self._command(request)), _JSON)
             raise _Rejection(HTTPStatus.NOT_FOUND, "this page does not exist")
         except _Rejection as rejection:
-            return HttpResponse.json({"error": rejection.why}, rejection.status)
+            return _response(json.dumps({"error": rejection.why}), _JSON, rejection.status)
 
     def _changes_since(self, number: int) -> str:
         return self._changes.since(number, page.content(self.feed.view, now=unix_ms()) | self._fixed)
 
-    async def _command(self, body: bytes) -> Table:
+    async def _command(self, request: web.BaseRequest) -> Table:
         """Send a command of the page's buttons to the coordinator, and return its answer."""
         if self.read_only:
             raise _Rejection(HTTPStatus.FORBIDDEN, "this page is read-only")
-        if len(body) > _MOST:
+        if request.content_length is None:
+            raise _Rejection(HTTPStatus.LENGTH_REQUIRED, "a command needs a Content-Length header")
+        if request.content_length > _MOST:
             raise _Rejection(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, f"a command must not exceed {_MOST} bytes")
         try:
-            asked = json.loads(body)
+            asked = json.loads(await request.read())
             command, arguments = Command(asked["command"]), dict(asked.get("arguments", {}))
         except (ValueError, TypeError, KeyError, RecursionError) as error:
             raise _Rejection(HTTPStatus.BAD_REQUEST, "the request is not a valid command") from error
@@ -224,11 +233,11 @@ class _Rejection(Exception):  # noqa: N818
         super().__init__(why)
 
 
-def _found(text: str, content_type: str) -> HttpResponse:
-    return HttpResponse(HTTPStatus.OK, text.encode(), content_type)
+def _response(text: str, content_type: str, status: HTTPStatus = HTTPStatus.OK) -> web.Response:
+    return web.Response(text=text, content_type=content_type, status=status, headers=_SECURITY_HEADERS)
 
 
-def _check_host(request: HttpRequest) -> None:
+def _check_host(request: web.BaseRequest) -> None:
     name, _, port = request.headers.get("host", "").rpartition(":")
     if (name if port.isdecimal() else port) not in _NAMES:
         raise _Rejection(HTTPStatus.MISDIRECTED_REQUEST, "open the page at http://127.0.0.1")

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import socket
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 from fleetfed_testing.scraping import get, parsed
-from fleetfed_testing.waiting import PATIENCE
+from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.monitoring.catalog import MetricSource
@@ -83,7 +84,7 @@ async def test_a_load_balancer_may_ask_for_the_head_alone() -> None:
         writer.write(b"HEAD /healthz HTTP/1.1\r\n\r\n")
         answer = await reader.read()
         writer.close()
-        assert answer.startswith(b"HTTP/1.1 200 OK\r\n")
+        assert answer.startswith(b"HTTP/1.0 200 OK\r\n")
         assert b"Content-Length: 3\r\n" in answer
         assert answer.endswith(b"\r\n\r\n")
 
@@ -128,3 +129,25 @@ async def test_without_an_address_nothing_listens() -> None:
 async def test_an_address_that_is_taken_is_a_setting_to_mend() -> None:
     with serving(Somebody()) as server, pytest.raises(ConfigError, match="cannot listen on"):
         MonitoringServer(MonitoringConfig(listen=f"127.0.0.1:{server.port}"), Somebody())
+
+
+def is_dropped(server: MonitoringServer, request: bytes) -> bool:
+    with socket.create_connection(("127.0.0.1", server.port), timeout=PATIENCE) as client, suppress(ConnectionError):
+        client.sendall(request)
+        return client.recv(1) == b""
+    return True
+
+
+async def test_an_oversized_or_unfinished_request_is_dropped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fleetfed.shared.monitoring.server._REQUEST_SECONDS", 0.2)
+    with serving(Somebody()) as server:
+        assert is_dropped(server, b"GET / HTTP/1.1\r\nCookie: " + b"x" * 9000 + b"\r\n\r\n")
+        assert is_dropped(server, b"GET / HTTP/1.1\r\n")
+
+
+async def test_a_connection_beyond_the_limit_is_dropped_until_another_ends(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("fleetfed.shared.monitoring.server._CONNECTIONS", 1)
+    with serving(Somebody()) as server:
+        with socket.create_connection(("127.0.0.1", server.port)):
+            assert is_dropped(server, b"GET / HTTP/1.1\r\n\r\n")
+        await eventually(lambda: not is_dropped(server, b"GET / HTTP/1.1\r\n\r\n"))

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 from urllib.request import url2pathname
 
+import aiohttp
 import pytest
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.local_fleet import running
@@ -139,6 +140,7 @@ async def test_data_needs_the_token_and_a_local_host_name(client: WorldClient) -
             assert (await browser.ask(path, token="wrong"))[0] == 403
             assert (await browser.ask(path, host="evil.example:8765"))[0] == 421
             assert (await browser.ask(path, host="localhost:9999"))[0] == 200
+        assert (await browser.ask("/view", token="\xff"))[0] == 403
         assert (await browser.ask("/other"))[0] == 404
 
 
@@ -176,3 +178,14 @@ async def test_the_file_that_opens_the_browser_is_private_and_temporary(
         assert dashboard.address in await asyncio.to_thread(file.read_text)
         assert file.parent.stat().st_mode & 0o077 == 0
     assert not file.parent.exists()
+
+
+@pytest.mark.parametrize(("path", "status"), [("/", 200), ("/view", 403)])
+async def test_a_response_forbids_framing_and_caching_despite_large_cookies(
+    client: WorldClient, path: str, status: int
+) -> None:
+    async with Dashboard(client) as dashboard:
+        url = f"http://{Browser(dashboard.address).place}{path}"
+        async with aiohttp.request("GET", url, headers={"Cookie": "a=" + "x" * 30_000}) as response:
+            assert response.status == status
+            assert (response.headers["X-Frame-Options"], response.headers["Cache-Control"]) == ("DENY", "no-store")
