@@ -16,6 +16,7 @@ from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.owners import Owners
 from fleetfed.cloud_coordinator.authority.keys.policy import with_model, with_settings
 from fleetfed.cloud_coordinator.authority.keys.provision import provision_identities
+from fleetfed.cloud_coordinator.authority.keys.trust_files import render_policy
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust import files, tuf
@@ -37,7 +38,7 @@ def show(directory: Path, as_json: bool) -> None:
     if as_json:
         output.print_json(owners.policy)
     else:
-        print(files.render_policy(owners.policy), end="")
+        print(render_policy(owners.policy), end="")
     if owners.next_policy != owners.policy:
         click.echo("A change to this policy is waiting for signatures; see `fleetfed keys status`.", err=True)
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import dataclasses
 import tomllib
 from dataclasses import dataclass
-from enum import Enum
 from typing import Annotated, Any, Final, TypeVar
 
 from fleetfed.shared import config
@@ -62,17 +61,6 @@ def build_policy(table: dict[str, Any], *, where: str) -> Policy:
     return dataclasses.replace(config.build(Policy, table, where=where), cards=cards, models=models)
 
 
-def render_policy(policy: Policy) -> str:
-    """Return the file of a policy, every setting in it."""
-    plain: dict[str, Any] = {each.name: getattr(policy, each.name) for each in dataclasses.fields(policy)}
-    floor = plain.pop("privacy")
-    lines = [f"{name} = {_toml(value)}" for name, value in plain.items()]
-    if floor is not None:
-        lines += ["", "[privacy]"]
-        lines += [f"{each.name} = {_toml(getattr(floor, each.name))}" for each in dataclasses.fields(floor)]
-    return "\n".join((*lines, ""))
-
-
 def parse_authorities(text: str, *, where: str = AUTHORITIES) -> tuple[Authority, ...]:
     """Read who may certify whom.
 
@@ -86,15 +74,6 @@ def parse_authorities(text: str, *, where: str = AUTHORITIES) -> tuple[Authority
         )
     except (ValueError, KeyError) as error:
         raise ConfigError(f"{where}: {error}") from error
-
-
-def render_authorities(listed: dict[str, Authority]) -> str:
-    """Return the file of named authorities."""
-    lines: list[str] = []
-    for name, authority in listed.items():
-        roles = _toml([role.name.lower() for role in sorted(authority.roles)])
-        lines += ["[[authority]]", f'name = "{name}"', f'key = "{authority.public_key.hex()}"', f"roles = {roles}", ""]
-    return "\n".join(lines)
 
 
 def _hashes(found: Any, where: str) -> tuple[bytes, ...]:
@@ -117,17 +96,3 @@ def _table(text: str, where: str) -> dict[str, Any]:
         return tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
         raise ConfigError(f"{where}: {error}") from error
-
-
-def _toml(value: Any) -> str:
-    if isinstance(value, bool):
-        return str(value).lower()
-    if isinstance(value, bytes):
-        return f'"{value.hex()}"'
-    if isinstance(value, Enum):
-        return f'"{value.value}"'
-    if isinstance(value, str):
-        return f'"{value}"'
-    if isinstance(value, tuple | list):
-        return f"[{', '.join(_toml(each) for each in value)}]"
-    return str(value)

@@ -205,5 +205,5 @@ def test_an_infinite_number_is_written_as_toml_has_it() -> None:
 
 @pytest.mark.parametrize("value", [[1], "text", {"a": object()}, {"a": [None]}])
 def test_what_toml_cannot_say_is_rejected(value: Any) -> None:
-    with pytest.raises(ValueError, match=r"to_toml needs|TOML has no"):
+    with pytest.raises(TypeError, match=r"to_toml needs|not TOML serializable"):
         _toml.to_toml(value)

@@ -11,7 +11,7 @@ from fleetfed_testing.small_models import write_model
 
 from fleetfed.cli.app import run
 from fleetfed.cloud_coordinator.authority.keys.owners import Owners
-from fleetfed.shared.trust import files
+from fleetfed.cloud_coordinator.authority.keys.trust_files import render_policy
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.messages import Mode
 
@@ -39,7 +39,7 @@ def test_a_policy_goes_round_over_machines(keys: Path, tmp_path: Path, capsys: p
     assert policy.models == (b"\xcd" * 32,)
     # Devices enrolled from now on start with it.
     bundle = (keys / "identities" / "operator" / "trust" / "bundle.bin").read_bytes()
-    assert files.render_policy(policy).encode() in bundle
+    assert render_policy(policy).encode() in bundle
     assert call(capsys, "keys", "status", "--dir", keys)[0] == 0
 
 

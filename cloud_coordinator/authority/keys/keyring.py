@@ -28,6 +28,8 @@ from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Annotated, Final, Self
 
+import tomli_w
+
 from fleetfed.cloud_coordinator.authority.keys.pki import CRL_DAYS, BrokerPort, MemberRole, Pki
 from fleetfed.shared import config
 from fleetfed.shared.clock import DAY
@@ -194,7 +196,7 @@ class Keyring:
         keyring = cls(directory, fleet, authority)
         keyring._write(())
         # This file comes last because `load` reads it first: an incomplete directory is not a key directory.
-        text = f'fleet = "{fleet}"\nauthority = "{authority.public.hex()}"\n'
+        text = tomli_w.dumps({"fleet": fleet, "authority": authority.public.hex()})
         write_atomic(directory / "fleet.toml", text.encode())
         return keyring
 

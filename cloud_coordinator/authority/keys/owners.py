@@ -24,6 +24,7 @@ from typing import Final, Self
 
 from fleetfed.cloud_coordinator.authority.keys import authoring
 from fleetfed.cloud_coordinator.authority.keys.authoring import Signers
+from fleetfed.cloud_coordinator.authority.keys.trust_files import render_authorities, render_policy
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError, StorageError
 from fleetfed.shared.system.files import write_atomic
@@ -203,9 +204,9 @@ class Owners:
         named = {path: self._staged_or(path) for path in _NAMED}
         if policy is not None:
             policy = replace(policy, version=self.policy.version + 1)
-            named[files.POLICY] = files.render_policy(policy).encode()
+            named[files.POLICY] = render_policy(policy).encode()
         if online is not None:
-            named[files.AUTHORITIES] = files.render_authorities(dict(online.authorities)).encode()
+            named[files.AUTHORITIES] = render_authorities(dict(online.authorities)).encode()
             rounds, devices = _public(online.coordinators), _public(online.enrollers)
         else:
             rounds = list(tuf.keys_of(before.signed, tuf.ROUNDS).values())
@@ -221,7 +222,7 @@ class Owners:
         word = self.staged(Targets) or self.targets
         ids = [{key.keyid for key in _public(each)} for each in (online.coordinators, online.enrollers)]
         listed = [{key.keyid for key in tuf.keys_of(word.signed, role).values()} for role in (tuf.ROUNDS, tuf.DEVICES)]
-        same = self._staged_or(files.AUTHORITIES) == files.render_authorities(dict(online.authorities)).encode()
+        same = self._staged_or(files.AUTHORITIES) == render_authorities(dict(online.authorities)).encode()
         return ids == listed and same
 
     def changes_services(self) -> bool:
@@ -393,8 +394,8 @@ def _public(named: Mapping[str, bytes]) -> list[Ed25519Key]:
 
 def _files(policy: Policy, authorities: Mapping[str, Authority]) -> dict[str, bytes]:
     return {
-        files.POLICY: files.render_policy(policy).encode(),
-        files.AUTHORITIES: files.render_authorities(dict(authorities)).encode(),
+        files.POLICY: render_policy(policy).encode(),
+        files.AUTHORITIES: render_authorities(dict(authorities)).encode(),
     }
 
 

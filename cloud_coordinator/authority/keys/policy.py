@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from fleetfed.cloud_coordinator.authority.keys.trust_files import render_policy
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust import files
@@ -65,7 +66,7 @@ def with_settings(policy: Policy, assignments: Iterable[str]) -> Policy:
     Raises:
         ConfigError: a name is unknown, or a value is invalid.
     """
-    table = tomllib.loads(files.render_policy(policy))
+    table = tomllib.loads(render_policy(policy))
     if policy.other_cards is OtherCards.FIRST and not policy.cards:
         # This default depends on ``cards``, which an assignment may set.
         del table["other_cards"]

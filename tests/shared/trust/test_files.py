@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import tomllib
 from collections.abc import Callable
 
 import pytest
 
+from fleetfed.cloud_coordinator.authority.keys.trust_files import render_authorities, render_policy
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust.certificates import Role
-from fleetfed.shared.trust.files import parse_authorities, parse_policy, render_authorities, render_policy
+from fleetfed.shared.trust.files import parse_authorities, parse_policy
 from fleetfed.shared.trust.policy import Policy, PrivacyFloor
 from fleetfed.shared.trust.verifier import Authority
 
@@ -24,7 +26,7 @@ def test_a_policy_is_read_as_it_was_written_and_what_it_omits_is_strict() -> Non
 
 def test_authorities_are_read_as_they_were_written() -> None:
     authority = Authority(bytes.fromhex(KEY), frozenset({Role.DEVICE, Role.GATEWAY}))
-    assert render_authorities({"a": authority}) == AUTHORITY
+    assert tomllib.loads(render_authorities({"a": authority})) == tomllib.loads(AUTHORITY)
     assert parse_authorities(render_authorities({"a": authority, "b": authority})) == (authority, authority)
 
 

@@ -15,6 +15,7 @@ from fleetfed_testing.trust_repository import DAY, NOW, Owners, key, keys
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from fleetfed.cloud_coordinator.authority.keys.trust_files import render_policy
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.metadata import TrustSet
@@ -346,7 +347,7 @@ def test_a_policy_that_targets_does_not_name() -> None:
     trust = member(owners)
     owners.next()
     good = owners.files()
-    weaker = files.render_policy(replace(UNRESTRICTED, version=1)).encode()
+    weaker = render_policy(replace(UNRESTRICTED, version=1)).encode()
     assert len(weaker) != len(good[files.POLICY])
     rejected(trust, owners.bundle(files={**good, files.POLICY: weaker}))
     same_length = good[files.POLICY].replace(b'"secure"', b'"plain"')
@@ -359,8 +360,10 @@ def test_a_policy_with_a_rule_that_this_program_does_not_know(monkeypatch: pytes
     owners = Owners()
     trust = member(owners)
     owners.next("targets")
-    plain = files.render_policy
-    monkeypatch.setattr(files, "render_policy", lambda policy: plain(policy) + "forbid_everything = true\n")
+    monkeypatch.setattr(
+        "fleetfed_testing.trust_repository.render_policy",
+        lambda policy: render_policy(policy) + "forbid_everything = true\n",
+    )
     rejected(trust, owners.bundle())
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from tuf.api.metadata import DelegatedRole, Delegations
 
+from fleetfed.cloud_coordinator.authority.keys.trust_files import render_authorities, render_policy
 from fleetfed.shared.trust import files, tuf
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.keys import SigningKey
@@ -120,8 +121,8 @@ class Owners:
         """What targets names."""
         listed = {"authority": Authority(self.authority.public, frozenset(Role))}
         return {
-            files.POLICY: files.render_policy(self.policy).encode(),
-            files.AUTHORITIES: files.render_authorities(listed).encode(),
+            files.POLICY: render_policy(self.policy).encode(),
+            files.AUTHORITIES: render_authorities(listed).encode(),
         }
 
     def targets(self, named: dict[str, bytes], signers: list[SigningKey]) -> bytes:

@@ -13,6 +13,7 @@ from fleetfed.cloud_coordinator.authority.keys.authoring import devices
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
+from fleetfed.cloud_coordinator.authority.keys.trust_files import render_policy
 from fleetfed.shared.clock import DAY
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.trust import files, tuf
@@ -79,7 +80,7 @@ def test_what_owners_did_not_sign_is_not_published(keyring: Keyring, tmp_path: P
     coordinator.start(now=NOW)
     before = coordinator.bundle
     offered = codec.decode(TrustBundle, owners(keyring).bundle(), limit=MAX_BUNDLE)
-    weak = {**offered.files, files.POLICY: files.render_policy(replace(UNRESTRICTED, version=2)).encode()}
+    weak = {**offered.files, files.POLICY: render_policy(replace(UNRESTRICTED, version=2)).encode()}
     for hostile in (
         replace(offered, files=weak),
         replace(offered, targets=offered.targets.replace(b'"version":1', b'"version":2')),

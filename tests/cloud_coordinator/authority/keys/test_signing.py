@@ -11,6 +11,7 @@ from fleetfed_testing.key_directory import NOW, keeper, move_away, online, owner
 
 from fleetfed.cloud_coordinator.authority.keys import signing
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
+from fleetfed.cloud_coordinator.authority.keys.trust_files import render_policy
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.trust import files
 from fleetfed.shared.trust.keys import SigningKey
@@ -55,7 +56,7 @@ def test_a_request_that_shows_another_policy_than_it_asks_to_sign(keyring: Keyri
     request = tmp_path / "request.json"
     signing.export(mine, request)
     table = json.loads(request.read_text())
-    table["files"][files.POLICY] = files.render_policy(replace(UNRESTRICTED, version=2, modes=(Mode.SECURE,)))
+    table["files"][files.POLICY] = render_policy(replace(UNRESTRICTED, version=2, modes=(Mode.SECURE,)))
     request.write_text(json.dumps(table))
     with pytest.raises(ConfigError, match="does not match what would be signed"):
         signing.sign_file(request, [SigningKey.load(vault["targets-1"])])
