@@ -14,7 +14,6 @@ import argparse
 import asyncio
 import contextlib
 import dataclasses
-import io
 import itertools
 import random
 import shutil
@@ -27,9 +26,7 @@ from typing import Any
 
 import overhead
 from process_usage import cpu_seconds
-from rich.console import Console
 
-from fleetfed.cli import terminal
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.client.dashboard import page
 from fleetfed.sdk.client.dashboard.feed import Feed
@@ -210,7 +207,7 @@ async def measure(devices: int, looks: int, root: Path) -> dict[str, float]:
             for _ in range(looks):
                 waits.append(await longest_wait(other, asyncio.create_task(feed.look())))
     view, now = after_rounds(view), unix_ms()
-    screen, changes = Console(width=80, height=24, file=io.StringIO()), Changes()
+    changes = Changes()
     changes.since(0, page.content(view, now=now))
     answered = itertools.count(1)
 
@@ -231,7 +228,6 @@ async def measure(devices: int, looks: int, root: Path) -> dict[str, float]:
         "to open it in Chromium, ms": first,
         "to tell the page that a device answered, ms": milliseconds(update),
         "to draw that in Chromium, ms": again,
-        "to draw the terminal, ms": milliseconds(lambda: screen.print(terminal.draw(view, screen, now=now))),
     }
 
 

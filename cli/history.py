@@ -1,4 +1,4 @@
-"""The table of recent rounds for `fleetfed round status` and `fleetfed round watch`."""
+"""The table of recent rounds for `fleetfed round status` and `fleetfed round history`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Print the progress of a local fleet: one line per round. `fleetfed round watch` is the full-screen view."""
+"""Print the progress of a local fleet: one line per round."""
 
 from __future__ import annotations
 

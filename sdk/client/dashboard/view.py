@@ -1,4 +1,4 @@
-"""A snapshot of the fleet's state, as shown by the dashboard, its saved copy and the terminal."""
+"""A snapshot of the fleet's state, as shown by the dashboard and its saved copy."""
 
 from __future__ import annotations
 
