@@ -27,12 +27,16 @@ MEMBERS = {
     "g-1": (Role.GATEWAY, "north"),
     "d-1": (Role.DEVICE, "north"),
     "alice": (Role.OPERATOR, "_"),
+    "viewer": (Role.VIEWER, "_"),
+    "publisher": (Role.KEY_PUBLISHER, "_"),
 }
 ACL = render_acl(
     Inventory(
         fleet="demo",
         sites={"_": "coordinator", "north": "g-1"},
-        operators=("alice",),
+        operators=("alice", "viewer", "publisher"),
+        viewers=("viewer",),
+        key_publishers=("publisher",),
         members={
             "g-1": BrokerMember(MemberKind.GATEWAY, "_"),
             "d-1": BrokerMember(MemberKind.DEVICE, "north"),

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from fleetfed.broker.check.client import Client
+from fleetfed.broker.acl import Access, parse_acl
+from fleetfed.broker.check.client import Client, Rejection
 from fleetfed.broker.check.findings import Result
-from tests.broker.check.checks import checks_of, retain
+from tests.broker.check.checks import OrderedClient, checks_of, retain
 from tests.broker.check.command import ACL, DENIED, Command, StartBroker, having, retain_presences
 
 NEEDS_ECHO = {"wills", "retained size"}
@@ -129,3 +130,22 @@ async def test_an_acknowledgment_in_mqtt_3_proves_nothing(command: Command, embe
     access = (await checks_of(command, "d-1", embedded_broker(acl=ACL), version5=False)).access
     for finding in (await access.may_publish(), await access.may_not_publish()):
         assert (finding.result, finding.found) == (Result.NOT_TESTED, "MQTT 3.1.1 also acknowledges denied messages")
+
+
+@pytest.mark.parametrize("name", ["alice", "viewer", "publisher"])
+async def test_the_check_subscribes_only_to_topics_that_the_role_may_read(
+    command: Command, embedded_broker: StartBroker, name: str
+) -> None:
+    subscribed: set[str] = set()
+
+    class RecordingClient(OrderedClient):
+        async def subscribe(self, *filters: str) -> Rejection | None:
+            subscribed.update(each for each in filters if each.startswith("ff1/"))
+            return await super().subscribe(*filters)
+
+    broker = embedded_broker(acl=ACL)
+    await retain(broker)
+    checks = await checks_of(command, name, broker, client_type=RecordingClient)
+    subscribed.clear()
+    assert (await checks.access.may_subscribe()).result is Result.PASSED
+    assert all(parse_acl(ACL).allows(Access.READ, each, username=name, client_id=name) for each in subscribed)
