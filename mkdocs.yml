@@ -151,7 +151,7 @@ nav:
           - adr/0012-any-model-is-traced-and-walked-backwards.md
           - adr/0013-one-mqtt-client-of-our-own.md
           - adr/0014-paho-for-members-aiomqtt-for-operators.md
-          - adr/0016-devices-get-deltas-of-signed-messages.md
+          - adr/0015-devices-get-deltas-of-signed-messages.md
 
 # The index of the runbooks links to each.
 not_in_nav: runbooks/*
