@@ -93,7 +93,8 @@ def test_what_waits_can_be_thrown_away(keys: Path, capsys: pytest.CaptureFixture
 def test_a_second_coordinator_waits_for_the_owners(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
     away = vault(keys)
     code, answer = call(capsys, "keys", "issue", "c-2", "--role", "coordinator", "--dir", keys)
-    assert (code, answer["missing"][0]["role"]) == (0, "targets")
+    assert (code, answer["missing"][0]["role"]) == (1, "targets")
+    assert call(capsys, "keys", "issue", "d-9", "--role", "device", "--site", "north", "--dir", keys)[0] == 0
     code, answer = call(capsys, "keys", "status", "--dir", keys)
     assert code == 1
     code, answer = call(

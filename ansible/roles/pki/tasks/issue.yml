@@ -28,3 +28,6 @@
     label: "{{ item.id }}"
   when: pki_members | selectattr('id', 'match', '^' ~ item.id ~ '(-r[0-9]+)?$') | length == 0
   changed_when: true
+  register: pki_issuing
+  # A service's identity is issued even if the owners have yet to sign it into the trust metadata.
+  failed_when: "'members' not in pki_issuing.stdout | default('{}', true) | from_json"

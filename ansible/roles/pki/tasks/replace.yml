@@ -39,3 +39,6 @@
           '--role', pki_old.role, '--days', pki_days | string, '--dir', pki_directory ~ '/keys', '--json']
          + pki_wanted[0].arguments }}
   changed_when: true
+  register: pki_successor
+  # A service's identity is issued even if the owners have yet to sign it into the trust metadata.
+  failed_when: "'members' not in pki_successor.stdout | default('{}', true) | from_json"
