@@ -45,7 +45,7 @@ _PROBE_EVERY: Final = 10.0
 
 
 class Standby(Service):
-    """A coordinator that only waits and answers health checks. It logs in to no broker and signs nothing.
+    """A coordinator that only waits and answers health checks. It publishes and signs nothing.
 
     Attributes:
         takes_over: Whether `run` returned because the database is free.

@@ -106,7 +106,7 @@ async def test_readiness_checks_name_what_a_takeover_would_lack(tmp_path: Path, 
         (tmp_path / "bucket" / "tasks").touch()
         with pytest.raises(StorageError, match="tasks/arm"):
             readiness.check_storage(replace(config, tasks={"arm": TaskConfig()}))
-        with pytest.raises(ConfigError, match="cannot reach the broker"):
+        with pytest.raises(ConfigError, match="cannot log in to the broker"):
             readiness.check_broker(replace(config.connection("coordinator"), port=1))
         with pytest.raises(ConfigError, match="missing"):
             readiness.check_settings(replace(config, tasks={"arm": TaskConfig(evaluator="missing:evaluate")}))

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
+import secrets
+from dataclasses import replace
 from typing import Final
 
 import sqlalchemy as sa
@@ -16,9 +20,14 @@ from fleetfed.cloud_coordinator.coordinator.training.evaluate import make_evalua
 from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.mqtt import network
 from fleetfed.shared.mqtt.config import ConnectionConfig
+from fleetfed.shared.mqtt.connection import BrokerConnection, ConnectError
+from fleetfed.shared.mqtt.meter import ByteMeter
+from fleetfed.shared.mqtt.slots import SEPARATOR
 
 _TIMEOUT: Final = 5
 """Seconds to wait for a connection."""
+_SILENCE: Final = 1.0
+"""Seconds to wait for the broker to reject a certificate."""
 DATABASE_TIMEOUTS: Final = {"connect_timeout": _TIMEOUT, "tcp_user_timeout": 20_000}
 _PROBE: Final = ".probe"
 
@@ -36,20 +45,51 @@ def check_settings(config: CoordinatorConfig) -> None:
 
 
 def check_broker(config: ConnectionConfig) -> None:
-    """Connect to the broker without logging in, which would disconnect the active coordinator.
+    """Check that the broker would admit this coordinator. Blocks, and must not run on an event loop.
 
     Raises:
-        ConfigError: The TLS files cannot be used, or the broker cannot be reached or trusted.
+        ConfigError: The broker cannot be reached or trusted, or it rejects the certificate or the password.
     """
     try:
-        context = network.tls_context(config)
-        with network.connect(config.host, config.port, via=config, timeout=_TIMEOUT) as plain:
-            if context is not None:
-                context.wrap_socket(plain, server_hostname=config.host).close()
-    except OSError as error:
+        if config.tls is not None and config.client_certificate:
+            _present_certificate(config)
+        else:
+            asyncio.run(_log_in(config))
+    except (OSError, ConnectError) as error:
         raise ConfigError(
-            f"cannot reach the broker at {config.host}:{config.port}: {error}. Check [broker]."
+            f"cannot log in to the broker at {config.host}:{config.port}: {error}. Check [broker]."
         ) from error
+
+
+def _present_certificate(config: ConnectionConfig) -> None:
+    """Authenticate with TLS alone. An MQTT login would take over the session that belongs to the certificate."""
+    context = network.tls_context(config)
+    assert context is not None
+    with (
+        network.connect(config.host, config.port, via=config, timeout=_TIMEOUT) as plain,
+        context.wrap_socket(plain, server_hostname=config.host) as secure,
+        contextlib.suppress(TimeoutError),
+    ):
+        # With TLS 1.3, a rejection arrives after the handshake. A broker that accepts the certificate stays silent.
+        secure.settimeout(_SILENCE)
+        if not secure.recv(1):
+            raise ConnectionError("it closed the connection, so the certificate may be revoked or expired")
+
+
+async def _log_in(config: ConnectionConfig) -> None:
+    """Log in with a client id of its own, as an operator's processes do."""
+    own = replace(config, client_id=f"{config.client_id}{SEPARATOR}{secrets.token_hex(4)}")
+    connection = BrokerConnection(
+        own,
+        version5=False,
+        will=None,
+        meter=ByteMeter(),
+        on_message=lambda *_: None,
+        on_malformed=lambda: None,
+        clean=True,
+    )
+    await connection.open()
+    await connection.close(goodbye=True)
 
 
 def check_storage(config: CoordinatorConfig) -> None:
