@@ -1,4 +1,4 @@
-"""The table of recent rounds for `fleetfed round status` and `fleetfed round history`."""
+"""The table of recent rounds for `fleetfed round status` and `fleetfed round list`."""
 
 from __future__ import annotations
 
