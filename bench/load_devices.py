@@ -27,9 +27,9 @@ from load_client import KEEPALIVE, Line
 from process_usage import cpu_seconds
 
 from fleetfed.device import update as updates
-from fleetfed.device.events import CosignArrived, PlanArrived, PreparedUpdate, ReceiptArrived, SignUpdate
-from fleetfed.device.receiver import DeviceReceiver
-from fleetfed.device.state_machine import FIRST_RESEND, LONGEST_RESEND
+from fleetfed.device.incoming.receiver import DeviceReceiver
+from fleetfed.device.round.events import CosignArrived, PlanArrived, PreparedUpdate, ReceiptArrived, SignUpdate
+from fleetfed.device.round.state_machine import FIRST_RESEND, LONGEST_RESEND
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.body import encode_body
 from fleetfed.shared.aggregate.lanes import Words

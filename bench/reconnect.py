@@ -35,8 +35,8 @@ from load_devices import Crew, SimulatedDevice, Workers
 from overhead import write_model
 from process_usage import cpu_seconds, peak_megabytes
 
-from fleetfed.device.bulletin import BulletinReader
-from fleetfed.device.state_machine import FIRST_RESEND
+from fleetfed.device.incoming.bulletin import BulletinReader
+from fleetfed.device.round.state_machine import FIRST_RESEND
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit

@@ -47,9 +47,9 @@ from fleetfed.broker.mosquitto import find_mosquitto
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.policy import first_policy
 from fleetfed.device import update
-from fleetfed.device.events import CosignArrived, PlanArrived, PreparedUpdate, SignUpdate
+from fleetfed.device.incoming.receiver import DeviceReceiver
 from fleetfed.device.modes.plan import SignedPlan
-from fleetfed.device.receiver import DeviceReceiver
+from fleetfed.device.round.events import CosignArrived, PlanArrived, PreparedUpdate, SignUpdate
 from fleetfed.device.training.trainer import Trained
 from fleetfed.models import zoo
 from fleetfed.sdk.client.control import ControlClient, OperatorConfig

@@ -10,12 +10,12 @@ import numpy as np
 
 from fleetfed.device import update
 from fleetfed.device.config import DeviceConfig, ReadyConfig
-from fleetfed.device.modes.ledger import Ledger
 from fleetfed.device.modes.plan import SignedPlan
-from fleetfed.device.readiness import Conditions
+from fleetfed.device.participation.readiness import Conditions
+from fleetfed.device.reporting.status import privacy, privacy_line
 from fleetfed.device.serving.directory import ReleaseDirectory
-from fleetfed.device.status import privacy, privacy_line
-from fleetfed.device.store import DeviceStore
+from fleetfed.device.storage.ledger import Ledger
+from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.personal import personal_tensors

@@ -276,7 +276,7 @@ def _check(options: argparse.Namespace) -> int:
     config = _load_config(options.config, for_data=options.model is not None)
     # Imported late, after the directory of the user's modules was added to the search path.
     from fleetfed.device.check import check, check_model
-    from fleetfed.device.modes.ledger import Ledger
+    from fleetfed.device.storage.ledger import Ledger
     from fleetfed.shared.system.files import DISK
 
     for name, task in _each_task(config, options, only_one=options.model is not None):
@@ -301,7 +301,8 @@ def _future_time(text: str) -> int:
 
 
 def _pause(options: argparse.Namespace) -> int:
-    from fleetfed.device import config, consent
+    from fleetfed.device import config
+    from fleetfed.device.participation import consent
 
     settings = config.load(options.config)
     consent.pause(settings.consent_file, until=options.until)
@@ -310,7 +311,8 @@ def _pause(options: argparse.Namespace) -> int:
 
 
 def _resume(options: argparse.Namespace) -> int:
-    from fleetfed.device import config, consent
+    from fleetfed.device import config
+    from fleetfed.device.participation import consent
 
     consent.resume(config.load(options.config).consent_file, now=unix_ms())
     print("resumed: the device may take part in rounds")
@@ -318,7 +320,7 @@ def _resume(options: argparse.Namespace) -> int:
 
 
 def _why_paused(config: DeviceConfig) -> str:
-    from fleetfed.device.consent import why_paused
+    from fleetfed.device.participation.consent import why_paused
 
     return why_paused(config.consent_file, required=config.consent.required, now=unix_ms())
 
@@ -373,7 +375,7 @@ def _read(path: Path) -> str:
 
 
 def _healthy(path: Path) -> int:
-    from fleetfed.device.status import MAX_AGE
+    from fleetfed.device.reporting.status import MAX_AGE
     from fleetfed.shared.system import health
 
     def read() -> dict[str, Any]:
@@ -388,7 +390,7 @@ def _healthy(path: Path) -> int:
 
 
 def _status_lines(status: dict[str, Any]) -> list[str]:
-    from fleetfed.device.status import privacy_line
+    from fleetfed.device.reporting.status import privacy_line
 
     wire = status["wire"]
     model = f"version {status['model_version']}, {status['model_sha256'][:12]}" if status["model_version"] else "none"

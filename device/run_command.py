@@ -11,11 +11,11 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from fleetfed.device.agent.runtime import DeviceRuntime
+from fleetfed.device.agent.tasks import SharedByTasks
 from fleetfed.device.config import DeviceConfig, load
-from fleetfed.device.modes.ledger import Ledger
-from fleetfed.device.runtime import DeviceRuntime
-from fleetfed.device.store import DeviceStore
-from fleetfed.device.tasks import SharedByTasks
+from fleetfed.device.storage.ledger import Ledger
+from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.supervisor import AnyTrainer, ProcessFailedError, ProcessSlot, TrainerProcess, run_on
 from fleetfed.device.training.trainer import Signals

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
-from fleetfed.device.faas.messages import (
+from fleetfed.device.training.faas_messages import (
     CONTENT_TYPE,
     MOST_TEXT,
     SECRET_HEADER,

@@ -14,7 +14,7 @@ can enforce both. Rules (docs/concepts/protocol.md, "Privacy ledger"):
 6. A ledger that is corrupt, missing or older than the device's record stops the device. The device never creates a new
    ledger automatically.
 
-This module applies them to a plan; `fleetfed.device.modes.ledger` remembers the spending.
+This module applies them to a plan; `fleetfed.device.storage.ledger` remembers the spending.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from typing import Final
 import numpy as np
 
 from fleetfed.device.modes.base import NoPrivacy, QuantizedUpdate
-from fleetfed.device.modes.ledger import MOST_SIGNERS, NO_SPENDING, PrivacySpending
+from fleetfed.device.storage.ledger import MOST_SIGNERS, NO_SPENDING, PrivacySpending
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.meta import private_meta
 from fleetfed.shared.aggregate.scheme import Scheme

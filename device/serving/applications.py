@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from fleetfed.device.serving.directory import ReleaseDirectory
-from fleetfed.device.store import DeviceStore
-from fleetfed.device.stored_records import HeldModel
+from fleetfed.device.storage.records import HeldModel
+from fleetfed.device.storage.store import DeviceStore
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import Release

@@ -24,7 +24,7 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from fleetfed.device.serving.anomaly import FEWEST_EXAMPLES, Anomaly, reconstruction_errors
+from fleetfed.device.training.anomaly import FEWEST_EXAMPLES, Anomaly, reconstruction_errors
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.runtime import make_interpreter, silent_stderr
 

@@ -21,10 +21,10 @@ from typing import Any, Final
 import numpy as np
 
 from fleetfed.device.config import PersonalConfig, ReleaseConfig
-from fleetfed.device.serving.anomaly import describe_threshold
 from fleetfed.device.serving.directory import Released, ReleaseDirectory
 from fleetfed.device.serving.hook import ModelCommand
-from fleetfed.device.stored_records import HeldModel
+from fleetfed.device.storage.records import HeldModel
+from fleetfed.device.training.anomaly import describe_threshold
 from fleetfed.device.training.child import UserCodeError
 from fleetfed.device.training.crashing_models import Probes
 from fleetfed.device.training.personal import Tuned

@@ -6,12 +6,12 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
-from fleetfed.device.events import ModelInstalled
+from fleetfed.device.incoming.sync import ModelSync
+from fleetfed.device.round.events import ModelInstalled
 from fleetfed.device.serving.applications import Choice, choose
 from fleetfed.device.serving.release import Releases
-from fleetfed.device.store import DeviceStore
-from fleetfed.device.sync import ModelSync
-from fleetfed.device.training.worker import TrainingWorker
+from fleetfed.device.storage.store import DeviceStore
+from fleetfed.device.worker import TrainingWorker
 
 FIRST_PAUSE = 10_000
 """Milliseconds until a provisional anomaly threshold is checked again. The pause doubles each time."""

@@ -20,7 +20,7 @@ def make_trainer(config: DeviceConfig) -> Trainer:
     """
     if config.faas is not None:
         # Imported late, so that other devices do not hold the HTTP client in memory.
-        from fleetfed.device.faas.trainer import FunctionTrainer
+        from fleetfed.device.training.faas_trainer import FunctionTrainer
         from fleetfed.shared.trust.identity import Identity
 
         return FunctionTrainer(config.faas, Identity.load(config.identity).certificate.id)

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 
 from fleetfed.device.config import PersonalConfig
-from fleetfed.device.serving import anomaly
+from fleetfed.device.training import anomaly
 from fleetfed.device.training.analytics import compare_versions, count_holdout, profile_data
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.personal import Tuned, tune

@@ -17,8 +17,8 @@ from typing import Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
-from fleetfed.device.events import PreparedUpdate
 from fleetfed.device.modes.plan import SignedPlan
+from fleetfed.device.round.events import PreparedUpdate
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import (

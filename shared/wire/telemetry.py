@@ -1,7 +1,7 @@
 """Device telemetry for operators (`Verb.TELEMETRY`): unsigned, sent at QoS 0 and not retained.
 
 No decision depends on it, because anybody who controls a device's connection can forge it. A field is 0 where the
-policy or the privacy ledger forbids it (`fleetfed.device.disclosure`).
+policy or the privacy ledger forbids it (`fleetfed.device.modes.disclosure`).
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ SERVICES = {
 }
 PROBE = """
 import pathlib, queue, sys
-from fleetfed.device.session import ConnectionOpened, DeviceSession
+from fleetfed.device.link.session import ConnectionOpened, DeviceSession
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.mqtt.tls import TlsFiles
 tls = pathlib.Path("/var/lib/fleetfed-device/identity/tls")

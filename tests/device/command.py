@@ -8,7 +8,7 @@ from typing import Any
 from fleetfed_testing.small_models import manifest_of
 
 from fleetfed.device import cli
-from fleetfed.device.store import DeviceStore
+from fleetfed.device.storage.store import DeviceStore
 from fleetfed.models import zoo
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.trust.policy import Policy

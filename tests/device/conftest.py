@@ -14,8 +14,8 @@ from fleetfed_testing.enrollment import enrollment
 from fleetfed_testing.lone_gateway import write_settings
 from fleetfed_testing.signed_fleet import SignedFleet
 
-from fleetfed.device import events
-from fleetfed.device.stored_records import DurableState
+from fleetfed.device.round import events
+from fleetfed.device.storage.records import DurableState
 from fleetfed.shared.mqtt.config import ConnectionConfig
 from fleetfed.shared.trust.certificates import Role
 

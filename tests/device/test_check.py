@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from fleetfed.device.serving.directory import ReleaseDirectory
-from fleetfed.device.store import DeviceStore
+from fleetfed.device.storage.store import DeviceStore
 from fleetfed.models import zoo
 from fleetfed.shared.system.files import lock_directory
 from tests.device.command import install_model, run

@@ -153,7 +153,7 @@ from fleetfed.device import cli
 assert not any(name == "numpy" for name in sys.modules), "numpy before the allocator was set up"
 from fleetfed.shared.system import memory
 memory.configure_allocator(reuse=True)  # as `run` does before it imports the rest
-from fleetfed.device.runtime import DeviceRuntime
+from fleetfed.device.agent.runtime import DeviceRuntime
 stop = DeviceRuntime.run
 def run(self, once, wait):
     threading.Timer(0.2, self.request_stop).start()

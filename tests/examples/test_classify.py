@@ -9,7 +9,7 @@ import numpy as np
 
 from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.serving.release import describe
-from fleetfed.device.stored_records import HeldModel
+from fleetfed.device.storage.records import HeldModel
 from fleetfed.models import zoo
 from fleetfed.shared.model.interpreter import Model
 

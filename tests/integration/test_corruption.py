@@ -25,9 +25,9 @@ from fleetfed.cloud_coordinator.coordinator.retained import MANIFEST, refs_of
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime, run_coordinator
 from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
 from fleetfed.device import config as device_config
-from fleetfed.device.runtime import DeviceRuntime
+from fleetfed.device.agent.runtime import DeviceRuntime
 from fleetfed.device.serving.directory import ReleaseDirectory
-from fleetfed.device.store import DeviceStore
+from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.gateway.cli import COMMANDS as GATEWAY_COMMANDS
 from fleetfed.sdk.local.layout import BROKER, COORDINATOR

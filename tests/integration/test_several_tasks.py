@@ -17,7 +17,7 @@ from fleetfed_testing.local_fleet import LocalFleet, prepared
 from fleetfed_testing.random_kills import PRIVATE, SMALL_COHORT
 from fleetfed_testing.waiting import PATIENCE, eventually
 
-from fleetfed.device.modes.ledger import Ledger
+from fleetfed.device.storage.ledger import Ledger
 from fleetfed.sdk.local.layout import COORDINATOR, toml
 from fleetfed.shared.audit.log import LOG, read_log
 from fleetfed.shared.control.errors import RejectedError

@@ -21,8 +21,8 @@ from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.device import cli, config
-from fleetfed.device.runtime import DeviceRuntime
-from fleetfed.device.store import DeviceStore
+from fleetfed.device.agent.runtime import DeviceRuntime
+from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training.trainer import Trainer
 from fleetfed.gateway.config import GatewayConfig, LimitsConfig
 from fleetfed.gateway.runtime import Gateway
@@ -136,10 +136,10 @@ async def test_a_device_that_hangs_is_not_well(world: World, capsys: pytest.Capt
 
 def test_what_tells_costs_a_device_no_library() -> None:
     loaded = subprocess.run(
-        [sys.executable, "-c", "import sys, fleetfed.device.runtime; print('\\n'.join(sys.modules))"],
+        [sys.executable, "-c", "import sys, fleetfed.device.agent.runtime; print('\\n'.join(sys.modules))"],
         capture_output=True,
         text=True,
         check=True,
     ).stdout.split()
-    assert "fleetfed.device.status" in loaded
+    assert "fleetfed.device.reporting.status" in loaded
     assert not {"fleetfed.shared.monitoring.server", "prometheus_client", "http.server", "socketserver"} & set(loaded)

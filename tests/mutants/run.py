@@ -25,7 +25,7 @@ from mutmut.stats import status_by_exit_code
 ROOT = Path(__file__).resolve().parents[2]
 SCRATCH = ROOT / "runs" / "mutants"
 EQUIVALENT = ROOT / "tests" / "mutants" / "equivalent.txt"
-SOURCES = ("shared/trust/*.py", "shared/secure/*.py", "shared/model/step.py", "device/disclosure.py")
+SOURCES = ("shared/trust/*.py", "shared/secure/*.py", "shared/model/step.py", "device/modes/disclosure.py")
 CONFIG = """
 [tool.pytest.ini_options]
 addopts = "--import-mode=importlib --noconftest --assert=plain -p no:cacheprovider"
@@ -38,7 +38,8 @@ also_copy = ["docs"]
 disable_mutation_types = ["string.lower", "string.upper"]
 use_git_change_detection = false
 pytest_add_cli_args_test_selection = [
-  "tests/shared/trust", "tests/shared/secure", "tests/shared/model/test_step.py", "tests/device/test_disclosure.py",
+  "tests/shared/trust", "tests/shared/secure", "tests/shared/model/test_step.py",
+  "tests/device/modes/test_disclosure.py",
   "tests/vectors/test_secure.py",
   # These take too long to run for each mutant.
   "-k", "not (every_bit_of or every_byte_of or published_models or loads_no_more or openssl_is_loaded)",

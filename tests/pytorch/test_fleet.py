@@ -19,7 +19,7 @@ from fleetfed.device import CurrentModel, Examples
 from fleetfed.device.check import check_model
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint, PersonalConfig, ReleaseConfig
 from fleetfed.device.serving.release import Releases
-from fleetfed.device.stored_records import HeldModel
+from fleetfed.device.storage.records import HeldModel
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError

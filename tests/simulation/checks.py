@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fleetfed.device.stored_records import AnswerKind, AnswerOutcome
+from fleetfed.device.storage.records import AnswerKind, AnswerOutcome
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import open_body, parse_header

@@ -16,12 +16,12 @@ from fleetfed_testing.trainers import OneHot
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime
+from fleetfed.device.agent.runtime import DeviceRuntime
 from fleetfed.device.config import DeviceConfig
-from fleetfed.device.runtime import DeviceRuntime
-from fleetfed.device.session import ConnectionLost, ConnectionOpened, LinkProbed, PublishDone, ReceivedMessage
-from fleetfed.device.state_machine import DeviceMachine
-from fleetfed.device.store import DeviceStore
-from fleetfed.device.training.worker import Job, TrainingWorker
+from fleetfed.device.link.session import ConnectionLost, ConnectionOpened, LinkProbed, PublishDone, ReceivedMessage
+from fleetfed.device.round.state_machine import DeviceMachine
+from fleetfed.device.storage.store import DeviceStore
+from fleetfed.device.worker import Job, TrainingWorker
 from fleetfed.gateway.config import GatewayConfig
 from fleetfed.gateway.runtime import Gateway
 from fleetfed.shared.mqtt.config import ConnectionConfig
@@ -124,7 +124,7 @@ class GatewayProcess(Process):
 
 
 class SimulatedDeviceSession:
-    """In the place of `fleetfed.device.session.DeviceSession`, with its rules. Set `network` before any is made."""
+    """In the place of `fleetfed.device.link.session.DeviceSession`, with its rules. Set `network` before any is made."""
 
     network: Network
 

@@ -17,9 +17,9 @@ from fleetfed.cloud_coordinator.coordinator.secure import updates
 from fleetfed.cloud_coordinator.coordinator.storage import store
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
-from fleetfed.device import runtime as device_runtime
 from fleetfed.device import update
-from fleetfed.device.events import SignUpdate
+from fleetfed.device.agent import runtime as device_runtime
+from fleetfed.device.round.events import SignUpdate
 from fleetfed.gateway import relay as gateway_relay
 from fleetfed.gateway import runtime as gateway_runtime
 from fleetfed.gateway.modes.secure import MaskedRules

@@ -17,7 +17,7 @@ from fleetfed.cloud_coordinator.coordinator import plain_updates
 from fleetfed.cloud_coordinator.coordinator.round_state import SiteRules
 from fleetfed.cloud_coordinator.coordinator.storage import tables
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.device.store import DeviceStore
+from fleetfed.device.storage.store import DeviceStore
 from fleetfed.gateway import journal
 from fleetfed.gateway.events import MemberMessage
 from fleetfed.gateway.executor import InstructionExecutor

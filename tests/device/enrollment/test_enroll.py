@@ -11,7 +11,7 @@ from fleetfed_testing.enrollment import NOW, EnrollmentHarness
 
 from fleetfed.device.enrollment import csr, enroll
 from fleetfed.device.enrollment.config import EnrollmentConfig
-from fleetfed.device.modes.ledger import PrivacySpending
+from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.trust.enrollment import ANSWER

@@ -12,11 +12,11 @@ import pytest
 from fleetfed_testing.functions import SECRET
 
 from fleetfed.device.faas.function import TrainingFunction
-from fleetfed.device.faas.messages import SECRET_HEADER, Action, Call, Reply
+from fleetfed.device.training.faas_messages import SECRET_HEADER, Action, Call, Reply
 from fleetfed.sdk.simulation import datasets
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire import codec
-from tests.device.faas.test_trainer import MODEL
+from tests.device.training.test_faas_trainer import MODEL
 
 
 def call(device: str = "d-01") -> bytes:

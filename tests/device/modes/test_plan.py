@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from fleetfed_testing.training_jobs import plan, signed
 
-from fleetfed.device.modes.ledger import PrivacySpending
+from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.shared.wire.masking import SecureAggregation
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 

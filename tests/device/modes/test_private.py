@@ -13,10 +13,10 @@ from fleetfed_testing.small_models import small_model
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fleetfed.device.events import PreparedUpdate
-from fleetfed.device.modes.ledger import Ledger, PrivacySpending
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.device.modes.private import DifferentialPrivacy
+from fleetfed.device.round.events import PreparedUpdate
+from fleetfed.device.storage.ledger import Ledger, PrivacySpending
 from fleetfed.device.training.trainer import Trained, TrainingDeclinedError
 from fleetfed.device.update import make_update, prepare
 from fleetfed.shared.aggregate.body import decode_body

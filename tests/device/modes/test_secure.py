@@ -15,9 +15,9 @@ from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import manifest_of, plan_for
 
 from fleetfed.device import update
-from fleetfed.device.events import CosignArrived, PlanVerdict, PreparedUpdate, SignUpdate
+from fleetfed.device.incoming.receiver import DeviceReceiver
 from fleetfed.device.modes.plan import SignedPlan
-from fleetfed.device.receiver import DeviceReceiver
+from fleetfed.device.round.events import CosignArrived, PlanVerdict, PreparedUpdate, SignUpdate
 from fleetfed.device.training.trainer import Trained
 from fleetfed.models import zoo
 from fleetfed.shared.aggregate.body import decode_body

@@ -11,7 +11,7 @@ from fleetfed_testing.small_models import manifest_of
 
 from fleetfed.device.serving.applications import choose
 from fleetfed.device.serving.directory import ReleaseDirectory
-from fleetfed.device.store import DeviceStore
+from fleetfed.device.storage.store import DeviceStore
 from fleetfed.models import zoo
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.envelope import Digest

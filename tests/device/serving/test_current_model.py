@@ -15,7 +15,7 @@ import pytest
 from fleetfed.device import CurrentModel
 from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.serving.release import describe
-from fleetfed.device.stored_records import HeldModel
+from fleetfed.device.storage.records import HeldModel
 from fleetfed.models import zoo
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.interpreter import Model

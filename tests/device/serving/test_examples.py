@@ -21,7 +21,7 @@ from fleetfed_testing.device_site import CARD, Site
 
 from fleetfed.device import Examples
 from fleetfed.device.config import ReadyConfig
-from fleetfed.device.readiness import Conditions
+from fleetfed.device.participation.readiness import Conditions
 from fleetfed.device.training.data import TrainingData
 from fleetfed.shared.data import store
 from fleetfed.shared.data.config import DataConfig

@@ -18,14 +18,14 @@ from fleetfed_testing.small_models import with_output
 from fleetfed_testing.waiting import PATIENCE, wait_until
 
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint, ReleaseConfig
-from fleetfed.device.modes.ledger import PrivacySpending
+from fleetfed.device.reporting.status import StatusFile
 from fleetfed.device.serving.release import Releases, ReleaseState, is_far_worse
-from fleetfed.device.status import StatusFile
-from fleetfed.device.store import DeviceStore
-from fleetfed.device.stored_records import HeldModel
+from fleetfed.device.storage.ledger import PrivacySpending
+from fleetfed.device.storage.records import HeldModel
+from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import InterruptedCheckError
-from fleetfed.device.training.worker import TrainingWorker
+from fleetfed.device.worker import TrainingWorker
 from fleetfed.models import zoo
 from fleetfed.models.export.inference import inference_card, make_inference_file
 from fleetfed.shared.data.config import DataConfig

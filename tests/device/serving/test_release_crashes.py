@@ -26,10 +26,10 @@ from fleetfed_testing.small_models import manifest_of
 
 from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, ReleaseStage
 from fleetfed.device.config import ReleaseConfig
+from fleetfed.device.incoming.sync import ChunkArrived, ManifestArrived, ModelSync
 from fleetfed.device.serving.applications import choose
 from fleetfed.device.serving.release import Releases
-from fleetfed.device.store import DeviceStore
-from fleetfed.device.sync import ChunkArrived, ManifestArrived, ModelSync
+from fleetfed.device.storage.store import DeviceStore
 from fleetfed.models.builder.tensors import build_from_tensors
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.messages import Manifest, Release

@@ -9,8 +9,7 @@ from fleetfed_testing.device_site import CARD, MODEL, Site, digest
 from fleetfed_testing.hostile_models import crashing
 from fleetfed_testing.small_models import manifest_of
 
-from fleetfed.device import config
-from fleetfed.device.training import worker
+from fleetfed.device import config, worker
 from fleetfed.device.training.supervisor import TrainerProcess
 from fleetfed.models import zoo
 from fleetfed.shared.wire.messages import DeclineReason, MemberState, Optimizer, Release, Training

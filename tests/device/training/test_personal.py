@@ -13,7 +13,7 @@ from fleetfed.device import CurrentModel
 from fleetfed.device.config import PersonalConfig, ReleaseConfig
 from fleetfed.device.serving.directory import Released
 from fleetfed.device.serving.release import Releases, ReleaseState
-from fleetfed.device.stored_records import HeldModel
+from fleetfed.device.storage.records import HeldModel
 from fleetfed.device.training.personal import personal_tensors
 from fleetfed.models import zoo
 from fleetfed.shared.data.dataset import Dataset

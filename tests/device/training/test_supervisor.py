@@ -18,10 +18,10 @@ from fleetfed_testing.device_site import CARD, Site, end, next_version
 from fleetfed_testing.small_models import manifest_of, plan_for, small_model
 from fleetfed_testing.waiting import wait_until
 
-from fleetfed.device import config
+from fleetfed.device import config, worker
 from fleetfed.device.cli import main
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
-from fleetfed.device.training import supervisor, worker
+from fleetfed.device.training import supervisor
 from fleetfed.device.training.child import Heartbeat, UserCodeError
 from fleetfed.device.training.supervisor import ProcessFailedError, ProcessSlot, TrainerProcess, _Watch
 from fleetfed.device.training.trainer import Signals, TrainingCancelledError

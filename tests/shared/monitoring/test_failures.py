@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from fleetfed.device.stored_records import AnswerOutcome
+from fleetfed.device.storage.records import AnswerOutcome
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.monitoring import failures
 from fleetfed.shared.monitoring.failures import MODES, Failure

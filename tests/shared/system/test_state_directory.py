@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from fleetfed.device.modes.ledger import PrivacySpending
-from fleetfed.device.store import DeviceStore
+from fleetfed.device.storage.ledger import PrivacySpending
+from fleetfed.device.storage.store import DeviceStore
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.system import state_directory
 from fleetfed.shared.system.state_directory import check_format

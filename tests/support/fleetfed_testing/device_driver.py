@@ -6,11 +6,11 @@ from typing import Any
 
 import numpy as np
 
-from fleetfed.device import events
-from fleetfed.device.events import PlanVerdict, PreparedUpdate
 from fleetfed.device.modes.plan import SignedPlan
-from fleetfed.device.state_machine import DeviceMachine, DeviceState
-from fleetfed.device.stored_records import Answer, AnswerKind, DurableState, HeldModel
+from fleetfed.device.round import events
+from fleetfed.device.round.events import PlanVerdict, PreparedUpdate
+from fleetfed.device.round.state_machine import DeviceMachine, DeviceState
+from fleetfed.device.storage.records import Answer, AnswerKind, DurableState, HeldModel
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire.blobs import Publishable, make_publishable

@@ -17,8 +17,8 @@ import numpy as np
 
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.device import config
-from fleetfed.device.runtime import DeviceRuntime
-from fleetfed.device.store import DeviceStore
+from fleetfed.device.agent.runtime import DeviceRuntime
+from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.supervisor import AnyTrainer
 from fleetfed.models import zoo

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
-from fleetfed.device.session import ConnectionOpened, DeviceSession, ReceivedMessage
+from fleetfed.device.link.session import ConnectionOpened, DeviceSession, ReceivedMessage
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.mqtt.config import ConnectionConfig

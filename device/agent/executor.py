@@ -1,0 +1,233 @@
+"""Pass events to the device's state machine, and execute the instructions that it returns."""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+from collections.abc import Callable
+from typing import assert_never
+
+from fleetfed.device.agent.disclosure_limit import DisclosureLimit
+from fleetfed.device.config import DeviceConfig
+from fleetfed.device.incoming.trust import DeviceTrust
+from fleetfed.device.link.announcer import Announcer
+from fleetfed.device.link.answers import Answers
+from fleetfed.device.participation.readiness import Readiness, ReadinessTracker
+from fleetfed.device.reporting.round_log import Recorder
+from fleetfed.device.round import events
+from fleetfed.device.round.state_machine import DeviceMachine
+from fleetfed.device.serving.applications import files_to_compare
+from fleetfed.device.serving.directory import ReleaseDirectory
+from fleetfed.device.storage.ledger import PrivacySpending
+from fleetfed.device.storage.records import Answer, AnswerKind, AnswerOutcome
+from fleetfed.device.storage.store import DeviceStore
+from fleetfed.device.update import StatisticsJob, TrainingJob
+from fleetfed.device.worker import RoundLost, TrainingWorker
+from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.wire.messages import DeclineReason
+
+_log = logging.getLogger(__name__)
+
+
+class InstructionExecutor:
+    """Owns the device's state machine, and executes its instructions in order.
+
+    Args:
+        config: The device's configuration.
+        identity: The device's identity.
+        store: The open state directory.
+        trust: Has the policy and the fleet's time.
+        disclosure: Limits what answers reveal outside the masks.
+        worker: Runs the training.
+        answers: Signs, stores and sends answers.
+        announcer: Publishes the presence.
+        recorder: Records outcomes.
+        readiness: Tracks the ``[ready]`` conditions and the owner's pause.
+        released: Has the model versions that an analytics query may compare.
+        on_declined: Queues the result of a training that may not start.
+
+    Attributes:
+        machine: The state machine; `restart` replaces it.
+    """
+
+    def __init__(
+        self,
+        config: DeviceConfig,
+        identity: Identity,
+        store: DeviceStore,
+        *,
+        trust: DeviceTrust,
+        disclosure: DisclosureLimit,
+        worker: TrainingWorker,
+        answers: Answers,
+        announcer: Announcer,
+        recorder: Recorder,
+        readiness: ReadinessTracker,
+        released: ReleaseDirectory,
+        on_declined: Callable[[events.TrainingDeclined], None],
+    ) -> None:
+        self._config = config
+        self._id, self._fleet = identity.certificate.id, identity.certificate.fleet
+        self._store = store
+        self._trust = trust
+        self._disclosure = disclosure
+        self._worker = worker
+        self._answers = answers
+        self._announcer = announcer
+        self._recorder = recorder
+        self._readiness = readiness
+        self._released = released
+        self._on_declined = on_declined
+        self.machine = self._make_machine()
+
+    @property
+    def total_spending(self) -> PrivacySpending:
+        """The privacy spending in all tasks."""
+        return self.machine.spending.plus(self._disclosure.in_other_tasks())
+
+    def handle(self, event: events.Event) -> None:
+        """Pass an event to the machine, and execute all resulting instructions before the next event."""
+        self.machine.other_tasks = self._disclosure.in_other_tasks()
+        instructions = self.machine.handle(event, self._trust.clock())
+        self._disclosure.spending = self.machine.spending
+        for instruction in instructions:
+            result = self._execute(instruction)
+            if result is not None:
+                self.handle(result)
+
+    def restart(self) -> None:
+        """Stop training and sending, and resume from the durable state with a disconnected machine."""
+        self._worker.end_training()
+        if self.machine.answer is not None:
+            self._answers.abandon(self.machine.answer.message_id)
+        self.machine = self._make_machine()
+        self.handle(events.ReadinessChanged(self._readiness.conditions.missing is None))
+        self.handle(events.PauseChanged(bool(self._readiness.paused)))
+
+    def on_training_ended(self, result: events.TrainingDone | events.TrainingDeclined) -> None:
+        """Pass the result of a training to the machine."""
+        self._recorder.on_training_ended()
+        if isinstance(result, events.TrainingDone):
+            # Trust metadata may have changed during the training.
+            verdict = self._trust.receiver.check_plan(result.plan, self._trust.clock())
+            result = dataclasses.replace(result, verdict=verdict)
+        else:
+            about = {"reason": str(result.reason), "round": result.plan.plan.round}
+            _log.warning("the device sends no update: %s: %s", result.reason, result.detail, extra=about)
+        # Two tasks must not both spend the rest of the budget.
+        with self._store.ledger.lock:
+            self.handle(result)
+
+    def on_round_lost(self, lost: RoundLost) -> None:
+        """Report a failure of the training process in the presence, since a decline counts only in an open round."""
+        if self.machine.answer is None or self.machine.answer.round != lost.round:
+            self._recorder.on_round_lost(lost)
+        self._announcer.report_failure(str(lost.reason), lost.round)
+
+    def on_readiness(self, readiness: Readiness) -> None:
+        """Notify the machine that the device became ready, or started to rest."""
+        self._readiness.conditions = readiness
+        _log.info("%s", str(self._readiness.current) or "ready for rounds")
+        self._recorder.mark_changed()
+        self.handle(events.ReadinessChanged(readiness.missing is None))
+
+    def check_consent(self) -> None:
+        """Notify the machine if the owner has paused or resumed the device."""
+        if self._readiness.check_consent():
+            _log.info("%s", str(self._readiness.current) or "ready for rounds")
+            self._recorder.mark_changed()
+            self.handle(events.PauseChanged(bool(self._readiness.paused)))
+
+    def count_rejection(self, reason: RejectReason, detail: str) -> None:
+        """Count and log a rejected message."""
+        self._recorder.count_rejection(reason, detail, self.machine.plan)
+
+    def _make_machine(self) -> DeviceMachine:
+        spending = self._disclosure.stored_spending()
+        durable = dataclasses.replace(self._store.durable_state(), spending=spending)
+        return DeviceMachine(device=self._id, labels=self._config.labels, durable=durable)
+
+    def _execute(self, instruction: events.Instruction) -> events.AnswerStored | None:
+        match instruction:
+            case events.Train():
+                self._start_training(instruction)
+            case events.FinishTraining():
+                self._worker.finish_training()
+            case events.CancelTraining():
+                self._recorder.on_training_ended()
+                self._worker.end_training()
+            case events.Debit(spending):
+                self._store.debit(self._fleet, spending)
+            case events.SignUpdate():
+                return events.AnswerStored(self._sign_update(instruction))
+            case events.SignDecline(_, reason, detail):
+                answer = self._answers.sign_decline(instruction, allowed=self._disclosure.allowed)
+                self._recorder.record_outcome(answer.round, f"declined:{reason}", detail[:300])
+                return events.AnswerStored(answer)
+            case events.SendAnswer(answer):
+                self._answers.send(answer)
+            case events.AskForReceipt(answer):
+                self._answers.ask_for_receipt(answer)
+            case events.AskForResult(answer):
+                self._answers.ask_for_result(answer)
+            case events.ResumeSending(answer, start):
+                self._answers.resume(answer, start=start)
+            case events.AbandonSending(message_id):
+                self._answers.abandon(message_id)
+            case events.SettleAnswer(answer):
+                self._settle(answer)
+            case events.RecordRound(round_, outcome, detail):
+                if outcome in ("cancelled", "missed"):
+                    detail = str(self._worker.data) or str(self._readiness.current) or detail
+                self._recorder.record_outcome(round_, outcome, detail)
+            case events.RecordResult(answer):
+                self._recorder.record_result(answer)
+            case events.CountRejection(reason, detail):
+                self.count_rejection(reason, detail)
+            case events.Announce():
+                self._announcer.announce()
+            case _:
+                assert_never(instruction)
+        return None
+
+    def _start_training(self, order: events.Train) -> None:
+        plan = order.plan.plan
+        if order.model is None:
+            self._recorder.on_training_started(plan)
+            self._worker.start(StatisticsJob(order.plan))
+            return
+        if not self._trust.verifier.policy.allows_card(order.model.card):
+            detail = "the policy no longer allows this model card"
+            self._on_declined(events.TrainingDeclined(order.plan, DeclineReason.POLICY, detail))
+            return
+        self._recorder.on_training_started(plan)
+        # Examples stay new until they are trained on.
+        if not plan.evaluation:
+            self._readiness.on_training_started(plan.round)
+        job = TrainingJob.of(
+            order, self._store, device=self._id, labels=self._config.labels, seed=self._config.run.seed
+        )
+        slack = (plan.deadline - self._trust.clock()) / 1000 - plan.training.seconds
+        job = dataclasses.replace(job, slack=max(slack, 0.0), has_floor=self._trust.receiver.floor is not None)
+        if plan.analytics is not None:
+            job = dataclasses.replace(job, compared=files_to_compare(plan.analytics, self._store, self._released))
+        self._worker.start(job)
+
+    def _sign_update(self, order: events.SignUpdate) -> Answer:
+        usage = self._recorder.usage()
+        answer = self._answers.sign_update(
+            order, usage=usage if self._config.run.telemetry else None, allowed=self._disclosure.allowed
+        )
+        self._recorder.on_update_made(answer, order.update)
+        self._announcer.report_speed(self._recorder.work_time)
+        self._announcer.on_update_made()
+        return answer
+
+    def _settle(self, answer: Answer) -> None:
+        self._store.save_outcome(answer)
+        accepted = answer.kind is AnswerKind.UPDATE and answer.outcome is AnswerOutcome.ACCEPTED
+        if accepted and answer is self.machine.answer:
+            self._recorder.on_update_accepted(answer)
+            if (readiness := self._readiness.on_update_accepted(answer.round)).missing:
+                self.on_readiness(readiness)

@@ -1,0 +1,137 @@
+"""Collect the current state of the device, and write the status file and send telemetry when they are due."""
+
+from __future__ import annotations
+
+from fleetfed.device.agent.disclosure_limit import DisclosureLimit
+from fleetfed.device.agent.executor import InstructionExecutor
+from fleetfed.device.incoming.trust import DeviceTrust
+from fleetfed.device.link.sender import Sender
+from fleetfed.device.link.session import DeviceSession
+from fleetfed.device.modes.disclosure import redact
+from fleetfed.device.participation.readiness import ReadinessTracker
+from fleetfed.device.reporting.status import StatusFile, privacy
+from fleetfed.device.reporting.telemetry import TelemetryReporter
+from fleetfed.device.storage.store import DeviceStore
+from fleetfed.device.training.supervisor import TrainerProcess
+from fleetfed.device.worker import TrainingWorker
+from fleetfed.shared.clock import processor_ms, steady_ms
+from fleetfed.shared.mqtt.diagnosis import not_connected
+from fleetfed.shared.system import health
+from fleetfed.shared.system.memory import peak_mb, resident_bytes
+from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.messages import MemberState
+from fleetfed.shared.wire.presence import format_mismatch
+from fleetfed.shared.wire.topics import Verb
+
+
+class Reporter:
+    """Reports on the parts of a device, without changing them.
+
+    Args:
+        status: The status file to write.
+        telemetry: Builds telemetry, and decides when it is due.
+        sender: Publishes telemetry.
+        store, session, trust, executor, worker, readiness: The parts to report on.
+        disclosure: Limits what telemetry reveals.
+        process: The training process; None if the trainer has none.
+
+    Attributes:
+        stopped: Whether the device has shut down.
+        failure: The error that stopped the device; empty for none.
+    """
+
+    def __init__(
+        self,
+        status: StatusFile,
+        telemetry: TelemetryReporter,
+        sender: Sender,
+        *,
+        store: DeviceStore,
+        session: DeviceSession,
+        trust: DeviceTrust,
+        disclosure: DisclosureLimit,
+        executor: InstructionExecutor,
+        worker: TrainingWorker,
+        readiness: ReadinessTracker,
+        process: TrainerProcess | None,
+    ) -> None:
+        self._status = status
+        self._telemetry = telemetry
+        self._sender = sender
+        self._store = store
+        self._session = session
+        self._trust = trust
+        self._disclosure = disclosure
+        self._executor = executor
+        self._worker = worker
+        self._readiness = readiness
+        self._process = process
+        self._next_write = 0
+        self.stopped = False
+        self.failure = ""
+
+    def report_if_due(self) -> int:
+        """Send telemetry and write the status if they are due; return when to call again, in unix milliseconds."""
+        now = self._trust.clock()
+        report_at = self._telemetry.next_deadline(now) if self._sender.online else None
+        if report_at is not None and report_at <= now:
+            self._send_telemetry(now)
+            report_at = self._telemetry.next_deadline(now)
+        pause = self._next_write - steady_ms()
+        if self._status.urgent or (self._status.dirty and pause <= 0):
+            self.write_status()
+        status_at = now + pause if self._status.dirty else self._status.touch_if_due(now)
+        return status_at if report_at is None else min(report_at, status_at)
+
+    def not_ready_reason(self) -> str:
+        """Return why the device cannot take part in rounds now; empty if it can."""
+        if self.failure:
+            return f"stopped by an error: {self.failure}"
+        if self._trust.receiver.is_revoked:
+            return "this device's own certificate was revoked: issue a new identity"
+        if not self._sender.online:
+            return not_connected("the broker", self._session.trouble.cause)
+        if mismatch := format_mismatch("the gateway", self._trust.receiver.node):
+            return mismatch
+        node, task = self._trust.receiver.node, self._store.task
+        if task and node is not None and node.state is MemberState.READY and task not in node.tasks:
+            return f"the fleet has no task {task}. Add it with `fleetfed task add {task}`, or correct device.toml"
+        if self._trust.status()["stale"]:
+            return "the trust metadata has expired or has not arrived, so the device sends no updates"
+        return str(self._worker.data) if self._worker.data.failing else ""
+
+    def write_status(self) -> None:
+        """Write ``status.json`` now."""
+        models, machine, trust = self._store.models, self._executor.machine, self._trust
+        facts = {
+            "state": "stopped" if self.stopped or self.failure else str(machine.state),
+            "not_ready_reason": self.not_ready_reason(),
+            "rss_mb_max": round(max(peak_mb(), self._process.peak / 1e6 if self._process else 0), 1),
+            "not_ready": str(self._worker.data) or str(self._readiness.conditions),
+            "paused": self._readiness.paused,
+            "model_version": models[0].version if models else 0,
+            "model_sha256": models[0].sha256.hex() if models else "",
+            "rejected_by_broker": self._sender.rejected,
+            "privacy": privacy(machine.spending, self._executor.total_spending, trust.verifier.policy.privacy),
+            "trust": trust.status(),
+            "policy_gaps": trust.receiver.policy_gaps(),
+            "clock": trust.clock.describe(),
+            "quota": self._session.quota.status(),
+            "certificates": self._session.certificates.check(trust.receiver.certificate),
+        }
+        self._status.write(trust.clock(), self._session.meter.snapshot(), facts)
+        self._next_write = steady_ms() + round(1000 * health.PAUSE)
+
+    def _send_telemetry(self, now: int) -> None:
+        models = self._store.models
+        report = self._telemetry.report(
+            now,
+            wire=self._status.total_traffic(self._session.meter.snapshot()),
+            model_version=models[0].version if models else 0,
+            released_version=self._status.release.version,
+            spending=self._executor.machine.spending,
+            cpu=processor_ms(),
+            memory=resident_bytes() + (self._process.resident if self._process else 0),
+            peak=round(peak_mb() * 1e6) + (self._process.peak if self._process else 0),
+        )
+        self._sender.send(Verb.TELEMETRY, codec.encode(redact(report, self._disclosure.allowed)), qos=0)

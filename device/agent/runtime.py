@@ -1,0 +1,536 @@
+"""The device's runtime: connects its components, and dispatches their events from a single queue.
+
+The session's thread queues messages from the broker, the training thread queues its results, and `request_stop` wakes
+the loop. The queue needs no bound, because each message waits until the previous one is handled. Timers are timeouts of
+the wait for the next item. Only the loop uses the store, the state machine and the session.
+"""
+
+from __future__ import annotations
+
+import logging
+import queue
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final, assert_never
+
+from fleetfed.device.agent.disclosure_limit import DisclosureLimit
+from fleetfed.device.agent.executor import InstructionExecutor
+from fleetfed.device.agent.reporter import Reporter
+from fleetfed.device.agent.tasks import SharedByTasks
+from fleetfed.device.config import DeviceConfig
+from fleetfed.device.enrollment.renewal import CertificateRenewed
+from fleetfed.device.incoming.bulletin import BulletinReader
+from fleetfed.device.incoming.sync import ChunkArrived, ManifestArrived, ModelSync
+from fleetfed.device.incoming.trust import DeviceTrust, TrustChange
+from fleetfed.device.link.announcer import Announcer
+from fleetfed.device.link.answers import Answers
+from fleetfed.device.link.sender import Sender
+from fleetfed.device.link.session import (
+    ConnectFailed,
+    ConnectionLost,
+    ConnectionOpened,
+    DeviceSession,
+    LinkProbed,
+    PublishDone,
+    ReceivedMessage,
+)
+from fleetfed.device.link.uploader import Uploader
+from fleetfed.device.modes.disclosure import Disclosure, redact
+from fleetfed.device.participation import consent
+from fleetfed.device.participation.readiness import Readiness, ReadinessTracker
+from fleetfed.device.reporting.round_log import Recorder
+from fleetfed.device.reporting.status import StatusFile
+from fleetfed.device.reporting.telemetry import TelemetryReporter
+from fleetfed.device.round import events
+from fleetfed.device.round.state_machine import DeviceState
+from fleetfed.device.serving.release import Releases, ReleaseState
+from fleetfed.device.serving.updater import ApplicationUpdater
+from fleetfed.device.storage.store import DeviceStore
+from fleetfed.device.training.crashing_models import Probes
+from fleetfed.device.training.supervisor import AnyTrainer, TrainerProcess
+from fleetfed.device.worker import DataState, RoundLost, TrainingWorker
+from fleetfed.shared.clock import steady_ms, unix_ms
+from fleetfed.shared.errors import RemoteProtocolError
+from fleetfed.shared.machine import TimerFired
+from fleetfed.shared.mqtt.message import WillMessage
+from fleetfed.shared.node.presence import OwnPresence
+from fleetfed.shared.system.fatal import disk_remedy
+from fleetfed.shared.system.on_demand import POLL, WAIT, IdleWatch, Workload
+from fleetfed.shared.system.systemd import Notifier
+from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.wire.topics import DEVICE_BROADCASTS, MemberKind, SiteTopics, Verb
+
+_log = logging.getLogger(__name__)
+
+_SHORTEST_WAIT: Final = 0.001
+_ARRIVING: Final = 1024
+"""Bytes received since the last message from which another one is taken to be on its way; pings are fewer."""
+
+_Item = (
+    ReceivedMessage
+    | PublishDone
+    | LinkProbed
+    | ConnectionOpened
+    | ConnectionLost
+    | ConnectFailed
+    | events.TrainingDone
+    | events.TrainingDeclined
+    | DataState
+    | RoundLost
+    | ReleaseState
+    | Readiness
+    | CertificateRenewed
+    | None
+)
+"""An item of the queue. None wakes the loop, so that it sees what is due or that it shall stop."""
+
+
+class DeviceRuntime:
+    """One running task of a device.
+
+    Args:
+        config: The content of ``device.toml``.
+        identity: The device's identity.
+        store: The open state directory; `run` closes it.
+        trainer: Trains on this device's data; `run` closes a `TrainerProcess`.
+        software: The name and version to report.
+        clock: The wall clock, in unix milliseconds.
+        steady: A monotonic clock, in milliseconds.
+        shared: What this task shares with the device's other tasks; None if it is the only one.
+
+    Raises:
+        ConfigError: the TLS files do not work.
+    """
+
+    def __init__(
+        self,
+        config: DeviceConfig,
+        identity: Identity,
+        store: DeviceStore,
+        trainer: AnyTrainer,
+        *,
+        software: str,
+        clock: Callable[[], int] = unix_ms,
+        steady: Callable[[], int] = steady_ms,
+        shared: SharedByTasks | None = None,
+    ) -> None:
+        certificate = identity.certificate
+        self._config = config
+        self._store = store
+        self._id = certificate.id
+        self._topics = SiteTopics(fleet=certificate.fleet, site=certificate.site)
+        self._queue: queue.Queue[_Item] = queue.Queue()
+        self._trust = DeviceTrust(identity, store, own_policy=config.own_policy, clock=clock, steady=steady)
+        self._clock, self._receiver = self._trust.clock, self._trust.receiver
+        self._shared = shared or SharedByTasks(config, self._id)
+        self._shared.join(self._clock, self._queue.put)
+        self._readiness = ReadinessTracker(config, store.directory, clock=self._clock, on_change=self._queue.put)
+        self._disclosure = DisclosureLimit(identity, store, self._trust, self._readiness)
+
+        self._presence = OwnPresence(
+            certificate,
+            self._clock,
+            software=software,
+            labels=config.labels,
+            redact=lambda each: redact(each, self._disclosure.allowed),
+        )
+        self._session = self._make_session()
+        self._bulletin = BulletinReader(self._session, self._topics, store.messages())
+        self._sender = Sender(self._session, self._topics, self._id)
+        self._announcer = Announcer(self._presence, self._sender)
+        on_upload = partial(self._announcer.report_transfer, "upload")
+        self._uploader = Uploader(self._sender, clock=steady, on_progress=on_upload, chunk=config.broker.chunk)
+        self._answers = Answers(identity, store, self._sender, self._uploader, self._clock)
+
+        process = trainer if isinstance(trainer, TrainerProcess) else None
+        probes = Probes(None if config.trainer else process)
+        self._worker = TrainingWorker(trainer, self._queue.put, probes)
+        self._releases = Releases(
+            config.release,
+            store.directory / "release",
+            trainer,
+            self._queue.put,
+            personal=config.personal,
+            probes=probes,
+        )
+
+        self._status = StatusFile(
+            store.directory / "status.json", device=self._id, software=software, answers=store.outcomes()
+        )
+        self._telemetry = TelemetryReporter(started=self._clock(), enabled=config.run.telemetry)
+        traffic = self._session.meter.snapshot
+        self._executor = InstructionExecutor(
+            config,
+            identity,
+            store,
+            trust=self._trust,
+            disclosure=self._disclosure,
+            worker=self._worker,
+            answers=self._answers,
+            announcer=self._announcer,
+            recorder=Recorder(self._status, self._telemetry, traffic=traffic, clock=self._clock, steady=steady),
+            readiness=self._readiness,
+            released=self._releases.directory,
+            on_declined=self._queue.put,
+        )
+        self._sync = ModelSync(
+            store,
+            self._sender,
+            largest=config.run.max_model_mib << 20,
+            policy=lambda: self._trust.verifier.policy,
+            on_rejection=self._executor.count_rejection,
+            on_progress=partial(self._announcer.report_transfer, "download"),
+        )
+        self._applications = ApplicationUpdater(
+            store,
+            self._sync,
+            self._releases,
+            self._worker,
+            device=self._id,
+            site=certificate.site,
+            labels=config.labels,
+        )
+        self._reporter = Reporter(
+            self._status,
+            self._telemetry,
+            self._sender,
+            store=store,
+            session=self._session,
+            trust=self._trust,
+            disclosure=self._disclosure,
+            executor=self._executor,
+            worker=self._worker,
+            readiness=self._readiness,
+            process=process,
+        )
+        self._systemd = Notifier()
+        self._received = 0
+        self._stopping = False
+        self._idle_watch: IdleWatch | None = None
+
+    def _make_session(self) -> DeviceSession:
+        config, topics = self._config, self._topics
+        state_topic = topics.up(MemberKind.DEVICE, self._id, Verb.STATE)
+        return DeviceSession(
+            config.broker.connection(client_id=self._id, identity=config.identity),
+            events=self._queue,
+            state=config.state,
+            task=self._store.task,
+            thread=self._shared.session_thread,
+            will=WillMessage(topic=state_topic, payload=self._presence.will, qos=1, retain=True),
+            subscriptions=[*map(topics.broadcast, DEVICE_BROADCASTS), topics.all_down(MemberKind.DEVICE, self._id)],
+        )
+
+    def request_stop(self) -> None:
+        """End `run` cleanly. Any thread may call this, any number of times."""
+        self._stopping = True
+        self._queue.put(None)
+
+    def run(self, *, once: bool = False, wait: float = WAIT) -> None:
+        """Run until `request_stop`.
+
+        Args:
+            once: also stop when nothing is left to do, for example because the open round has the device's update.
+            wait: the longest wait for the broker and the gateway, in seconds; only used with ``once``.
+
+        Raises:
+            NotReadyError: with ``once``, there was no connection for ``wait``.
+            StorageError: durable state is corrupt.
+            OSError: durable state cannot be written.
+        """
+        # After most errors there is no last message, and the broker publishes the will: the device is lost.
+        goodbye = None
+        try:
+            self._start()
+            self._idle_watch = IdleWatch(wait, now=steady_ms()) if once else None
+            while not self._stopping and not self._is_done():
+                self._run_once()
+            self._reporter.stopped = True
+            self._systemd.stopping()
+            goodbye = self._announcer.goodbye(self._config.run.stop_as)
+            self._store.save_messages(self._bulletin.cache)
+        except Exception as error:
+            remedy = disk_remedy(error, self._store.directory)
+            self._reporter.failure = remedy or str(error) or type(error).__name__
+            if remedy:
+                goodbye = self._announcer.goodbye_after_disk_failure()
+            raise
+        finally:
+            self._shared.leave()
+            self._readiness.stop()
+            self._worker.close()
+            self._session.close(goodbye)
+            self._sender.online = False
+            self._worker.join(timeout=10.0)
+            self._store.close()
+            self._reporter.write_status()
+
+    def _start(self) -> None:
+        self._trust.load_revocations()
+        self._executor.check_consent()
+        # Applications have their model even if the device cannot connect.
+        if not self._status.release.held_back and (released := self._releases.directory.current()):
+            self._status.release = ReleaseState(released.version)
+        self._on_release_state(self._status.release)
+        self._reporter.write_status()
+        self._use_latest_model()
+        self._announcer.report_speed(self._status.work_time)
+        if (readiness := self._readiness.start()) is not None:
+            self._executor.on_readiness(readiness)
+        self._announce_rest()
+        self._session.start()
+        self._shared.start()
+        model = f"model version {self._store.models[0].version}" if self._store.models else "no model yet"
+        _log.info("%s of site %s, %s", self._id, self._topics.site, model)
+
+    # --- The loop -----------------------------------------------------------------------------------------------------
+
+    def _run_once(self) -> None:
+        """Wait for the next item, handle it, and fire the timers that are due."""
+        item = self._next_item()
+        if self._idle_watch is not None and item is not None and not isinstance(item, LinkProbed):
+            self._idle_watch.record_activity(steady_ms())
+        self._systemd.alive()
+        # This comes first, so that no item starts a training or sends an answer after the owner's pause.
+        self._executor.check_consent()
+        match item:
+            case None:
+                pass
+            case ReceivedMessage(topic, payload, retained):
+                self._on_received(topic, payload, retained=retained)
+                self._session.ack()
+                self._received = self._session.meter.snapshot().received
+            case LinkProbed(sent):
+                self._sync.on_probed(sent, self._clock())
+            case PublishDone():
+                self._sender.on_publish_done(item)
+                self._uploader.on_publish_done(item)
+            case ConnectionOpened():
+                self._on_connected()
+            case ConnectionLost(reason):
+                self._on_disconnected(reason)
+            case ConnectFailed():
+                self._status.mark_changed()
+            case events.TrainingDone() | events.TrainingDeclined():
+                self._executor.on_training_ended(item)
+            case DataState(problem):
+                self._status.mark_changed()
+                self._announcer.report_problem(problem)
+            case RoundLost():
+                self._executor.on_round_lost(item)
+            case ReleaseState():
+                self._on_release_state(item)
+            case Readiness():
+                self._executor.on_readiness(item)
+            case CertificateRenewed(identity):
+                self._on_renewed(identity)
+            case _:
+                assert_never(item)
+        self._check_clock()
+        self._fire_timers()
+        self._announce_rest()
+        self._announcer.announce_changes()
+        # An update that cannot be sent, since there is no connection, holds up nothing else.
+        if not self._sender.online or self._executor.machine.state not in (DeviceState.TRAINING, DeviceState.SENDING):
+            self._worker.resume_idle_work()
+
+    def _next_item(self) -> _Item:
+        """Return the next item, or None when a timer is due."""
+        try:
+            return self._queue.get_nowait()
+        except queue.Empty:
+            # The queue is empty: use the time for telemetry and the status file.
+            idle_until = self._reporter.report_if_due()
+        deadline = self.next_deadline()
+        until = idle_until if deadline is None else min(deadline, idle_until)
+        wait = min(max((until - self._clock()) / 1000, _SHORTEST_WAIT), consent.INTERVAL)
+        if self._systemd.interval is not None:
+            wait = min(wait, self._systemd.interval)
+        if self._idle_watch is not None:
+            wait = min(wait, POLL)
+        try:
+            return self._queue.get(timeout=wait)
+        except queue.Empty:
+            return None
+
+    def _is_done(self) -> bool:
+        """Return whether a device that runs once exits now."""
+        watch, now = self._idle_watch, steady_ms()
+        if watch is None:
+            return False
+        fetching = self._sync.is_fetching or self._bulletin.is_fetching
+        workload = Workload.BUSY if self._is_busy() else Workload.EXPECTED if fetching else Workload.NONE
+        if not self._worker.data.problem and not self._readiness.current.missing:
+            workload = max(workload, watch.expected_from(self._receiver.node, now=now, fleet_time=self._clock()))
+        reason = "" if self._sender.online else self._reporter.not_ready_reason()
+        return watch.is_over(workload, not_ready_reason=reason, now=now)
+
+    def _is_busy(self) -> bool:
+        if self._releases.is_running_command:
+            return True
+        if self._worker.data.problem or self._readiness.current.missing:
+            # The device takes no part now, but an update that it has made is still sent.
+            return self._executor.machine.state is DeviceState.SENDING
+        return self._executor.machine.state is not DeviceState.IDLE or self._worker.is_working
+
+    def next_deadline(self) -> int | None:
+        """Return when the next timer is due, in unix milliseconds; None for never."""
+        deadlines = (part.next_deadline() for part in (self._executor.machine, self._sync, self._applications))
+        return min((each for each in deadlines if each is not None), default=None)
+
+    def _fire_timers(self) -> None:
+        deadline, now = self.next_deadline(), self._clock()
+        if deadline is not None and deadline <= now:
+            before, self._received = self._received, self._session.meter.snapshot().received
+            if self._received - before >= _ARRIVING:
+                self._executor.handle(events.LinkBusy())
+            self._on_model(self._sync.on_timer(now))
+            self._executor.handle(TimerFired())
+            if (retry := self._applications.next_deadline()) is not None and retry <= now:
+                self._update_applications()
+            # If this resent an update, its gateway is offline, perhaps for long. Nothing else waits for the receipt.
+            self._worker.resume_idle_work()
+
+    def _on_connected(self) -> None:
+        self._sender.online = True
+        self._receiver.on_connected()
+        self._bulletin.deliver_again()
+        self._sync.on_connected(self._clock())
+        self._executor.handle(events.Connected())
+        self._systemd.ready("connected")
+        self._status.mark_changed()
+        self._telemetry.report_soon()
+
+    def _on_disconnected(self, reason: str) -> None:
+        _log.info("connection lost: %s", reason)
+        self._sender.online = False
+        self._uploader.on_disconnected()
+        self._sync.on_disconnected()
+        self._announcer.report_transfer("upload", None)
+        self._systemd.status("not connected")
+        self._executor.handle(events.Disconnected())
+        self._status.mark_changed()
+
+    def _on_renewed(self, identity: Identity) -> None:
+        self._answers.sign_as(replace(identity, task=self._store.task))
+        for holder in (self._presence, self._receiver, self._clock):
+            holder.certificate = identity.certificate
+        # The gateway must learn the new certificate: a later revocation does not name the expired one.
+        self._announcer.announce()
+
+    def _on_received(self, topic: str, payload: bytes, *, retained: bool) -> None:
+        try:
+            messages = self._bulletin.receive(topic, payload, self._clock())
+        except RemoteProtocolError as error:
+            self._executor.count_rejection(error.reason, f"{topic}: {error.detail}")
+            return
+        for each in messages:
+            self._on_message(*each, retained=retained)
+        if missing := self._receiver.take_missing():
+            self._session.subscribe(*map(self._topics.broadcast, missing))
+        self._presence.node_serial = self._receiver.node_serial
+
+    def _on_message(self, topic: str, payload: bytes, *, retained: bool) -> None:
+        answers = self._executor.machine.answers
+        try:
+            message = self._receiver.receive(topic, payload, self._clock(), retained=retained, answers=answers)
+        except RemoteProtocolError as error:
+            self._executor.count_rejection(error.reason, f"{topic}: {error.detail}")
+            message = None
+        self._on_trust_changes(self._trust.take_changes())
+        match message:
+            case None:
+                pass
+            case ManifestArrived():
+                before = self._sync.releases
+                self._on_model(self._sync.on_manifest(message, self._clock(), self._bulletin.patch))
+                if self._sync.releases != before:
+                    self._update_applications()
+            case ChunkArrived():
+                self._on_model(self._sync.on_chunk(message, self._clock()))
+            # The plan is retained, so it arrives again together with the manifest.
+            case events.PlanArrived() if self._store.discard_corrupt_models(older=not self._sync.is_fetching):
+                self._restart_machine()
+            case events.NodeReady(retained=False):
+                self._status.mark_changed()
+                self._telemetry.report_at_once()
+                self._executor.handle(message)
+            case events.ReceiptArrived(receipt, issued_at):
+                if self._clock.apply_receipt(receipt.header, issued_at):
+                    self._on_clock_change()
+                self._executor.handle(message)
+            case _:
+                self._executor.handle(message)
+        for waiting, kept in self._receiver.take_ready():
+            self._on_message(waiting, kept, retained=True)
+
+    def _on_trust_changes(self, changes: set[TrustChange]) -> None:
+        if TrustChange.STORED in changes:
+            self._status.mark_changed()
+        if TrustChange.REVOCATION_OUTDATED in changes:
+            self._announcer.announce()
+        if TrustChange.COORDINATOR_REMOVED in changes:
+            self._restart_machine()
+
+    def _on_model(self, event: events.ModelInstalled | events.ModelUnavailable | None) -> None:
+        if event is None:
+            return
+        # A plan may have waited for this model, and training takes priority over idle work.
+        self._executor.handle(event)
+        if isinstance(event, events.ModelInstalled):
+            self._status.mark_changed()
+            self._telemetry.report_soon()
+            self._use_latest_model()
+
+    def _use_latest_model(self) -> None:
+        """Check whether the data fits the latest model, and whether there is another one for applications."""
+        models = self._store.models
+        self._worker.latest = (self._store.card(models[0]), self._store.model_path(models[0])) if models else None
+        if self._executor.machine.state is not DeviceState.TRAINING:
+            self._worker.check_data()
+        self._update_applications()
+
+    def _update_applications(self) -> None:
+        reuse = self._disclosure.allowed is Disclosure.CONTENT
+        self._on_model(self._applications.update(self._clock(), reuse=reuse))
+
+    def _on_release_state(self, release: ReleaseState) -> None:
+        """Report which version applications use, and why it is not the latest."""
+        self._status.release = release
+        self._status.mark_changed()
+        self._telemetry.report_soon()
+        self._presence.held_back = release.held_back
+
+    def _announce_rest(self) -> None:
+        """Announce that the device rests, or is ready again. A busy device first sends its update."""
+        if self._executor.machine.state not in (DeviceState.TRAINING, DeviceState.SENDING):
+            condition = str(self._readiness.current.missing or "")
+            self._announcer.report_rest(condition, paused=bool(self._readiness.paused))
+
+    def _check_clock(self) -> None:
+        if self._clock.detect_jump():
+            self._on_clock_change()
+        elif self._clock.due and self._sender.online:
+            self._announcer.announce()
+
+    def _on_clock_change(self) -> None:
+        """Check all retained messages again by the corrected time."""
+        _log.warning("%s", self._clock.describe() or "this machine's clock agrees with the fleet's")
+        self._status.mark_changed()
+        plan = self._executor.machine.plan
+        # A training for a plan that is still open continues, since its timers follow the plan's times.
+        if self._executor.machine.state is DeviceState.TRAINING and plan is not None and self._clock() < plan.deadline:
+            self._announcer.announce()
+        else:
+            self._restart_machine()
+
+    def _restart_machine(self) -> None:
+        """Resume from the durable state, as after a restart of the process."""
+        self._sync.forget()
+        self._bulletin.deliver_again()
+        self._executor.restart()
+        if self._sender.online:
+            self._executor.handle(events.Connected())
+        # The broker answers a subscription with all retained messages.
+        self._session.subscribe(*map(self._topics.broadcast, DEVICE_BROADCASTS))

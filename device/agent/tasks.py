@@ -1,0 +1,62 @@
+"""What the tasks of one device share: the MQTT connection, and the renewal of the certificate."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+from fleetfed.device.config import DeviceConfig
+from fleetfed.device.enrollment.renewal import CertificateRenewed, Renewal
+from fleetfed.device.link.session import SessionThread
+
+
+class SharedByTasks:
+    """The parts that a device has once, however many tasks it runs. All tasks `join` before any of them starts.
+
+    Args:
+        config: The device's configuration.
+        device: The device's id.
+
+    Attributes:
+        session_thread: Keeps the connection.
+    """
+
+    def __init__(self, config: DeviceConfig, device: str) -> None:
+        self.session_thread = SessionThread(f"mqtt-{device}")
+        self._clocks: list[Callable[[], int]] = []
+        self._listeners: list[Callable[[CertificateRenewed], None]] = []
+        self._lock = threading.Lock()
+        self._is_started, self._left = False, 0
+        self._renewal = Renewal(config.identity, clock=self._now, on_renewed=self._notify, via=config.broker)
+
+    def join(self, clock: Callable[[], int], on_renewed: Callable[[CertificateRenewed], None]) -> None:
+        """Add a task.
+
+        Args:
+            clock: The fleet's time as the task knows it, in unix milliseconds.
+            on_renewed: Called in another thread with each new certificate.
+        """
+        self._clocks.append(clock)
+        self._listeners.append(on_renewed)
+
+    def start(self) -> None:
+        """Start the renewal, unless another task has done so."""
+        with self._lock:
+            if not self._is_started:
+                self._is_started = True
+                self._renewal.start()
+
+    def leave(self) -> None:
+        """Remove a task. The renewal stops with the last one."""
+        with self._lock:
+            self._left += 1
+            if self._left == len(self._listeners):
+                self._renewal.stop()
+
+    def _now(self) -> int:
+        # Renewing early is harmless, and renewing late is not.
+        return max(clock() for clock in self._clocks)
+
+    def _notify(self, renewed: CertificateRenewed) -> None:
+        for listener in self._listeners:
+            listener(renewed)

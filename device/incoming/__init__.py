@@ -1,0 +1,1 @@
+"""Verify what arrives from the gateway, and keep trust metadata and the model current."""

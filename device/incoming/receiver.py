@@ -1,0 +1,282 @@
+"""Turn messages from the broker into verified events: check topic, size, signature and sender, in that order."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from fleetfed.device.incoming.sync import ChunkArrived, ManifestArrived
+from fleetfed.device.modes.plan import SignedPlan
+from fleetfed.device.round.events import (
+    CosignArrived,
+    Event,
+    NodeReady,
+    PlanArrived,
+    PlanVerdict,
+    ReceiptArrived,
+    ResultsArrived,
+    RoundEnded,
+)
+from fleetfed.device.storage.records import Answer
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.trust.certificates import Certificate, Role
+from fleetfed.shared.trust.policy import Policy, PrivacyFloor, check_own_policy, policy_gaps, stricter_floor
+from fleetfed.shared.trust.verifier import Verifier
+from fleetfed.shared.trust.waiting import RETRYABLE, PendingBroadcasts
+from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.delta import decode_reply
+from fleetfed.shared.wire.envelope import MessageKind, SignedHeader, parse_header
+from fleetfed.shared.wire.masking import Cosign
+from fleetfed.shared.wire.messages import NO_MESSAGE, Manifest, MemberState, Plan, Presence, Receipt, RoundEnd
+from fleetfed.shared.wire.presence import read_presence
+from fleetfed.shared.wire.results import Results
+from fleetfed.shared.wire.revocations import parse_revoked_header
+from fleetfed.shared.wire.selection import narrow, split_fraction
+from fleetfed.shared.wire.topics import BlobTopic, Broadcast, BroadcastTopic, MemberTopic, Topic, Verb, parse
+
+Message = Event | ManifestArrived | ChunkArrived
+
+
+class DeviceReceiver:
+    """Verifies messages for one device and turns them into events.
+
+    Args:
+        verifier: trusts the fleet's authority.
+        certificate: this device's certificate.
+        on_revocations: makes a new revocation list durable, as it was signed.
+        on_revoked: stores the gateway's signed receipt that this device is revoked.
+        on_trust_bundle: checks and stores a bundle of trust metadata.
+        own_policy: the limits of the device's owner, which apply in addition to the fleet's policy.
+
+    Attributes:
+        certificate: the device's certificate. Replace it after a renewal.
+        own_policy: the limits of the device's owner, if any.
+        node: the gateway's last presence; None before the first.
+        node_serial: the serial number of the certificate in the gateway's last signed message; 0 before the first.
+    """
+
+    def __init__(
+        self,
+        verifier: Verifier,
+        certificate: Certificate,
+        *,
+        on_revocations: Callable[[bytes], None],
+        on_revoked: Callable[[bytes], None] = lambda _: None,
+        on_trust_bundle: Callable[[bytes], None] = lambda _: None,
+        own_policy: Policy | None = None,
+    ) -> None:
+        self._verifier = verifier
+        self.own_policy = own_policy
+        self.certificate = certificate
+        self.node: Presence | None = None
+        self.node_serial = 0
+        self._node_header: SignedHeader | None = None
+        self._on_revocations = on_revocations
+        self._on_revoked = on_revoked
+        self._on_trust_bundle = on_trust_bundle
+        self._told_revoked: tuple[int, int] | None = None
+        self._waiting = PendingBroadcasts(Broadcast.REVOKED_SHORT)
+        self._last_plan: Plan | None = None
+        self._trust_received = False
+
+    def receive(
+        self, topic: str, payload: bytes, now: int, *, retained: bool = False, answers: Iterable[Answer] = ()
+    ) -> Message | None:
+        """Verify a message and return its event; None if there is nothing to do.
+
+        Args:
+            topic: the message's topic.
+            payload: the received bytes.
+            now: unix milliseconds.
+            retained: whether it is a copy that the broker retained.
+            answers: the device's latest answers, from which it restores their receipts.
+
+        Raises:
+            RemoteProtocolError: the message is rejected.
+        """
+        where = parse(topic)
+        if where.fleet != self.certificate.fleet:
+            raise RemoteProtocolError(RejectReason.WRONG_FLEET, f"the topic belongs to fleet {where.fleet}")
+        if where.site != self.certificate.site:
+            raise RemoteProtocolError(RejectReason.WRONG_SITE, f"the topic belongs to site {where.site}")
+        # An empty payload clears a retained message.
+        if not payload and not isinstance(where, BlobTopic):
+            return None
+        if len(payload) > limits.MAX_PACKET:
+            raise RemoteProtocolError(
+                RejectReason.TOO_LARGE, f"the packet on {topic} is too large ({len(payload)} bytes)"
+            )
+        if isinstance(where, BroadcastTopic) and where.what is not Broadcast.TRUST:
+            try:
+                with self._waiting.defer_if_premature(topic, payload):
+                    event = self._verify(where, payload, now, retained=retained)
+            except RemoteProtocolError as error:
+                if retained and error.reason is RejectReason.EXPIRED:
+                    # This is normal: brokers retain the plan of a round that is over.
+                    return None
+                raise
+            if isinstance(event, PlanArrived):
+                verdict = event.verdict
+                if verdict.undecided:
+                    self._waiting.keep(topic, payload)
+                # The owner's policy may forbid every plan. That must not cost a download in each round.
+                if verdict.undecided or verdict.reason is RejectReason.STALE_TRUST:
+                    self._waiting.rejected(topic, payload, verdict.reason)
+            return event
+        if isinstance(where, MemberTopic):
+            awaited = (Receipt(message_id=each.message_id, header=each.header) for each in answers)
+            if (reply := decode_reply(payload, self._node_header, awaited)) is None:
+                return None
+            payload = reply
+        return self._verify(where, payload, now, retained=retained)
+
+    @property
+    def is_revoked(self) -> bool:
+        """Whether this device's certificate is revoked. A gateway's receipt applies until a newer list arrives."""
+        own, listed, told = self.certificate.serial, self._verifier.revocations, self._told_revoked
+        return own in listed.serials or (told is not None and told[0] == own and told[1] >= listed.version)
+
+    @property
+    def must_ask_if_revoked(self) -> bool:
+        """Whether the gateway's receipt is older than the current list. The gateway repeats it after a presence."""
+        told = self._told_revoked
+        return told is not None and told[0] == self.certificate.serial and not self.is_revoked
+
+    def restore_revoked(self, payload: bytes) -> None:
+        """Restore a receipt that ``on_revoked`` stored. It is verified as of the time it was issued.
+
+        Raises:
+            RemoteProtocolError: it is corrupt.
+        """
+        issued = parse_header(payload).fields.issued_at
+        receipt, _, _ = self._verifier.open(payload, Receipt, kind=MessageKind.RECEIPT, now=issued)
+        self._told_revoked = parse_revoked_header(receipt.header)
+
+    def take_ready(self) -> list[tuple[str, bytes]]:
+        """Return topic and payload of broadcasts to check again, since trust metadata or revocations arrived."""
+        return self._waiting.ready()
+
+    def take_missing(self) -> list[Broadcast]:
+        """Return the broadcasts to subscribe to again, because a rejected broadcast may depend on them."""
+        return self._waiting.take_missing()
+
+    def on_connected(self) -> None:
+        """Expect trust metadata again: the broker sends it on every new connection."""
+        self._trust_received = False
+
+    def _verify(self, where: Topic, payload: bytes, now: int, *, retained: bool) -> Message | None:
+        verifier = self._verifier
+        match where:
+            case BlobTopic(digest=digest, index=index):
+                return ChunkArrived(digest, index, payload)
+            case BroadcastTopic(what=Broadcast.MODEL):
+                manifest, header, _ = verifier.open(payload, Manifest, kind=MessageKind.MANIFEST, now=now)
+                verifier.check_manifest(manifest)
+                return ManifestArrived(manifest, header.fields.sender)
+            case BroadcastTopic(what=Broadcast.PLAN):
+                return self._receive_plan(payload, now)
+            case BroadcastTopic(what=Broadcast.COSIGN):
+                return self._receive_cosign(payload, now)
+            case MemberTopic(member=self.certificate.id, verb=Verb.RECEIPT) if (
+                parse_header(payload).fields.kind is not MessageKind.RESULTS
+            ):
+                receipt, header, by = verifier.open(payload, Receipt, kind=MessageKind.RECEIPT, now=now)
+                self._check_node(by, header, "a receipt")
+                if receipt.message_id == NO_MESSAGE and receipt.reason is RejectReason.REVOKED:
+                    self._receive_revoked(receipt, payload)
+                    return None
+                return ReceiptArrived(receipt, header.fields.issued_at)
+            case (
+                BroadcastTopic(what=Broadcast.RESULTS_SHORT)
+                | MemberTopic(member=self.certificate.id, verb=Verb.RECEIPT)
+            ):
+                results, header, by = verifier.open(payload, Results, kind=MessageKind.RESULTS, now=now)
+                self._check_node(by, header, "results")
+                return ResultsArrived(results)
+            case BroadcastTopic(what=Broadcast.NODE):
+                self.node = read_presence(payload)
+                return NodeReady(retained) if self.node.state is MemberState.READY else None
+            case BroadcastTopic(what=Broadcast.REVOKED_SHORT):
+                lists, by = verifier.open_revocations(payload, now=now, short=True)
+                if verifier.revoke(lists, by=by):
+                    self._on_revocations(payload)
+                    self._waiting.prerequisite_arrived()
+            case BroadcastTopic(what=Broadcast.TRUST):
+                # A bundle that is rejected, or holds nothing new, also ends the wait of plans for one.
+                self._trust_received = True
+                self._waiting.prerequisite_arrived()
+                self._on_trust_bundle(payload)
+        return None
+
+    def _receive_revoked(self, receipt: Receipt, payload: bytes) -> None:
+        told = parse_revoked_header(receipt.header)
+        if told[0] == self.certificate.serial and (self._told_revoked is None or told > self._told_revoked):
+            self._told_revoked = told
+            self._on_revoked(payload)
+
+    def _receive_plan(self, payload: bytes, now: int) -> PlanArrived | RoundEnded:
+        payload, fraction = split_fraction(payload)
+        header = parse_header(payload)
+        if header.fields.kind is MessageKind.ROUND_END:
+            end, _, _ = self._verifier.open(payload, RoundEnd, kind=MessageKind.ROUND_END, now=now)
+            return RoundEnded(end)
+        plan, header, _ = self._verifier.open(payload, Plan, kind=MessageKind.PLAN, now=now)
+        if not plan.opened <= plan.deadline <= plan.expires:
+            raise RemoteProtocolError(
+                RejectReason.MALFORMED, f"the plan for round {plan.round} must satisfy `opened <= deadline <= expires`"
+            )
+        signed = SignedPlan(narrow(plan, fraction), header.hash, header.fields.sender)
+        return PlanArrived(signed, self.check_plan(signed, now))
+
+    def _receive_cosign(self, payload: bytes, now: int) -> CosignArrived:
+        cosign, header, by = self._verifier.open(payload, Cosign, kind=MessageKind.COSIGN, now=now)
+        self._check_node(by, header, "a cosignature")
+        # Imported late, so that a device in plain rounds does not hold it in memory.
+        from fleetfed.device.modes.secure import check_key
+        from fleetfed.shared.secure.box import Recipient
+
+        check_key(cosign.seal_key, Recipient.GATEWAY)
+        return CosignArrived(
+            round=header.fields.round, plan=cosign.plan, seal_key=cosign.seal_key, expires=header.fields.expires_at
+        )
+
+    def policy_gaps(self) -> list[str]:
+        """Return the ways in which the policy allows less privacy than the last accepted plan uses."""
+        plan = self._last_plan
+        if plan is None:
+            return []
+        return policy_gaps(self._verifier.policy, plan.secure, plan.privacy)
+
+    @property
+    def floor(self) -> PrivacyFloor | None:
+        """The stricter values of the fleet's and the owner's privacy floors; None if neither has one."""
+        return stricter_floor(self._verifier.policy.privacy, self.own_policy.privacy if self.own_policy else None)
+
+    def check_plan(self, signed: SignedPlan, now: int) -> PlanVerdict:
+        """Check a verified plan against the fleet's policy and the owner's, and the keys that it names."""
+        own, floor = self.own_policy, self.floor
+        try:
+            if self.is_revoked:
+                detail = f"the certificate of {self.certificate.id} is revoked. Issue a new identity for this device"
+                raise RemoteProtocolError(RejectReason.REVOKED, detail)
+            self._verifier.check_plan(signed.plan, now=now)
+            if own is not None:
+                check_own_policy(signed.plan, own)
+            signed.mode.privacy.check()
+            self._last_plan = signed.plan
+            signed.mode.secrecy.check_keys()
+            return PlanVerdict(floor=floor)
+        except RemoteProtocolError as error:
+            undecided = error.reason in RETRYABLE and not self._trust_received
+            return PlanVerdict(reason=error.reason, detail=error.detail, floor=floor, undecided=undecided)
+
+    def _check_node(self, certificate: Certificate, header: SignedHeader, what: str) -> None:
+        """Reject a message that only the node of the device's own site may send, or remember the node's certificate.
+
+        Raises:
+            RemoteProtocolError: `WRONG_SITE`.
+        """
+        if certificate.role is Role.GATEWAY and certificate.site != self.certificate.site:
+            raise RemoteProtocolError(
+                RejectReason.WRONG_SITE, f"received {what} from a gateway at a different site ({certificate.site})"
+            )
+        self.node_serial, self._node_header = certificate.serial, header

@@ -1,0 +1,397 @@
+"""Synchronize the device's model with the manifest, by downloading patches or the full file.
+
+Rules:
+
+1. A manifest below the floor is rejected; the floor is durable before anything else is done for a manifest.
+2. The device fetches as few bytes as possible: none if it holds the file already, else the chain of patches from a held
+   version, or the full file and the patches after it. The card comes first where it is missing.
+3. An object that cannot be used is counted with its reason. After a bad patch the device fetches the full file; after a
+   bad full file or card it waits and tries again. If the policy forbids the step, it waits and tries again with the
+   objects on disk. The model that it holds stays in use all the while.
+
+A download that was interrupted continues with the chunks on disk. While no version is being fetched, the device fetches
+the file of a release that it does not have (`fetch_release`), for as long as that is wanted (`cancel_release`).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import Final
+
+from fleetfed.device.link.sender import Sender
+from fleetfed.device.round.events import ModelInstalled, ModelUnavailable
+from fleetfed.device.storage.records import HeldModel
+from fleetfed.device.storage.store import DeviceStore
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.mqtt.download import Download
+from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.wire.blobs import check_ref, is_chunk
+from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Release
+from fleetfed.shared.wire.progress import Progress
+
+_log = logging.getLogger(__name__)
+
+_FIRST_PAUSE: Final = 60_000
+_LONGEST_PAUSE: Final = 3_600_000
+_LARGE_STEP: Final = (
+    "the new version differs from the current one by more than the policy allows, so the current one stays in use. "
+    "To accept it, the policy's owners must run `fleetfed keys policy allow-model` on the new model file"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ManifestArrived:
+    """A verified manifest; ``signer`` is the key of the coordinator that signed it."""
+
+    manifest: Manifest
+    signer: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class ChunkArrived:
+    """A chunk of an object, which is not verified yet; ``digest`` is the beginning of the object's digest."""
+
+    digest: bytes
+    index: int
+    data: bytes
+
+
+class ModelSync:
+    """Fetches and installs the version of the latest manifest.
+
+    Methods return an event for the device's machine when a version was installed, or cannot be for now.
+
+    Args:
+        store: holds models, cards and the chunks of a download.
+        sender: subscribes to chunks.
+        largest: bytes of the largest model file that this device accepts.
+        policy: returns the current policy.
+        on_rejection: counts a message or an object that cannot be used.
+        on_progress: called during a long download, and with None at its end.
+
+    Attributes:
+        releases: those of the last valid manifest; None before the first, or if it says that nothing is released.
+    """
+
+    def __init__(
+        self,
+        store: DeviceStore,
+        sender: Sender,
+        *,
+        largest: int,
+        policy: Callable[[], Policy],
+        on_rejection: Callable[[RejectReason, str], None],
+        on_progress: Callable[[Progress | None], None],
+    ) -> None:
+        self._on_progress = on_progress
+        self._store = store
+        self._sender = sender
+        self._largest = largest
+        self._policy = policy
+        self._on_rejection = on_rejection
+        self.releases: tuple[Release, ...] | None = None
+        self._release: Release | None = None
+        self._manifest: Manifest | None = None
+        self._base: HeldModel | None = None
+        self._chain: tuple[PatchRef, ...] = ()
+        self._fetched: set[bytes] = set()
+        self._download: Download | None = None
+        self._online = False
+        self._pause = _FIRST_PAUSE
+        self._retry_at: int | None = None
+
+    @property
+    def is_fetching(self) -> bool:
+        """Whether objects are being downloaded now."""
+        return self._download is not None and self._retry_at is None
+
+    def next_deadline(self) -> int | None:
+        """Return when to call `on_timer`, in unix milliseconds; None for never."""
+        if self._retry_at is not None:
+            return self._retry_at
+        return self._download.next_deadline() if self._download is not None and self._online else None
+
+    def on_connected(self, now: int) -> None:
+        """Subscribe again to the chunks of the current download."""
+        self._online = True
+        if self._download is not None:
+            self._download.begin(now)
+
+    def on_disconnected(self) -> None:
+        """Unsubscribe from all chunks until the next `on_connected`, so that none is subscribed twice."""
+        self._online = False
+        if self._download is not None:
+            self._download.cancel()
+
+    def forget(self) -> None:
+        """Forget the manifest and its releases; the next one is judged by the floor and the models on disk."""
+        self.releases = None
+        self._end_fetching()
+
+    def _end_download(self) -> None:
+        if self._download is not None:
+            self._download.cancel()
+            self._download = None
+            self._on_progress(None)
+
+    def _end_fetching(self) -> None:
+        self._end_download()
+        self._manifest = self._base = self._retry_at = None
+        self._chain = ()
+        self._fetched.clear()
+
+    def on_manifest(
+        self, event: ManifestArrived, now: int, patch: bytes = b""
+    ) -> ModelInstalled | ModelUnavailable | None:
+        """Follow a verified manifest, unless its version is held or being fetched. ``patch`` came with the bulletin."""
+        manifest = event.manifest
+        try:
+            held = self._check(manifest)
+            self.releases = None if manifest.unreleased else manifest.releases
+            if held:
+                return None
+        except RemoteProtocolError as error:
+            self._on_rejection(error.reason, f"manifest {manifest.version}: {error.detail}")
+            lasting = error.reason in (RejectReason.TOO_LARGE, RejectReason.MALFORMED)
+            return ModelUnavailable(manifest.version, str(error)[:200]) if lasting else None
+        self._retry_at = None
+        self._fetched.clear()
+        self._store.raise_floor(manifest.version, event.signer)
+        self._manifest = manifest
+        self._pause = _FIRST_PAUSE
+        self._choose_chain(manifest)
+        self._collect(self._objects(manifest))
+        if self._chain and is_chunk(self._chain[-1].blob, 0, patch):
+            self._store.downloads.write_chunk(self._chain[-1].blob, 0, patch)
+        return self._continue(manifest, now)
+
+    def _collect(self, needed: Iterable[BlobRef] = ()) -> None:
+        """Delete the objects that are no longer needed, but not those of a release."""
+        release = () if self._release is None else (self._release.card, self._release.file)
+        self._store.downloads.collect(ref.digest for ref in (*needed, *release))
+
+    def _check(self, manifest: Manifest) -> bool:
+        """Return whether the manifest's version is held or being fetched already.
+
+        Raises:
+            RemoteProtocolError: the manifest must not be followed.
+        """
+        version, floor = manifest.version, self._store.floor
+        if version < floor:
+            raise RemoteProtocolError(RejectReason.REPLAYED, f"the manifest is older than version {floor}")
+        for known in (*self._store.models[:1], self._manifest):
+            if known is not None and known.version == version:
+                if known.sha256 != manifest.sha256:
+                    raise RemoteProtocolError(
+                        RejectReason.CONFLICT, "this version was already announced with a different file"
+                    )
+                return True
+        if max(manifest.size, manifest.full.raw_size) > self._largest:
+            raise RemoteProtocolError(
+                RejectReason.TOO_LARGE,
+                f"the model is {manifest.size} bytes, but run.max_model_mib allows only {self._largest} bytes",
+            )
+        if manifest.full.raw_size != manifest.size:
+            raise RemoteProtocolError(
+                RejectReason.MALFORMED, "the manifest declares two different sizes for the model file"
+            )
+        if manifest.full_sha256 != manifest.sha256 and not _chain(manifest, manifest.full_sha256):
+            raise RemoteProtocolError(
+                RejectReason.MALFORMED, "the manifest has no patch chain from the full model file to this version"
+            )
+        released = (ref for release in manifest.releases for ref in (release.card, release.file))
+        for ref in (manifest.card, manifest.full, *(patch.blob for patch in manifest.patches), *released):
+            check_ref(ref)
+            if ref.raw_size > self._largest:
+                raise RemoteProtocolError(
+                    RejectReason.TOO_LARGE,
+                    f"the manifest lists a file of {ref.raw_size} bytes, but the limit is {self._largest} bytes",
+                )
+        return False
+
+    def _choose_chain(self, manifest: Manifest) -> None:
+        """Choose the base and the patches that need the fewest bytes; without a base they begin at the full file."""
+        self._base, self._chain = None, _chain(manifest, manifest.full_sha256)
+        best = manifest.full.size + _size(self._chain)
+        for model in self._store.models:
+            if model.card != manifest.card.digest:
+                continue
+            if model.sha256 == manifest.sha256:
+                self._base, self._chain = model, ()
+                return
+            chain = _chain(manifest, model.sha256)
+            if chain and _size(chain) < best:
+                self._base, self._chain, best = model, chain, _size(chain)
+
+    def _objects(self, manifest: Manifest) -> list[BlobRef]:
+        """Return the objects that must be on disk before the model can be installed, in order."""
+        card = [] if self._store.has_card(manifest.card.digest) else [manifest.card]
+        full = [manifest.full] if self._base is None else []
+        return [*card, *full, *(patch.blob for patch in self._chain)]
+
+    def _continue(self, manifest: Manifest, now: int) -> ModelInstalled | ModelUnavailable | None:
+        """Fetch the next object that is missing, or install the model once all objects are here."""
+        try:
+            for ref in self._objects(manifest):
+                if not self._is_here(ref, now):
+                    return None
+                if ref is manifest.card:
+                    self._store.install_card(ref, self._policy())
+            self._install(manifest)
+        except RemoteProtocolError as error:
+            return self._on_unusable(manifest, error, now)
+        self._end_fetching()
+        self._collect()
+        return ModelInstalled(self._store.models)
+
+    def fetch_release(self, release: Release, now: int) -> ModelInstalled | None:
+        """Fetch the file of a release; return an event once it is on disk.
+
+        While a version is being fetched this does nothing: that may be the release itself.
+        """
+        if self._manifest is not None:
+            return None
+        self._release = release
+        return self._continue_release(release, now) if self._download is None else None
+
+    def cancel_release(self, *, unless: Release | None = None) -> None:
+        """Stop fetching a release and delete its chunks, unless it has the file of the given one."""
+        if self._release is None or (unless is not None and unless.file == self._release.file):
+            return
+        self._release = None
+        # Otherwise the download is that of a version, whose installation deletes the chunks.
+        if self._manifest is None:
+            self._end_fetching()
+            self._collect()
+
+    def _continue_release(self, release: Release, now: int) -> ModelInstalled | None:
+        try:
+            card = [] if self._store.has_card(release.card.digest) else [release.card]
+            for ref in (*card, release.file):
+                if not self._is_here(ref, now):
+                    return None
+                if ref is release.card:
+                    self._store.install_card(ref, self._policy())
+            self._store.install_release(release)
+        except RemoteProtocolError as error:
+            self._on_rejection(error.reason, error.detail)
+            self._fetched.clear()
+            self._retry_at = now + self._pause
+            self._pause = min(2 * self._pause, _LONGEST_PAUSE)
+            return None
+        self._release = None
+        self._end_fetching()
+        self._collect()
+        return ModelInstalled(self._store.models)
+
+    def _resume(self, now: int) -> ModelInstalled | ModelUnavailable | None:
+        """Continue with the latest version, then with a release."""
+        if self._manifest is not None:
+            return self._continue(self._manifest, now)
+        return None if self._release is None else self._continue_release(self._release, now)
+
+    def _is_here(self, ref: BlobRef, now: int) -> bool:
+        """Return whether an object is on disk as a whole; fetch its missing chunks if it is not."""
+        # A newer manifest often needs the same file. Starting again would request the chunks that are on their way.
+        if self._download is not None and self._download.ref == ref:
+            return False
+        if ref.digest not in self._fetched:
+            download = Download(ref, self._store.downloads, self._sender, on_progress=self._on_progress)
+            if not download.complete:
+                self._end_download()
+                self._download = download
+                if self._online:
+                    download.begin(now)
+                return False
+            self._fetched.add(ref.digest)
+        return True
+
+    def _install(self, manifest: Manifest) -> None:
+        """Apply the patches, and make the result the latest model on disk; the one before it is kept.
+
+        Raises:
+            RemoteProtocolError: an object cannot be used, or the policy forbids the step.
+        """
+        size = _size(self._chain) + (manifest.full.size if self._base is None else 0)
+        model = self._store.install(manifest, base=self._base, patches=self._chain, policy=self._policy())
+        _log.info(
+            "installed model version %d (%s) from a download of %d bytes", model.version, model.sha256.hex()[:12], size
+        )
+
+    def _on_unusable(
+        self, manifest: Manifest, error: RemoteProtocolError, now: int
+    ) -> ModelInstalled | ModelUnavailable | None:
+        """Count an object that cannot be used, and try another path to the version, or the same one later."""
+        self._on_rejection(error.reason, error.detail)
+        self._end_download()
+        if error.reason is RejectReason.LARGE_STEP:
+            # Every path leads to the same file. The objects are kept for a retry: the owners may change the policy.
+            _log.error("%s", _LARGE_STEP)
+        else:
+            self._fetched.clear()
+            self._collect()
+            if self._base is not None and self._store.has_card(manifest.card.digest):
+                self._base, self._chain = None, _chain(manifest, manifest.full_sha256)
+                return self._continue(manifest, now)
+        self._retry_at = now + self._pause
+        self._pause = min(2 * self._pause, _LONGEST_PAUSE)
+        return ModelUnavailable(manifest.version, f"{error.reason}: {error.detail}"[:200])
+
+    def on_chunk(self, event: ChunkArrived, now: int) -> ModelInstalled | ModelUnavailable | None:
+        """Check and store a chunk."""
+        download = self._download
+        if download is None or not download.ref.digest.startswith(event.digest):
+            # The broker still has a subscription of an earlier process that crashed.
+            self._sender.unsubscribe_chunk(event.digest, event.index)
+            return None
+        if not event.data:
+            return None
+        try:
+            download.chunk(event.index, event.data, now)
+        except RemoteProtocolError as error:
+            self._on_rejection(error.reason, f"object {event.digest.hex()}: {error.detail}")
+            return None
+        if not download.complete:
+            return None
+        self._fetched.add(download.ref.digest)
+        self._end_download()
+        return self._resume(now)
+
+    def on_probed(self, sent: int, now: int) -> None:
+        """Handle the answer to a probe of the link."""
+        if self._download is not None and self._online:
+            self._download.probed(sent, now)
+
+    def on_timer(self, now: int) -> ModelInstalled | ModelUnavailable | None:
+        """Retry what is due at `next_deadline`."""
+        if self._retry_at is not None:
+            if now >= self._retry_at:
+                self._retry_at = None
+                return self._resume(now)
+        elif self._download is not None and self._online:
+            self._download.timer(now)
+        return None
+
+
+def _size(chain: tuple[PatchRef, ...]) -> int:
+    """Return the bytes to fetch for a chain of patches."""
+    return sum(patch.blob.size for patch in chain)
+
+
+def _chain(manifest: Manifest, start: bytes) -> tuple[PatchRef, ...]:
+    """Return the patches from the file with SHA-256 ``start`` to the manifest's file; empty if they do not connect."""
+    if start == manifest.sha256:
+        return ()
+    patches = manifest.patches
+    # Use the shortest path, since after a rollback the same file is in the chain twice.
+    for first in reversed(range(len(patches))):
+        if patches[first].base_sha256 != start:
+            continue
+        chain = patches[first:]
+        linked = all(a.target_sha256 == b.base_sha256 for a, b in pairwise(chain))
+        if linked and chain[-1].target_sha256 == manifest.sha256:
+            return chain
+    return ()

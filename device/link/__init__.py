@@ -1,0 +1,1 @@
+"""Keep the device's MQTT session, and publish its presence and its answers."""

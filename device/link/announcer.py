@@ -1,0 +1,107 @@
+"""Publish the device's presence whenever something changes that its gateway or the operators should know."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from fleetfed.device.config import StopAs
+from fleetfed.device.link.sender import Sender
+from fleetfed.shared.node.presence import OwnPresence
+from fleetfed.shared.wire.messages import MemberState, Presence
+from fleetfed.shared.wire.progress import Progress
+from fleetfed.shared.wire.topics import Verb
+
+_log = logging.getLogger(__name__)
+
+_DISK_PROBLEM: Final = "disk_unwritable"
+"""Label in the last presence of a device that stopped because its disk is full or broken."""
+_FORGET_FAILURE_AFTER: Final = 10
+"""Updates after which the presence no longer names the last failure of the training process."""
+_TIMING_NOISE: Final = 1000
+"""Milliseconds by which a training's duration varies on a busy device, which is not worth a presence in every round."""
+_LAST_STATE: Final = {StopAs.SLEEPING: MemberState.SLEEPING, StopAs.DISCONNECTED: MemberState.DISCONNECTED}
+
+
+class Announcer:
+    """Keeps the device's retained presence up to date.
+
+    Args:
+        presence: Builds the payloads.
+        sender: Publishes them.
+    """
+
+    def __init__(self, presence: OwnPresence, sender: Sender) -> None:
+        self._presence = presence
+        self._sender = sender
+        self._announced: Presence | None = None
+        self._updates_since_failure = 0
+        self._problem, self._paused = "", False
+
+    def announce(self) -> None:
+        """Publish the presence, if the device is connected."""
+        if self._sender.online:
+            self._announced = self._presence.content()
+            self._sender.send(Verb.STATE, self._presence.ready(), retain=True)
+
+    def announce_changes(self) -> None:
+        """Publish the presence if its readable part changed. Publishing after a redacted change would reveal it."""
+        if self._sender.online and self._presence.content() != self._announced:
+            self.announce()
+
+    def report_problem(self, problem: str) -> None:
+        """Announce why the device cannot train on its data; empty if it can."""
+        self._problem = problem
+        if not self._paused:
+            self._presence.problem = problem
+            self.announce()
+
+    def report_rest(self, condition: str, *, paused: bool = False) -> None:
+        """Announce why the device rests; empty if it does not. A paused device hides problems with its data."""
+        if condition != self._presence.resting:
+            self._paused = paused
+            self._presence.resting, self._presence.problem = condition, "" if paused else self._problem
+            self.announce()
+
+    def report_failure(self, reason: str, round_: int) -> None:
+        """Announce that the training process failed in a round."""
+        self._updates_since_failure = 0
+        self._presence.failure, self._presence.failure_round = reason, round_
+        self.announce()
+
+    def on_update_made(self) -> None:
+        """Count an update, and stop announcing the last failure after enough of them."""
+        self._updates_since_failure += 1
+        if self._presence.failure and self._updates_since_failure >= _FORGET_FAILURE_AFTER:
+            self.report_failure("", 0)
+
+    def report_speed(self, work_time: int) -> None:
+        """Announce the milliseconds that training takes, if they changed by more than a quarter and a second."""
+        before = self._presence.work_time
+        if abs(work_time - before) > (max(before / 4, _TIMING_NOISE) if before and work_time else 0):
+            self._presence.work_time = work_time
+            self.announce_changes()
+
+    def report_transfer(self, transfer: str, progress: Progress | None) -> None:
+        """Log and announce the progress of a long ``download`` or ``upload``; None when it ends."""
+        presence = self._presence
+        if progress is None and presence.transfer != transfer:
+            return
+        if progress is not None and progress.elapsed:
+            _log.info("%s: %s", transfer, progress)
+        state = ("", 0) if progress is None else (transfer, progress.percent)
+        if state != (presence.transfer, presence.transfer_percent):
+            presence.transfer, presence.transfer_percent = state
+            self.announce()
+
+    def goodbye(self, stop_as: StopAs) -> bytes:
+        """Return the last presence of a device that shuts down cleanly."""
+        # A device that could not take part keeps reporting that. Rounds would wait for it if it were sleeping.
+        if self._presence.problem or self._presence.resting:
+            return self._presence.ready()
+        return self._presence.say(_LAST_STATE[stop_as])
+
+    def goodbye_after_disk_failure(self) -> bytes:
+        """Return a last presence that tells operators about the failed disk, and for which no round waits."""
+        self._presence.problem = _DISK_PROBLEM
+        return self._presence.ready()

@@ -1,0 +1,89 @@
+"""Define which data a device may disclose outside the masks, field by field for every message.
+
+Examples reach the fleet through the body of an update, which is masked and charged to the privacy ledger. Any other
+field that depends on them bypasses both. docs/concepts/privacy.md explains the list, and a test fails for a field that
+it lacks.
+"""
+
+from __future__ import annotations
+
+from dataclasses import fields, replace
+from enum import IntEnum
+from typing import Any, Final, TypeVar
+
+from fleetfed.device.storage.ledger import PrivacySpending
+from fleetfed.shared.errors import HeldBack
+from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.wire.envelope import HeaderFields
+from fleetfed.shared.wire.messages import DATA_REASONS, Decline, Need, Presence
+from fleetfed.shared.wire.telemetry import Telemetry
+from fleetfed.shared.wire.update import UpdateExtension
+
+_Message = TypeVar("_Message", Presence, Telemetry, Decline, UpdateExtension)
+
+
+class Disclosure(IntEnum):
+    """What a field reveals about a device's examples; each level includes those before it."""
+
+    PARTICIPATION = 0
+    """Who the device is, when it is connected, whether it takes part, and a fixed label for why it does not."""
+    AMOUNT = 1
+    """Roughly how many examples it has."""
+    CONTENT = 2
+    """Something about their values or labels."""
+
+
+def allowed_disclosure(policy: Policy, spending: PrivacySpending) -> Disclosure:
+    """Return the most that a device may reveal outside the masks, under this policy and with this privacy ledger."""
+    if policy.privacy is not None or spending.most or spending.participations:
+        return Disclosure.PARTICIPATION
+    return Disclosure.AMOUNT if policy.same_work else Disclosure.CONTENT
+
+
+def _classify(participation: str, amount: str = "", content: str = "") -> dict[str, Disclosure]:
+    lists = zip(Disclosure, (participation, amount, content), strict=True)
+    return {name: level for level, names in lists for name in names.split()}
+
+
+FIELDS: Final[dict[type, dict[str, Disclosure]]] = {
+    Presence: _classify(
+        "state since software clock_offset problem failure failure_round transfer transfer_percent labels "
+        "session connection serial until node_serial on_demand tasks format",
+        amount="work_time",
+        content="held_back",
+    ),
+    Telemetry: _classify(
+        "started sent received model_version rounds reasons rejected participations most",
+        amount="cpu memory memory_peak trained",
+        content="released_version",
+    ),
+    Decline: _classify("plan reason", content="detail"),
+    UpdateExtension: _classify("mode bits lane_bits dimension meta_words plan model_sha256 boxes", amount="usage"),
+    Need: _classify("digest missing"),
+    HeaderFields: _classify(
+        "kind fleet sender round sequence issued_at expires_at "
+        "message_id body_size raw_size compressed body_hash extension_size certificate_size"
+    ),
+}
+
+
+def redact(message: _Message, allowed: Disclosure) -> _Message:
+    """Return a message in which each field that reveals more than ``allowed`` has its default value."""
+    if allowed is Disclosure.CONTENT:
+        return message
+    levels = FIELDS[type(message)]
+    hidden: dict[str, Any] = {
+        each.name: each.default
+        for each in fields(message)
+        if levels[each.name] > allowed and not _is_harmless(message, each.name)
+    }
+    return replace(message, **hidden)
+
+
+def _is_harmless(message: object, name: str) -> bool:
+    """Return whether a field's current value was made without the device's examples."""
+    if isinstance(message, Decline):
+        return name == "detail" and message.reason not in DATA_REASONS
+    if isinstance(message, Presence):
+        return name == "held_back" and message.held_back in (HeldBack.NOT_STORED, HeldBack.CRASHES)
+    return False

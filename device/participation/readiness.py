@@ -1,0 +1,405 @@
+"""Check the conditions for training: power, load, temperature, hours, network, new examples and a custom command.
+
+All conditions of the ``[ready]`` table must hold. They are checked every 30 seconds, in a thread, because a command may
+be slow. A change counts when two checks in a row agree. While a condition does not hold, the device rests: no round
+waits for it. If it is training, it sends its partial work.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from datetime import datetime
+from enum import StrEnum
+from fnmatch import fnmatch
+from pathlib import Path
+from typing import Final
+
+import numpy as np
+
+from fleetfed.device.config import DeviceConfig, PowerSource, ReadyConfig
+from fleetfed.device.participation.consent import why_paused
+from fleetfed.shared.clock import processor_seconds, unix_ms
+from fleetfed.shared.data import sources
+from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.data.fingerprints import Fingerprints, count_new
+from fleetfed.shared.system.files import write_atomic
+from fleetfed.shared.system.logs import make_thread
+
+_log = logging.getLogger(__name__)
+
+INTERVAL: Final = 30.0
+"""Seconds between two checks."""
+_FIRST_LOOK: Final = 0.5
+"""Seconds over which the load is measured before the first check."""
+_COMMAND_SECONDS: Final = 10.0
+_DEFAULT_ROUTE: Final = "00000000"
+_NONE: Final[Fingerprints] = np.empty(0, dtype=np.uint32)
+
+
+class Condition(StrEnum):
+    """The condition that does not hold. The label may leave the device; the details may not."""
+
+    POWER = "power"
+    LOAD = "load"
+    TEMPERATURE = "temperature"
+    HOURS = "hours"
+    NETWORK = "network"
+    FEW_NEW_EXAMPLES = "few_new_examples"
+    COMMAND = "command"
+    PAUSED = "paused"
+    """The owner has paused the device, or has not consented yet."""
+
+
+@dataclass(frozen=True, slots=True)
+class Readiness:
+    """Whether the device is ready.
+
+    Attributes:
+        missing: the first condition that does not hold; None if the device is ready.
+        detail: the reason for the person at the device.
+    """
+
+    missing: Condition | None = None
+    detail: str = ""
+
+    def __str__(self) -> str:
+        return f"resting: {self.detail}" if self.missing else ""
+
+
+class _UnmetError(Exception):
+    """Raised if a condition does not hold, or if it cannot be read. The message has the details."""
+
+
+class Hardware:
+    """Reads battery, load, temperature and network from a Linux machine.
+
+    Args:
+        root: directory of ``sys`` and ``proc``.
+    """
+
+    def __init__(self, root: Path = Path("/")) -> None:
+        self._sys, self._proc = root / "sys/class", root / "proc"
+        self._last: tuple[float, float, float] | None = None
+
+    def battery(self) -> float | None:
+        """Return the charge of the battery, 0 to 1; None on external power, and on a machine without a battery.
+
+        Raises:
+            OSError, ValueError: it cannot be read.
+        """
+        charges = []
+        for supply in sorted((self._sys / "power_supply").iterdir()):
+            # A mouse or a headset reports its battery here too.
+            if _read(supply / "scope", "System") == "Device":
+                continue
+            if _read(supply / "type") != "Battery":
+                if _read(supply / "online", "0") != "0":
+                    return None
+            elif _read(supply / "status", "") in ("Charging", "Full"):
+                return None
+            else:
+                charges.append(int(_read(supply / "capacity")) / 100)
+        return sum(charges) / len(charges) if charges else None
+
+    def load(self) -> float:
+        """Return the fraction of CPU time that other processes used since the last call, 0 to 1.
+
+        Raises:
+            OSError, ValueError: it cannot be read.
+        """
+        if self._last is None:
+            self._last = self._processor_time()
+            time.sleep(_FIRST_LOOK)
+        before, self._last = self._last, self._processor_time()
+        busy, whole, own = (new - old for new, old in zip(self._last, before, strict=True))
+        return min(max((busy - own) / whole, 0.0), 1.0) if whole > 0 else 0.0
+
+    def _processor_time(self) -> tuple[float, float, float]:
+        """Return the seconds that all processors were busy, that they ran, and that they ran this process."""
+        first = (self._proc / "stat").read_text().partition("\n")[0].split()
+        # proc_stat(5): user, nice, system, idle, iowait, irq, softirq, steal; guests are in user and nice.
+        times = [int(field) / os.sysconf("SC_CLK_TCK") for field in first[1:9]]
+        return sum(times) - sum(times[3:5]), sum(times), processor_seconds()
+
+    def celsius(self) -> float:
+        """Return the temperature of the hottest sensor.
+
+        Raises:
+            OSError, ValueError: there is none.
+        """
+        found = []
+        for zone in (self._sys / "thermal").glob("thermal_zone*"):
+            # Sensors of devices that are turned off cannot be read.
+            if value := _read(zone / "temp", ""):
+                found.append(int(value) / 1000)
+        if not found:
+            raise ValueError("this machine has no temperature sensor")
+        return max(found)
+
+    def network(self) -> str:
+        """Return the interface through which the machine reaches other networks.
+
+        Raises:
+            OSError, ValueError: there is none.
+        """
+        routes = [line.split() for line in (self._proc / "net/route").read_text().splitlines()[1:]]
+        found = [(int(route[6]), route[0]) for route in routes if route[1] == route[7] == _DEFAULT_ROUTE]
+        if not found:
+            routes = [line.split() for line in _read(self._proc / "net/ipv6_route", "").splitlines()]
+            found = [(int(route[5], 16), route[9]) for route in routes if route[1] == "00" and route[9] != "lo"]
+        if not found:
+            raise ValueError("this machine has no default route")
+        return min(found)[1]
+
+
+def _read(path: Path, default: str | None = None) -> str:
+    try:
+        return path.read_text().strip()
+    except OSError:
+        if default is None:
+            raise
+        return default
+
+
+class Conditions:
+    """The conditions of the ``[ready]`` table.
+
+    Args:
+        config: the table.
+        data: the ``[data]`` table, whose examples are counted.
+        state: the state directory, which holds the fingerprints of the examples at the last accepted update.
+        clock: the wall clock, in unix milliseconds.
+        hardware: the machine to inspect.
+    """
+
+    def __init__(
+        self,
+        config: ReadyConfig,
+        data: DataConfig,
+        state: Path,
+        *,
+        clock: Callable[[], int],
+        hardware: Hardware | None = None,
+    ) -> None:
+        self._config = config
+        self._data = data
+        self._used_file = state / "used_examples"
+        self._clock = clock
+        self._hardware = hardware or Hardware()
+        self._stamp: object = None
+        self._examples = _NONE
+        self._new: int | None = None
+        self._trained = 0, _NONE
+
+    def check(self) -> Readiness:
+        """Return whether all conditions hold."""
+        return self._first_unmet(self._checks())
+
+    def _first_unmet(self, checks: Iterable[tuple[Condition, Callable[[], None]]]) -> Readiness:
+        for condition, check in checks:
+            try:
+                check()
+            except _UnmetError as error:
+                return Readiness(condition, str(error))
+            except (OSError, ValueError, IndexError) as error:
+                return Readiness(condition, f"{condition} cannot be read: {error}")
+        return Readiness()
+
+    def _checks(self) -> Iterator[tuple[Condition, Callable[[], None]]]:
+        """Return the conditions that are set, with what checks each; the command comes last, since it costs most."""
+        config = self._config
+        if config.power is not None:
+            yield Condition.POWER, self._check_power
+        if config.load:
+            yield Condition.LOAD, self._check_load
+        if config.celsius:
+            yield Condition.TEMPERATURE, self._check_temperature
+        if config.hours:
+            yield Condition.HOURS, self._check_hours
+        if config.network:
+            yield Condition.NETWORK, self._check_network
+        if config.new_examples:
+            yield Condition.FEW_NEW_EXAMPLES, self._check_examples
+        if config.command:
+            yield Condition.COMMAND, self._check_command
+
+    def _check_power(self) -> None:
+        charge, wanted = self._hardware.battery(), self._config.power
+        if charge is None:
+            return
+        if isinstance(wanted, PowerSource):
+            raise _UnmetError("the machine is running on battery")
+        if charge < (wanted or 0):
+            raise _UnmetError(f"the battery is at {charge:.0%}, below the required {wanted:.0%}")
+
+    def _check_load(self) -> None:
+        load = self._hardware.load()
+        if load > self._config.load:
+            raise _UnmetError(
+                f"other processes are using {load:.0%} of the CPU, above the limit of {self._config.load:.0%}"
+            )
+
+    def _check_temperature(self) -> None:
+        celsius = self._hardware.celsius()
+        if celsius > self._config.celsius:
+            raise _UnmetError(f"the temperature is {celsius:.0f} °C, above the limit of {self._config.celsius:g} °C")
+
+    def _check_hours(self) -> None:
+        begin, end = self._config.times
+        # The hours are local ones, such as those of a shop.
+        now = datetime.fromtimestamp(self._clock() / 1000).astimezone().time()
+        if not (begin <= now < end if begin < end else now >= begin or now < end):
+            raise _UnmetError(f"the current time ({now:%H:%M}) is outside the allowed hours ({self._config.hours})")
+
+    def _check_network(self) -> None:
+        interface = self._hardware.network()
+        if not any(fnmatch(interface, pattern) for pattern in self._config.network):
+            allowed = ", ".join(self._config.network)
+            raise _UnmetError(f"the default route uses {interface}, but ready.network allows only {allowed}")
+
+    def _check_examples(self) -> None:
+        stamp = sources.stamp(self._data)
+        if stamp != self._stamp:
+            assert self._data.path is not None
+            self._examples = sources.read_fingerprints(self._data, self._data.path)
+            self._stamp, self._new = stamp, None
+        self._check_known_examples()
+
+    def _check_known_examples(self) -> None:
+        """Compare by content: a window of the latest examples has a constant length."""
+        new = self._new
+        if new is None:
+            used = self._used_file.read_bytes() if self._used_file.exists() else b""
+            new = self._new = count_new(self._examples, np.frombuffer(used, dtype=np.uint32, count=len(used) // 4))
+        if new < self._config.new_examples:
+            raise _UnmetError(
+                f"too few new examples since the last update (found {new}, need {self._config.new_examples})"
+            )
+
+    def _check_command(self) -> None:
+        import subprocess  # Imported late, to keep a device's memory use low.
+
+        words = self._config.words
+        try:
+            # The user chose the command in the device's own settings.
+            done = subprocess.run(
+                words, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, timeout=_COMMAND_SECONDS, check=False
+            )
+        except subprocess.TimeoutExpired:
+            raise _UnmetError(f"{words[0]} took more than {_COMMAND_SECONDS:.0f} s") from None
+        if done.returncode:
+            raise _UnmetError(f"{words[0]} exited with status {done.returncode}")
+
+    def on_training_started(self, round_: int) -> None:
+        """Remember which examples a round trains on."""
+        self._trained = round_, self._examples
+
+    def on_answer_accepted(self, round_: int) -> Readiness:
+        """Mark the examples of this round as used; return whether enough new ones are left."""
+        trained, examples = self._trained
+        if not self._config.new_examples or trained != round_:
+            return Readiness()
+        write_atomic(self._used_file, examples.tobytes(), mode=0o600)
+        self._trained, self._new = (0, _NONE), None
+        return self._first_unmet([(Condition.FEW_NEW_EXAMPLES, self._check_known_examples)])
+
+
+class Watcher:
+    """Checks the conditions in a separate thread.
+
+    Args:
+        check: checks them.
+        on_change: called in the thread when the device becomes ready or stops being so.
+    """
+
+    def __init__(self, check: Callable[[], Readiness], on_change: Callable[[Readiness], object]) -> None:
+        self._check = check
+        self._on_change = on_change
+        self._stop = threading.Event()
+        self._current = Readiness()
+        self._last = Readiness()
+
+    def start(self) -> Readiness:
+        """Check once and return the result, then keep checking in the thread."""
+        self._current = self._last = self._check()
+        make_thread(self._run, name="readiness").start()
+        return self._current
+
+    def assume(self, known: Readiness) -> None:
+        """Accept a state that is certain, without waiting for a second check."""
+        self._current = self._last = known
+
+    def stop(self) -> None:
+        """End the thread."""
+        self._stop.set()
+
+    def _run(self) -> None:
+        while not self._stop.wait(INTERVAL):
+            self.look()
+
+    def look(self) -> None:
+        """Check once; a change counts if the check before found the same."""
+        found = self._check()
+        agreed, self._last = found.missing == self._last.missing, found
+        if agreed and found.missing != self._current.missing:
+            self._current = found
+            self._on_change(found)
+
+
+class ReadinessTracker:
+    """Tracks whether a running device is ready, and whether it is paused. Without ``[ready]``, no thread runs.
+
+    Args:
+        config: The device's configuration.
+        state, clock: The same as for `Conditions`.
+        on_change: The same as for `Watcher`.
+
+    Attributes:
+        conditions: The state of the ``[ready]`` conditions that the device's loop acts on. The loop sets it.
+        paused: Why the owner does not let the device take part, as of the last `check_consent`; empty if they do.
+    """
+
+    def __init__(
+        self, config: DeviceConfig, state: Path, *, clock: Callable[[], int], on_change: Callable[[Readiness], object]
+    ) -> None:
+        self._config = config
+        self._conditions = Conditions(config.ready, config.data, state, clock=clock)
+        self._watcher = Watcher(self._conditions.check, on_change)
+        self.conditions = Readiness()
+        self.paused = ""
+
+    @property
+    def current(self) -> Readiness:
+        """Whether the device is ready. A pause hides the conditions, because one of them depends on the examples."""
+        return Readiness(Condition.PAUSED, self.paused) if self.paused else self.conditions
+
+    def check_consent(self) -> bool:
+        """Read the owner's decision; return whether `paused` has changed."""
+        config, before = self._config, self.paused
+        self.paused = why_paused(config.consent_file, required=config.consent.required, now=unix_ms())
+        return self.paused != before
+
+    def start(self) -> Readiness | None:
+        """Start checking, and return the first result; None if there are no conditions."""
+        return self._watcher.start() if self._config.ready != ReadyConfig() else None
+
+    def stop(self) -> None:
+        """Stop checking."""
+        self._watcher.stop()
+
+    def on_training_started(self, round_: int) -> None:
+        """Remember which examples a round trains on."""
+        self._conditions.on_training_started(round_)
+
+    def on_update_accepted(self, round_: int) -> Readiness:
+        """Return whether enough new examples are left after this round."""
+        left = self._conditions.on_answer_accepted(round_)
+        # The next plan may arrive long before the next check, and would train on the same examples.
+        if left.missing:
+            self._watcher.assume(left)
+        return left

@@ -1,0 +1,126 @@
+"""Collect the telemetry that the device reports to its gateway, and decide when to send it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Final
+
+from fleetfed.device.storage.ledger import PrivacySpending
+from fleetfed.shared.mqtt.meter import ByteCount
+from fleetfed.shared.wire.telemetry import Telemetry
+
+MINUTE: Final = 60_000
+HOUR: Final = 3_600_000
+
+
+class TelemetryReporter:
+    """Counts what telemetry reports, and decides when to report it.
+
+    It reports changes at most once a minute, and otherwise once an hour, which costs about 300 bytes an hour.
+
+    Args:
+        started: start of the process, in unix milliseconds.
+        enabled: whether to report at all.
+        shortest: minimum milliseconds between two reports.
+        longest: maximum milliseconds between two reports.
+    """
+
+    def __init__(self, *, started: int, enabled: bool = True, shortest: int = MINUTE, longest: int = HOUR) -> None:
+        self._started = started
+        self._enabled = enabled
+        self._shortest = shortest
+        self._longest = longest
+        self._last: int | None = None
+        self._changed = True
+        self._rounds: Counter[str] = Counter()
+        self._reasons: Counter[str] = Counter()
+        self._rejected: Counter[str] = Counter()
+        self._training_since: int | None = None
+        self._trained = 0
+
+    def count_outcome(self, outcome: str) -> None:
+        """Count a round that ended as ``outcome``, or ``outcome:reason``."""
+        label, _, reason = outcome.partition(":")
+        self._rounds[label] += 1
+        if reason:
+            self.count_reason(reason)
+        self._changed = True
+
+    def count_reason(self, reason: str) -> None:
+        """Count why a round ended without an accepted update."""
+        self._reasons[str(reason)] += 1
+        self._changed = True
+
+    def count_rejection(self, reason: str) -> None:
+        """Count a message that the device rejected."""
+        self._rejected[reason] += 1
+        self._changed = True
+
+    def report_soon(self) -> None:
+        """Report soon: something changed that telemetry contains."""
+        self._changed = True
+
+    def report_at_once(self) -> None:
+        """Report at the next opportunity: the gateway restarted and knows nothing of this device."""
+        self._last = None
+
+    def on_training_started(self, now: int) -> None:
+        """Start to measure the time of a training."""
+        self._training_since = now
+
+    def on_training_ended(self, now: int) -> None:
+        """Add the time of the training that ended."""
+        if self._training_since is not None:
+            self._trained += max(0, now - self._training_since)
+            self._training_since = None
+
+    def next_deadline(self, now: int) -> int | None:
+        """Return when to report next, in unix milliseconds; None if telemetry is turned off."""
+        if not self._enabled:
+            return None
+        # The last report lies in the future if the clock was set back.
+        if self._last is None or self._last > now:
+            return now
+        return self._last + (self._shortest if self._changed else self._longest)
+
+    def report(
+        self,
+        now: int,
+        *,
+        wire: ByteCount,
+        model_version: int,
+        released_version: int,
+        spending: PrivacySpending,
+        cpu: int,
+        memory: int,
+        peak: int,
+    ) -> Telemetry:
+        """Return the report that is due now; `redact` it before it is sent.
+
+        Args:
+            now: unix milliseconds.
+            wire: bytes on the connection since the state directory was made.
+            model_version: the latest version on the device.
+            released_version: the version that applications use.
+            spending: privacy spending in the fleet.
+            cpu: milliseconds of CPU time.
+            memory, peak: current and peak memory use, in bytes.
+        """
+        self._last = now
+        self._changed = False
+        return Telemetry(
+            started=self._started,
+            sent=wire.sent,
+            received=wire.received,
+            cpu=cpu,
+            memory=memory,
+            memory_peak=peak,
+            trained=self._trained,
+            model_version=model_version,
+            released_version=released_version,
+            rounds=dict(self._rounds.most_common(16)),
+            reasons=dict(self._reasons.most_common(64)),
+            rejected=dict(self._rejected.most_common(64)),
+            participations=spending.participations,
+            most=spending.most,
+        )

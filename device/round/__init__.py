@@ -1,0 +1,1 @@
+"""Decide what the device does in a round, without I/O: the state machine, its events and its instructions."""

@@ -1,0 +1,52 @@
+"""Track which plan the device's gateway has cosigned in each round."""
+
+from __future__ import annotations
+
+from fleetfed.device.modes.plan import SignedPlan
+from fleetfed.device.round.events import (
+    CosignArrived,
+)
+from fleetfed.shared.wire.envelope import Digest
+
+
+class Cosignatures:
+    """Cosignatures of the device's own gateway: an update is sealed only for the plan that the gateway cosigned.
+
+    A cosignature may arrive before or after its plan, and any number of times. A gateway may cosign one plan per round:
+    if it cosigns a second one, or gives a second key, the device makes no update in that round.
+    """
+
+    def __init__(self) -> None:
+        # None marks a round in which they contradict each other.
+        self._rounds: dict[int, CosignArrived | None] = {}
+
+    def add(self, cosign: CosignArrived, *, current: int) -> bool:
+        """Remember a verified cosignature; return False if it contradicts an earlier one of the same round.
+
+        Args:
+            cosign: the verified cosignature.
+            current: number of the current round; of all others only the latest cosignature is remembered.
+        """
+        self._rounds = {round_: kept for round_, kept in self._rounds.items() if round_ in (current, cosign.round)}
+        if cosign.round not in self._rounds:
+            self._rounds[cosign.round] = cosign
+            return True
+        kept = self._rounds[cosign.round]
+        if kept is not None and (kept.plan, kept.seal_key) == (cosign.plan, cosign.seal_key):
+            return True
+        self._rounds[cosign.round] = None
+        return False
+
+    def find(self, plan: SignedPlan, now: int) -> CosignArrived | None:
+        """Return the valid cosignature of a plan; None if there is none."""
+        kept = self._rounds.get(plan.plan.round)
+        if kept is None or kept.plan != plan.hash or (kept.expires and now > kept.expires):
+            return None
+        return kept
+
+    def has_conflict(self, round_: int, plan_hash: Digest) -> bool:
+        """Return whether the gateway cosigned another plan of the round, or more than one."""
+        if round_ not in self._rounds:
+            return False
+        kept = self._rounds[round_]
+        return kept is None or kept.plan != plan_hash

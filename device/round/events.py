@@ -1,0 +1,377 @@
+"""Input events and output instructions of the device's state machine.
+
+Events hold verified data only: the receiver checks signatures, and the store checks hashes. Times are unix
+milliseconds.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from fleetfed.device.modes.plan import SignedPlan
+from fleetfed.device.storage.ledger import PrivacySpending
+from fleetfed.device.storage.records import Answer, HeldModel
+from fleetfed.device.training.trainer import Trained
+from fleetfed.shared.aggregate.lanes import Words
+from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.machine import TimerFired
+from fleetfed.shared.trust.policy import PrivacyFloor
+from fleetfed.shared.wire.envelope import MessageId
+from fleetfed.shared.wire.messages import DeclineReason, Receipt, RoundEnd
+from fleetfed.shared.wire.results import Results
+
+# --- Data in events ---------------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class PlanVerdict:
+    """The result of checking a plan against the pinned trust metadata; the default allows the plan.
+
+    Attributes:
+        reason: why the device must not make an update for the plan; None if it may.
+        detail: the rule that the plan breaks.
+        floor: the policy's minimum differential privacy; None if it has none.
+        undecided: whether trust metadata that allows the plan may still arrive.
+    """
+
+    reason: RejectReason | None = None
+    detail: str = ""
+    floor: PrivacyFloor | None = None
+    undecided: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, eq=False)
+class PreparedUpdate:
+    """An update without its signature.
+
+    Attributes:
+        body: values and meta words: as `aggregate.body` encodes them, or in secure rounds as the ring packs them; then
+            `sign` masks them in place.
+        dimension: number of values.
+        meta_words: number of meta words.
+        weight: weight of the update in the mean.
+        clipped: as in `QuantizedUpdate`.
+        training: the figures of the training; its delta is left out.
+    """
+
+    body: bytes | Words
+    dimension: int
+    meta_words: int
+    weight: int
+    clipped: float
+    training: Trained
+
+
+# --- Events, in the order of a round ----------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class PlanArrived:
+    """A verified plan, with the result of checking it against the trust metadata."""
+
+    plan: SignedPlan
+    verdict: PlanVerdict = PlanVerdict()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class CosignArrived:
+    """A verified cosignature of the site's gateway.
+
+    Attributes:
+        round: number of the round.
+        plan: header hash of the cosigned plan.
+        seal_key: the gateway's X25519 key of the round.
+        expires: when it becomes invalid, in unix milliseconds; 0 for never.
+    """
+
+    round: int
+    plan: bytes
+    seal_key: bytes
+    expires: int
+
+
+@dataclass(frozen=True, slots=True)
+class ModelInstalled:
+    """A new model is checked and on disk; ``models`` are all that are, latest first."""
+
+    models: tuple[HeldModel, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class ModelUnavailable:
+    """This device cannot get a version for now; ``detail`` gives the reason."""
+
+    version: int
+    detail: str
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingDone:
+    """Training for the plan succeeded.
+
+    Attributes:
+        plan: the plan.
+        update: the result, without a signature.
+        verdict: a new check of the plan, since trust metadata may have changed during the training.
+    """
+
+    plan: SignedPlan
+    update: PreparedUpdate
+    verdict: PlanVerdict = PlanVerdict()
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingDeclined:
+    """Training for the plan ended without a result."""
+
+    plan: SignedPlan
+    reason: DeclineReason
+    detail: str
+
+
+@dataclass(frozen=True, slots=True)
+class AnswerStored:
+    """The answer is durable. This follows `SignUpdate` and `SignDecline` before any other event."""
+
+    answer: Answer
+
+
+@dataclass(frozen=True, slots=True)
+class ReceiptArrived:
+    """A verified receipt of the site's gateway, signed at ``issued_at`` by its clock."""
+
+    receipt: Receipt
+    issued_at: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class RoundEnded:
+    """A verified end of a round."""
+
+    end: RoundEnd
+
+
+@dataclass(frozen=True, slots=True)
+class ResultsArrived:
+    """The verified results of the last rounds, from the site's gateway."""
+
+    results: Results
+
+
+@dataclass(frozen=True, slots=True)
+class Connected:
+    """The broker accepted the connection and granted the subscriptions."""
+
+
+@dataclass(frozen=True, slots=True)
+class Disconnected:
+    """The connection is lost; messages that were not acknowledged may be lost as well."""
+
+
+@dataclass(frozen=True, slots=True)
+class LinkBusy:
+    """A large message is arriving, and others may wait behind it."""
+
+
+@dataclass(frozen=True, slots=True)
+class NodeReady:
+    """The site's gateway reports that it is ready: it started or connected again.
+
+    Attributes:
+        retained: whether this is the broker's copy of an earlier report.
+    """
+
+    retained: bool
+
+
+@dataclass(frozen=True, slots=True)
+class ReadinessChanged:
+    """The device's ``[ready]`` conditions became met, or stopped being met."""
+
+    ready: bool
+
+
+@dataclass(frozen=True, slots=True)
+class PauseChanged:
+    """The owner paused or resumed the device. A device that needs consent is paused until it has it."""
+
+    paused: bool
+
+
+Event = (
+    PlanArrived
+    | CosignArrived
+    | ModelInstalled
+    | ModelUnavailable
+    | TrainingDone
+    | TrainingDeclined
+    | AnswerStored
+    | ReceiptArrived
+    | RoundEnded
+    | ResultsArrived
+    | Connected
+    | Disconnected
+    | LinkBusy
+    | NodeReady
+    | ReadinessChanged
+    | PauseChanged
+    | TimerFired
+)
+
+
+# --- Instructions, in the order of a round ----------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Train:
+    """Train for a plan; answer with `TrainingDone` or `TrainingDeclined`.
+
+    Attributes:
+        plan: the plan.
+        model: the model to start from; None in a statistics round.
+        time: milliseconds after which to stop training and return what is done; 0 for no limit.
+    """
+
+    plan: SignedPlan
+    model: HeldModel | None
+    time: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class FinishTraining:
+    """End the training as if its time was up, and send the partial work."""
+
+
+@dataclass(frozen=True, slots=True)
+class CancelTraining:
+    """Stop training. The machine ignores a result that still arrives."""
+
+
+@dataclass(frozen=True, slots=True)
+class Debit:
+    """Make the device's privacy spending durable, before its update is signed."""
+
+    spending: PrivacySpending
+
+
+@dataclass(frozen=True, slots=True)
+class SignUpdate:
+    """Sign an update and make it durable; answer with `AnswerStored`.
+
+    Attributes:
+        plan: the plan that it answers.
+        update: the result of training.
+        gateway_key: the gateway's X25519 key for a secure round; empty if there is none.
+    """
+
+    plan: SignedPlan
+    update: PreparedUpdate
+    gateway_key: bytes = b""
+
+
+@dataclass(frozen=True, slots=True)
+class SignDecline:
+    """Sign a decline and make it durable; answer with `AnswerStored`."""
+
+    plan: SignedPlan
+    reason: DeclineReason
+    detail: str
+
+
+@dataclass(frozen=True, slots=True)
+class SendAnswer:
+    """Publish the answer's bytes, as they were stored."""
+
+    answer: Answer
+
+
+@dataclass(frozen=True, slots=True)
+class AskForReceipt:
+    """Publish the header of an update without a receipt; the gateway replies with one, or with what it lacks."""
+
+    answer: Answer
+
+
+@dataclass(frozen=True, slots=True)
+class AskForResult:
+    """Ask the gateway whether a version counts an accepted update, since the site's results are abridged."""
+
+    answer: Answer
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeSending:
+    """Publish an update from the byte ``start`` on, since the gateway has the bytes before it."""
+
+    answer: Answer
+    start: int
+
+
+@dataclass(frozen=True, slots=True)
+class AbandonSending:
+    """Stop publishing chunks of an answer."""
+
+    message_id: MessageId
+
+
+@dataclass(frozen=True, slots=True)
+class SettleAnswer:
+    """Make the outcome of an answer durable."""
+
+    answer: Answer
+
+
+@dataclass(frozen=True, slots=True)
+class RecordRound:
+    """Write the outcome of a round for this device to the status.
+
+    Attributes:
+        round: its number.
+        outcome: ``accepted``, ``rejected:REASON``, ``unanswered``, ``cancelled``, ``missed`` (the model or the
+            gateway's cosignature did not arrive in time) or ``conflict`` (the gateway cosigned another plan).
+        detail: why the update was rejected, for people.
+    """
+
+    round: int
+    outcome: str
+    detail: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class RecordResult:
+    """Write to the status whether a version counts an accepted update."""
+
+    answer: Answer
+
+
+@dataclass(frozen=True, slots=True)
+class CountRejection:
+    """Count and log a rejected message."""
+
+    reason: RejectReason
+    detail: str
+
+
+@dataclass(frozen=True, slots=True)
+class Announce:
+    """Publish the device's presence."""
+
+
+Instruction = (
+    Train
+    | FinishTraining
+    | CancelTraining
+    | Debit
+    | SignUpdate
+    | SignDecline
+    | SendAnswer
+    | AskForReceipt
+    | AskForResult
+    | ResumeSending
+    | AbandonSending
+    | SettleAnswer
+    | RecordRound
+    | RecordResult
+    | CountRejection
+    | Announce
+)

@@ -1,0 +1,633 @@
+"""The state machine that makes all of a device's decisions in a round, without clock, randomness or I/O.
+
+A round reads from top to bottom in `DeviceMachine`; `fleetfed.device.agent.executor` executes what it decides:
+
+====================================  =====================================================================
+plan arrives                          checked against policy, labels and privacy ledger; else the device declines
+cosignature and model arrive          `Train`: `fleetfed.device.update` trains and quantizes
+training is done                      `SignUpdate`: `fleetfed.device.update` masks and signs, the store keeps it
+the update is durable                 `SendAnswer`, repeated until its receipt
+receipt, end of the round, results    `SettleAnswer`: is the update accepted, and does a version count it?
+====================================  =====================================================================
+
+Rules (`docs/concepts/protocol.md`, "Device"):
+
+1. One answer per plan, ever: an update or a decline. It is durable before it is sent. Until its receipt or its round's
+   end, the device asks for the receipt after every connect, whenever the gateway announces itself, and with back-off.
+   It sends the same bytes again where the gateway lacks them.
+2. A plan waits for its model, which may be the latest one or the one before it. A plan that newer trust metadata may
+   allow waits for that metadata, until the link has been idle for `TRUST_WAIT`.
+3. A later plan, the end of the round, its close at the gateway, or the plan's deadline stops training; the device then
+   does not answer the plan.
+4. A rejection is final, except for `RejectReason.OVERLOADED`, which asks the device to try later. Until the result of
+   an update is known, it is taken as counted if it has a receipt, and as not counted if it has none; the device asks
+   the gateway for a missing receipt even when the round is over.
+5. A plan is checked in this order: policy, selection, labels, privacy ledger, the gateway's cosignature (in secure
+   rounds; the plan waits for it), model. Policy and ledger are checked again when training is done.
+6. A device rests while one of its ``[ready]`` conditions is not met. It then defers plans, and sends what it has
+   trained so far. A device that its owner has paused also defers plans, but discards its work and sends no answer.
+7. No message from others stops the device: it counts a bad one with its reason and continues.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from enum import StrEnum
+from typing import ClassVar, Final, assert_never
+
+from fleetfed.device.modes.plan import SignedPlan
+from fleetfed.device.round.cosignatures import Cosignatures
+from fleetfed.device.round.events import (
+    AbandonSending,
+    Announce,
+    AnswerStored,
+    AskForReceipt,
+    AskForResult,
+    CancelTraining,
+    Connected,
+    CosignArrived,
+    CountRejection,
+    Debit,
+    Disconnected,
+    Event,
+    FinishTraining,
+    Instruction,
+    LinkBusy,
+    ModelInstalled,
+    ModelUnavailable,
+    NodeReady,
+    PauseChanged,
+    PlanArrived,
+    PlanVerdict,
+    ReadinessChanged,
+    ReceiptArrived,
+    RecordResult,
+    RecordRound,
+    ResultsArrived,
+    ResumeSending,
+    RoundEnded,
+    SendAnswer,
+    SettleAnswer,
+    SignDecline,
+    SignUpdate,
+    Train,
+    TrainingDeclined,
+    TrainingDone,
+)
+from fleetfed.device.storage.ledger import NO_SPENDING
+from fleetfed.device.storage.records import Answer, AnswerKind, AnswerOutcome, DurableState, HeldModel
+from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.machine import Machine, TimerFired
+from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.envelope import MessageId
+from fleetfed.shared.wire.messages import NO_MESSAGE, DeclineReason, Outcome, Plan, Receipt, RoundEnd
+from fleetfed.shared.wire.results import KEPT_ROUNDS, Results, short_id
+from fleetfed.shared.wire.selection import is_selected
+
+TRUST_WAIT: Final = 30_000
+"""Milliseconds that a plan waits for trust metadata. The broker sends both on every connect, so that is long enough,
+and a device that declines late holds up its round."""
+TOO_SLOW: Final = "the round ended before the training finished"
+SLOW_CLOCK: Final = 300_000
+"""Milliseconds by which this device's clock may be behind the coordinator's. A plan that opens within that time counts
+as open: otherwise the device would hold up every round by the error of its clock."""
+FIRST_RESEND: Final = 20_000
+"""Milliseconds without a receipt until the device asks for it; the interval doubles each time.
+
+After a reconnect, or a restart of the gateway, the device asks at once; this interval is for messages that got
+lost unnoticed. When a thousand devices answer at the same moment, a slow gateway needs ten seconds for their receipts:
+devices that repeated themselves earlier would double its work."""
+LONGEST_RESEND: Final = 300_000
+_TOO_OLD: Final = "too_old"
+"""Reason of an accepted update whose result is unknown: the device was away for longer than results are kept."""
+_ROUND_UNKNOWN: Final = (RejectReason.EXPIRED, RejectReason.WRONG_ROUND, RejectReason.WRONG_PLAN)
+"""Reasons given by a gateway that no longer knows the update's round: it may have accepted the update or not."""
+
+
+class DeviceState(StrEnum):
+    """The device's part in the current round."""
+
+    IDLE = "idle"
+    """There is no plan to answer."""
+    WAITING = "waiting"
+    """A plan selects the device, but has not opened yet, or trust metadata, model or cosignature are missing."""
+    TRAINING = "training"
+    SENDING = "sending"
+    """The update is durable and has no receipt yet."""
+
+
+class DeviceMachine(Machine[DeviceState, Event, Instruction]):
+    """Takes part in rounds for one device.
+
+    Args:
+        device: this device's id.
+        labels: the device's labels, which a plan may ask for.
+        durable: the durable state at the start.
+    """
+
+    NAME = "device"
+    MOVES: ClassVar = {
+        DeviceState.IDLE: {DeviceState.WAITING},
+        DeviceState.WAITING: {DeviceState.IDLE, DeviceState.TRAINING},
+        DeviceState.TRAINING: {DeviceState.IDLE, DeviceState.WAITING, DeviceState.SENDING},
+        DeviceState.SENDING: {DeviceState.IDLE},
+    }
+
+    def __init__(self, *, device: str, labels: dict[str, str], durable: DurableState) -> None:
+        answer = durable.answer
+        sending = answer is not None and answer.outcome is AnswerOutcome.PENDING and answer.kind is AnswerKind.UPDATE
+        super().__init__(DeviceState.SENDING if sending else DeviceState.IDLE)
+        self.answer = answer
+        self.spending = durable.spending
+        self.other_tasks = NO_SPENDING
+        self._device = device
+        self._labels = labels
+        self._models = durable.models
+        self._unavailable = ModelUnavailable(0, "")
+        self._older = {each.plan: each for each in durable.undecided}
+        self._results = Results()
+        self._plan: SignedPlan | None = None
+        self._verdict = PlanVerdict()
+        self._trust_deadline = 0
+        self._plan_arrived = 0
+        self._quarantined_in = b""
+        self._training_done = 0
+        self._delivery_time = 0
+        self._cosignatures = Cosignatures()
+        self._last_ended_round = 0
+        self._online = False
+        self._resting = False
+        self._paused = False
+        self._resend_at: int | None = None
+        self._resend_interval = FIRST_RESEND
+
+    @property
+    def plan(self) -> Plan | None:
+        """The latest plan; None before the first."""
+        return None if self._plan is None else self._plan.plan
+
+    def _decide(self, event: Event, now: int) -> list[Instruction]:
+        match event:
+            case PlanArrived(plan, verdict):
+                return self._on_plan(plan, verdict, now)
+            case CosignArrived():
+                return self._on_cosign(event, now)
+            case ModelInstalled(models):
+                self._models = models
+                if self._plan is not None and now - self._plan_arrived >= 1000 * self._plan.plan.training.seconds:
+                    # The download took all the time for training. A round that still waits wants more than one step.
+                    self._plan_arrived = now
+                return self._start_if_waiting(now)
+            case ModelUnavailable():
+                self._unavailable = event
+                return self._start_if_waiting(now)
+            case TrainingDone():
+                return self._on_trained(event, now) if self._is_training_for(event.plan) else []
+            case TrainingDeclined(plan, reason, detail):
+                return self._decline(plan, reason, detail) if self._is_training_for(plan) else []
+            case AnswerStored(answer):
+                return self._on_stored(answer, now)
+            case ReceiptArrived(receipt) if receipt.message_id == NO_MESSAGE:
+                return self._on_quarantined(receipt.header) if receipt.reason is RejectReason.QUARANTINED else []
+            case ReceiptArrived(receipt):
+                return self._on_receipt(receipt, now)
+            case RoundEnded(end):
+                return self._on_round_end(end, now)
+            case ResultsArrived(results):
+                return self._on_results(results)
+            case Connected():
+                self._online = True
+                return [Announce(), *self._resend_answer(now)]
+            case Disconnected():
+                self._online = False
+                return []
+            case LinkBusy():
+                self._trust_deadline = now + TRUST_WAIT
+                return []
+            case NodeReady(retained):
+                # The retained copy arrives after each connect, when the device has just sent everything. A live message
+                # means that the gateway started: not every broker sends it the retained presence of devices.
+                return (
+                    []
+                    if retained or not self._online
+                    else [Announce(), *self._resend_answer(now), *self._ask_for_results()]
+                )
+            case ReadinessChanged(ready):
+                self._resting = not ready
+                if self._resting and self.state is DeviceState.TRAINING:
+                    return [FinishTraining()]
+                return self._start_if_waiting(now)
+            case PauseChanged(paused):
+                return self._on_pause(paused, now)
+            case TimerFired():
+                return self._on_timer(now)
+            case _:
+                assert_never(event)
+
+    def _on_pause(self, paused: bool, now: int) -> list[Instruction]:
+        self._paused = paused
+        if not paused:
+            return [*self._resend_answer(now), *self._start_if_waiting(now)]
+        if self.state is DeviceState.TRAINING:
+            self.state = DeviceState.WAITING
+            return [CancelTraining()]
+        return self._stop_sending(now) if self.state is DeviceState.SENDING else []
+
+    @property
+    def _defers_plans(self) -> bool:
+        return self._resting or self._paused
+
+    # --- The plan arrives ---------------------------------------------------------------------------------------------
+
+    def _on_plan(self, signed: SignedPlan, verdict: PlanVerdict, now: int) -> list[Instruction]:
+        current, round_ = self._plan, signed.plan.round
+        if round_ <= self._last_ended_round:
+            return []
+        if current is not None and current.hash == signed.hash:
+            undecided = self.state is DeviceState.WAITING and self._verdict.undecided
+            return self._consider(current, verdict, now) if undecided and not verdict.undecided else []
+        latest = self._latest_round
+        if round_ <= latest:
+            if self.answer is not None and self.answer.plan == signed.hash:
+                return []
+            reason = RejectReason.CONFLICT if round_ == latest else RejectReason.WRONG_ROUND
+            return [
+                CountRejection(reason, f"received a plan for round {round_}, but the latest round is already {latest}")
+            ]
+        out = self._end_current_plan(now)
+        self._plan = signed
+        self._trust_deadline = now + TRUST_WAIT
+        self._plan_arrived = now
+        return out + self._consider(signed, verdict, now)
+
+    @property
+    def _latest_round(self) -> int:
+        return max(self._plan.plan.round if self._plan else 0, self.answer.round if self.answer else 0)
+
+    def _end_current_plan(self, now: int) -> list[Instruction]:
+        """End the work for the current plan, because a later one arrived or its round is over."""
+        if self.state is DeviceState.SENDING:
+            return self._stop_sending(now)
+        return [] if self.state is DeviceState.IDLE else self._abandon_plan()
+
+    def _consider(self, signed: SignedPlan, verdict: PlanVerdict, now: int) -> list[Instruction]:
+        """Take part in the current plan, decline it, or wait for trust metadata."""
+        plan = signed.plan
+        self._verdict = verdict
+        selected = is_selected(signed.hash, self._device, plan.eligibility.fraction)
+        selected = selected and signed.hash != self._quarantined_in
+        if verdict.undecided and selected and now < min(self._trust_deadline, plan.deadline):
+            self.state = DeviceState.WAITING
+            return []
+        self.state = DeviceState.IDLE
+        out = self._count_policy_rejection(plan)
+        if not selected:
+            return out
+        declined = self._reason_to_decline(signed)
+        if declined is not None:
+            return out if now >= plan.deadline else [*out, *self._decline(signed, *declined)]
+        self.spending = signed.mode.privacy.allow(self.spending, verdict.floor)
+        if self._cosignatures.has_conflict(plan.round, signed.hash):
+            return [*out, self._count_conflict(plan.round), RecordRound(plan.round, "conflict")]
+        self.state = DeviceState.WAITING
+        return out + self._start_if_ready(now)
+
+    def _on_quarantined(self, plan: bytes) -> list[Instruction]:
+        """Take no part in the plan with this hash; the gateway's notice may arrive before the plan or after it."""
+        self._quarantined_in = plan
+        if self._is_working and self._plan is not None and self._plan.hash == plan:
+            return self._abandon_plan(
+                "cancelled", "this device is quarantined until an operator runs `fleetfed fleet unquarantine`"
+            )
+        return []
+
+    def _count_policy_rejection(self, plan: Plan) -> list[Instruction]:
+        verdict = self._verdict
+        if verdict.reason is None:
+            return []
+        return [CountRejection(verdict.reason, f"plan of round {plan.round}: {verdict.detail}")]
+
+    def _reason_to_decline(self, signed: SignedPlan) -> tuple[DeclineReason, str] | None:
+        """Return the reason and detail with which a selected device must decline; None if it can take part."""
+        verdict = self._verdict
+        if verdict.reason is not None:
+            return DeclineReason.POLICY, f"{verdict.reason}: {verdict.detail}"
+        missing = {k: v for k, v in signed.plan.eligibility.labels.items() if self._labels.get(k) != v}
+        if missing:
+            required = ", ".join(f"{name}={value}" for name, value in missing.items())
+            return DeclineReason.LABELS, f"the round is for devices with {required}"[:200]
+        return signed.mode.privacy.rejection(self.spending, signed.hash, verdict.floor, self.other_tasks)
+
+    # --- The plan waits for cosignature and model ---------------------------------------------------------------------
+
+    def _on_cosign(self, event: CosignArrived, now: int) -> list[Instruction]:
+        plan, answer, round_ = self._plan, self.answer, event.round
+        if plan is not None and event.plan == plan.hash and round_ != plan.plan.round:
+            detail = f"the plan for round {plan.plan.round} was cosigned for round {round_}"
+            return [CountRejection(RejectReason.WRONG_ROUND, detail)]
+        if round_ <= self._last_ended_round or round_ < self._latest_round:
+            return []
+        mine: bytes | None = None
+        if plan is not None and plan.plan.round == round_:
+            mine = plan.hash
+        elif answer is not None and answer.round == round_:
+            mine = answer.plan
+        if self._cosignatures.add(event, current=self._latest_round) and mine in (None, event.plan):
+            return self._start_if_waiting(now)
+        # The gateway's cosignatures of the round contradict each other: no update is made or sent.
+        out: list[Instruction] = [self._count_conflict(round_)]
+        if self.state is DeviceState.SENDING and answer is not None and answer.round == round_:
+            return out + self._set_outcome(answer, AnswerOutcome.UNANSWERED, str(RejectReason.CONFLICT))
+        if self._is_working and mine is not None:
+            return out + self._abandon_plan("conflict")
+        return out
+
+    def _count_conflict(self, round_: int) -> CountRejection:
+        return CountRejection(RejectReason.CONFLICT, f"the gateway cosigned a different plan for round {round_}")
+
+    def _gateway_key(self, signed: SignedPlan, now: int) -> bytes | None:
+        """Return the gateway's key for the plan, empty if it needs none; None while the plan lacks its cosignature."""
+        cosign = self._cosignatures.find(signed, now)
+        return signed.mode.secrecy.gateway_key(cosign.seal_key if cosign else None)
+
+    def _find_model(self, plan: Plan) -> HeldModel | None:
+        wanted = plan.model_version, plan.model_sha256
+        return next((model for model in self._models if (model.version, model.sha256) == wanted), None)
+
+    def _start_if_waiting(self, now: int) -> list[Instruction]:
+        return self._start_if_ready(now) if self.state is DeviceState.WAITING else []
+
+    def _start_if_ready(self, now: int) -> list[Instruction]:
+        """Start training if the plan is open and its model and cosignature are here."""
+        signed = self._plan
+        assert signed is not None
+        plan = signed.plan
+        if now >= plan.deadline or self._is_closed:
+            return self._abandon_plan("missed")
+        if self._verdict.undecided:
+            final = dataclasses.replace(self._verdict, undecided=False)
+            return self._consider(signed, final, now) if now >= self._trust_deadline else []
+        if self._defers_plans or now < plan.opened - SLOW_CLOCK or self._gateway_key(signed, now) is None:
+            return []
+        model = self._find_model(plan)
+        if model is not None or plan.statistics:
+            self.state = DeviceState.TRAINING
+            return [Train(signed, model, self._training_time(plan, now))]
+        if self._unavailable.version == plan.model_version:
+            return self._decline(signed, DeclineReason.NO_MODEL, self._unavailable.detail)
+        return []
+
+    def _training_time(self, plan: Plan, now: int) -> int:
+        """Return the milliseconds for training, so that the update arrives in the plan's time; 0 for no limit."""
+        given = round(1000 * plan.training.seconds)
+        if not given:
+            return 0
+        until = min(self._plan_arrived + given, plan.deadline) - min(self._delivery_time, given // 2)
+        return max(until - now, 1)
+
+    # --- Training ends ------------------------------------------------------------------------------------------------
+
+    @property
+    def _is_working(self) -> bool:
+        return self.state in (DeviceState.WAITING, DeviceState.TRAINING)
+
+    def _is_training_for(self, signed: SignedPlan) -> bool:
+        """Return whether the result of a training is still wanted."""
+        return self.state is DeviceState.TRAINING and self._plan is not None and self._plan.hash == signed.hash
+
+    def _on_trained(self, event: TrainingDone, now: int) -> list[Instruction]:
+        signed, verdict = event.plan, event.verdict
+        self._verdict, self._training_done = verdict, now
+        declined = self._reason_to_decline(signed)
+        if declined is not None:
+            return [*self._count_policy_rejection(signed.plan), *self._decline(signed, *declined)]
+        gateway_key = self._gateway_key(signed, now)
+        if gateway_key is None:
+            return self._abandon_plan("missed")
+        order = SignUpdate(signed, event.update, gateway_key)
+        spending = signed.mode.privacy.debit(self.spending, signed.hash, verdict.floor, signed.signer)
+        if spending is None:
+            return [order]
+        self.spending = spending
+        return [Debit(spending), order]
+
+    def _decline(self, signed: SignedPlan, reason: DeclineReason, detail: str) -> list[Instruction]:
+        self.state = DeviceState.IDLE
+        return [SignDecline(signed, reason, detail)]
+
+    def _abandon_plan(self, outcome: str = "", detail: str = "") -> list[Instruction]:
+        """Give up the plan without an answer; without an ``outcome`` the reason is that its time is over."""
+        assert self._plan is not None
+        was_training = self.state is DeviceState.TRAINING
+        if not outcome:
+            outcome, detail = ("cancelled", TOO_SLOW) if was_training else ("missed", "")
+        self.state = DeviceState.IDLE
+        cancel: list[Instruction] = [CancelTraining()] if was_training else []
+        return [*cancel, RecordRound(self._plan.plan.round, outcome, detail)]
+
+    # --- The answer is sent until its receipt -------------------------------------------------------------------------
+
+    def _on_stored(self, answer: Answer, now: int) -> list[Instruction]:
+        if self.answer is not None:
+            self._keep(self.answer)
+        self.answer = answer
+        if answer.kind is AnswerKind.UPDATE:
+            self.state = DeviceState.SENDING
+        return self._resend_answer(now, first=True)
+
+    def _resend_answer(self, now: int, *, first: bool = False) -> list[Instruction]:
+        """Send the latest answer if it is new or short, and ask for the receipts that all others lack."""
+        answer = self.answer
+        # Even the request for a receipt has the update's header, with its size and hash.
+        if answer is None or not self._online or self._paused:
+            return []
+        asked: list[Instruction] = [AskForReceipt(each) for each in self.answers if _lacks_receipt(each)]
+        # A decline needs no receipt: it is sent again only while its round may be open.
+        if answer.outcome is not AnswerOutcome.PENDING or (
+            self.state is not DeviceState.SENDING and now >= answer.expires
+        ):
+            return asked
+        self._resend_at, self._resend_interval = now + FIRST_RESEND, FIRST_RESEND
+        whole = first or answer.size <= limits.SHORT_MESSAGE
+        return [*asked, SendAnswer(answer) if whole else AskForReceipt(answer)]
+
+    def _schedule_resend(self, now: int) -> None:
+        self._resend_at = now + self._resend_interval
+        self._resend_interval = min(2 * self._resend_interval, LONGEST_RESEND)
+
+    def _on_receipt(self, receipt: Receipt, now: int) -> list[Instruction]:
+        waiting = (each for each in self.answers if each.outcome is AnswerOutcome.PENDING or _lacks_receipt(each))
+        answer = next((each for each in waiting if each.message_id == receipt.message_id), None)
+        if answer is None:
+            return []
+        if receipt.header != answer.header:
+            detail = "a receipt has the message id of this device's update, but a different hash"
+            return [CountRejection(RejectReason.CONFLICT, detail)]
+        if receipt.reason in (RejectReason.OVERLOADED, RejectReason.INCOMPLETE):
+            if self.state is not DeviceState.SENDING or answer is not self.answer:
+                return []
+            self._schedule_resend(now)
+            return [ResumeSending(answer, receipt.held)] if receipt.reason is RejectReason.INCOMPLETE else []
+        if receipt.reason is None:
+            if answer is self.answer and self.state is DeviceState.SENDING and self._training_done:
+                self._delivery_time = now - self._training_done
+            return [
+                *self._set_outcome(answer, AnswerOutcome.ACCEPTED, ""),
+                *self._record_results(),
+                *self._ask_for_results(),
+            ]
+        unknown = answer.kind is AnswerKind.UPDATE and receipt.reason in _ROUND_UNKNOWN
+        outcome = AnswerOutcome.UNANSWERED if unknown else AnswerOutcome.REJECTED
+        return self._set_outcome(answer, outcome, str(receipt.reason), receipt.detail[:300])
+
+    def _stop_sending(self, now: int) -> list[Instruction]:
+        """Stop sending an answer whose round is over, and ask the gateway whether it had accepted the update."""
+        assert self.answer is not None
+        return [*self._set_outcome(self.answer, AnswerOutcome.UNANSWERED, ""), *self._resend_answer(now)]
+
+    def _set_outcome(self, answer: Answer, outcome: AnswerOutcome, reason: str, detail: str = "") -> list[Instruction]:
+        """Record the outcome of an answer, which makes the device free for the next plan."""
+        answer = dataclasses.replace(answer, outcome=outcome, reason=reason or answer.reason)
+        out: list[Instruction] = [self._save_answer(answer)]
+        if outcome is not AnswerOutcome.ACCEPTED:
+            out.append(AbandonSending(MessageId(answer.message_id)))
+        if answer.kind is AnswerKind.UPDATE:
+            result = f"rejected:{reason}" if outcome is AnswerOutcome.REJECTED else str(outcome)
+            out.append(RecordRound(answer.round, result, detail))
+        return out
+
+    def _save_answer(self, answer: Answer) -> SettleAnswer:
+        if self.answer is not None and answer.plan == self.answer.plan:
+            self.answer = answer
+            self._resend_at = None
+            if self.state is DeviceState.SENDING:
+                self.state = DeviceState.IDLE
+        else:
+            self._keep(answer)
+        return SettleAnswer(answer)
+
+    @property
+    def answers(self) -> tuple[Answer, ...]:
+        """The older updates whose result is not known yet, and the latest answer."""
+        return (*self._older.values(), *(() if self.answer is None else (self.answer,)))
+
+    def _keep(self, answer: Answer) -> None:
+        """Remember an older update for as long as its result is not known."""
+        self._older.pop(answer.plan, None)
+        if answer.undecided:
+            self._older = dict([*self._older.items(), (answer.plan, answer)][-KEPT_ROUNDS:])
+
+    # --- The round ends, and its result becomes known -----------------------------------------------------------------
+
+    def _on_round_end(self, end: RoundEnd, now: int) -> list[Instruction]:
+        if end.round <= self._last_ended_round:
+            return []
+        self._last_ended_round = end.round
+        answer = self.answer
+        if answer is not None and answer.round == end.round and answer.plan == end.plan:
+            if answer.outcome is AnswerOutcome.ACCEPTED and answer.undecided and end.outcome is Outcome.ABORTED:
+                void = _void(answer, end.reason or "aborted")
+                return [self._save_answer(void), RecordResult(void)]
+            return self._stop_sending(now) if answer.outcome is AnswerOutcome.PENDING else []
+        return self._end_current_plan(now) if self._latest_round <= end.round else []
+
+    def _on_results(self, results: Results) -> list[Instruction]:
+        broadcast, self._results = self._results, results
+        out = self._record_results()
+        if results.about:
+            # An answer to this device may be older than the last broadcast.
+            self._results = broadcast
+            return out
+        out += self._ask_for_results()
+        return out + self._abandon_plan() if self._is_working and self._is_closed else out
+
+    @property
+    def _is_closed(self) -> bool:
+        """Whether the gateway has reported that it accepts no more updates for the current plan."""
+        return self._plan is not None and self._results.closed == short_id(self._plan.hash)
+
+    def _ask_for_results(self) -> list[Instruction]:
+        """Ask about the accepted updates that are still undecided, although their rounds have results."""
+        undecided = (each for each in self.answers if each.outcome is AnswerOutcome.ACCEPTED and each.undecided)
+        return [AskForResult(each) for each in undecided if self._results.of(each.plan)]
+
+    def _record_results(self) -> list[Instruction]:
+        """Record which accepted updates are counted, as far as that has become known.
+
+        The gateway publishes a round's results before the next plan, so they are nearly always known by then.
+        """
+        out: list[Instruction] = []
+        for answer in self.answers:
+            decided = (
+                self._with_result(answer) if answer.outcome is AnswerOutcome.ACCEPTED and answer.undecided else None
+            )
+            if decided is not None:
+                out += [self._save_answer(decided), RecordResult(decided)]
+        return out
+
+    def _with_result(self, answer: Answer) -> Answer | None:
+        """Return an accepted update with its result; None if that is not known yet."""
+        result, rounds = self._results.of(answer.plan), self._results.rounds
+        if result is not None:
+            reason = result.reason_against(answer.message_id)
+            if result.abridged and not reason and self._results.about != short_id(answer.message_id):
+                return None
+            return _void(answer, reason) if reason else dataclasses.replace(answer, version=result.version)
+        if len(rounds) == KEPT_ROUNDS and answer.round < rounds[0].round:
+            return dataclasses.replace(answer, reason=_TOO_OLD)
+        return None
+
+    # --- Time ---------------------------------------------------------------------------------------------------------
+
+    def next_deadline(self) -> int | None:
+        """Return when the machine needs the next `TimerFired`, in unix milliseconds; None for never."""
+        if self.state is DeviceState.SENDING and self.answer is not None:
+            resend = self._resend_at if self._online else None
+            return self.answer.expires if resend is None else min(self.answer.expires, resend)
+        if self.state is DeviceState.IDLE or self._plan is None:
+            return None
+        plan = self._plan.plan
+        if self.state is DeviceState.TRAINING:
+            return plan.deadline
+        if self._verdict.undecided:
+            return min(self._trust_deadline, plan.deadline)
+        # The arrival of model or cosignature is a separate event.
+        begins = plan.opened - SLOW_CLOCK
+        complete = self._find_model(plan) is not None and self._gateway_key(self._plan, begins) is not None
+        return begins if complete and not self._defers_plans else plan.deadline
+
+    def _on_timer(self, now: int) -> list[Instruction]:
+        if self.state is DeviceState.SENDING and self.answer is not None:
+            if now >= self.answer.expires:
+                return self._stop_sending(now)
+            if self._online and self._resend_at is not None and now >= self._resend_at:
+                self._schedule_resend(now)
+                return [AskForReceipt(self.answer)]
+        elif self.state is DeviceState.TRAINING and self._plan is not None and now >= self._plan.plan.deadline:
+            return self._abandon_plan()
+        return self._start_if_waiting(now)
+
+    # --- Invariants ---------------------------------------------------------------------------------------------------
+
+    def validate(self) -> None:
+        """Assert every invariant."""
+        if self.state is DeviceState.SENDING:
+            assert self.answer is not None, "sending nothing"
+            assert self.answer.outcome is AnswerOutcome.PENDING, "sending what is settled"
+            assert self.answer.kind is AnswerKind.UPDATE, "waiting for the receipt of a decline"
+        if self._is_working:
+            assert self._plan is not None, "work without a plan"
+            round_ = self._plan.plan.round
+            assert self.answer is None or round_ > self.answer.round, "working on a plan that is answered"
+            assert round_ > self._last_ended_round, "working on a round that is over"
+            assert not self._cosignatures.has_conflict(round_, self._plan.hash), "working on a plan not cosigned"
+
+
+def _lacks_receipt(answer: Answer) -> bool:
+    """Return whether the gateway may have accepted an update whose round ended without a receipt."""
+    return answer.outcome is AnswerOutcome.UNANSWERED and answer.undecided
+
+
+def _void(answer: Answer, reason: str) -> Answer:
+    """Return an accepted update that no version counts."""
+    return dataclasses.replace(answer, outcome=AnswerOutcome.VOID, reason=reason[:100])

@@ -1,0 +1,541 @@
+"""The device's durable state. Each change on disk is atomic.
+
+::
+
+    state/
+      lock           held by the running process
+      format         see `fleetfed.shared.system.state_directory`
+      record         floors, models, outcomes of the latest answers; see `fleetfed.shared.system.mirrored_file`
+      ledger         see `fleetfed.device.storage.ledger`; the record has its minimum of participations
+      hedge          32 random bytes that go into every mask's seed; made once
+      sequence       see `fleetfed.shared.trust.sequence`
+      revoked        the authority's latest revocation list, as signed
+      messages       the last bulletin's messages at the last clean stop, so that the next one can be decoded
+      models/HASH.tflite      cards/DIGEST.card      parts/DIGEST
+      answers/       see `fleetfed.device.storage.outbox`
+      release/       for applications; see `fleetfed.device.serving.directory`
+      status.json    for people and monitoring
+      tasks/NAME/    the same for each named task, except for the ledger, trust metadata and revocations
+
+There are two kinds of commits: writing the record makes a model current, and renaming an answer's file makes an
+answer. Files that neither refers to are left over from a crash, and the next start removes them. Partial downloads need
+no commit: their chunks are compared with the manifest's hashes each time that a download continues.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field, replace
+from functools import lru_cache, partial
+from pathlib import Path
+from typing import Annotated, Final
+
+from fleetfed.device.storage.ledger import Ledger, PrivacySpending
+from fleetfed.device.storage.outbox import RESTART_REMEDY, Outbox
+from fleetfed.device.storage.records import Answer, AnswerOutcome, DurableState, HeldModel
+from fleetfed.shared.errors import (
+    ConfigError,
+    CorruptStateError,
+    LocalProtocolError,
+    RejectReason,
+    RemoteProtocolError,
+    StorageError,
+)
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.model.patch import apply_patch
+from fleetfed.shared.model.step import VersionPath, step_bound
+from fleetfed.shared.model.tensors import map_file
+from fleetfed.shared.schema import Length, Range
+from fleetfed.shared.system.blobstore import BlobStore
+from fleetfed.shared.system.files import Disk, add_checksum, lock_directory, strip_checksum, write_atomic
+from fleetfed.shared.system.mirrored_file import MirroredFile
+from fleetfed.shared.system.state_directory import check_format, make_task_directory, member_directory
+from fleetfed.shared.trust.policy import Policy
+from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire.bulletin import TOPIC_OF, MessageCache
+from fleetfed.shared.wire.envelope import KeyId
+from fleetfed.shared.wire.fields import Count
+from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Release
+
+_log = logging.getLogger(__name__)
+
+_HEDGE: Final = 32
+_KEPT_OUTCOMES: Final = 8
+_MOST_FLOORS: Final = 16
+"""Coordinators' keys for which the record holds how far they raised the floor."""
+_FORMAT: Final = 1
+_REPLACEABLE: Final = (
+    "record",
+    "record.copy",
+    "models",
+    "cards",
+    "parts",
+    "answers",
+    "revoked",
+    "revoked-own",
+    "messages",
+    "optimizer.bin",
+)
+"""What is discarded of a state directory of another format. The ledger stays, and so does the applications' model."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Record:
+    format: Annotated[int, Range(_FORMAT, _FORMAT)] = _FORMAT
+    floor: Count = 0
+    models: Annotated[tuple[HeldModel, ...], Length(0, 2)] = ()
+    release: HeldModel | None = None
+    outcomes: Annotated[tuple[Answer, ...], Length(0, _KEPT_OUTCOMES)] = ()
+    spent: Count = 0
+    floors: Annotated[dict[str, Count], Length(0, _MOST_FLOORS)] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Messages:
+    messages: Annotated[tuple[bytes, ...], Length(0, len(TOPIC_OF))]
+
+
+class DeviceStore:
+    """The open state directory of one device; one process at a time.
+
+    Args:
+        directory: created if it is missing.
+        disk: writes the files; tests pass one that fails.
+        task: the task that the directory belongs to; empty for the default task, whose directory is the device's.
+        ledger: the ledger that all tasks share. A caller who passes it holds the lock on the device's directory.
+
+    Attributes:
+        downloads: model files, cards and patches, as they were published; they may be incomplete.
+        ledger: the privacy ledger.
+        shared: the directory with the files that all tasks share.
+
+    Raises:
+        ConfigError: another process uses the directory.
+        StorageError: the ledger is corrupt. Any other corrupt file is discarded.
+    """
+
+    def __init__(
+        self, directory: Path, *, disk: Disk | None = None, task: str = "", ledger: Ledger | None = None
+    ) -> None:
+        self.directory, self.task = directory, task
+        self.shared = member_directory(directory, task)
+        if task:
+            make_task_directory(directory)
+        self._disk = disk or Disk()
+        self._models, self._cards = directory / "models", directory / "cards"
+        self._answers = directory / "answers"
+        self._record_file = MirroredFile(directory / "record", disk=self._disk)
+        # A round needs the same few paths and the same card many times, and building them is slow.
+        self._model_path = lru_cache(8)(lambda sha256: self._models / f"{sha256.hex()}.tflite")
+        self._card_path = lru_cache(8)(lambda card: self._cards / f"{card.hex()}.card")
+        self._card = lru_cache(2)(self._read_card)
+        self._lock = ExitStack()
+        if task or ledger is None:
+            self._lock.enter_context(lock_directory(directory))
+        try:
+            check_format(directory, replaceable=_REPLACEABLE)
+            self.downloads = BlobStore(directory / "parts", disk=self._disk)
+            for subdirectory in (self._models, self._cards, self._answers):
+                subdirectory.mkdir(exist_ok=True)
+            record = self._read_record()
+            self._record = record or _Record()
+            self.ledger = ledger or Ledger(directory / "ledger", disk=self._disk)
+            self.ledger.require(self._record.spent)
+            if record is None:
+                self.ledger.forget_plans(task)
+            self._outbox = Outbox(self._answers, disk=self._disk, on_corrupt=partial(self.ledger.forget_plans, task))
+            self.discard_corrupt_models()
+            self._remove_leftovers()
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Release the directory for other processes."""
+        self._lock.close()
+
+    def durable_state(self) -> DurableState:
+        """Return the state from which the device's machine starts."""
+        latest = max(self._all_answers(), key=lambda a: a.round, default=None)
+        return DurableState(
+            models=self._record.models,
+            answer=latest,
+            undecided=tuple(each for each in self._record.outcomes if each.undecided and each != latest),
+        )
+
+    # --- Models -------------------------------------------------------------------------------------------------------
+
+    @property
+    def floor(self) -> int:
+        """Manifests of older versions are rejected."""
+        return self._record.floor
+
+    @property
+    def models(self) -> tuple[HeldModel, ...]:
+        """The models on disk, latest first, at most two."""
+        return self._record.models
+
+    def raise_floor(self, version: int, signer: bytes = b"") -> None:
+        """Make durable that manifests below ``version`` are rejected from now on.
+
+        Args:
+            version: the version of a manifest.
+            signer: key of the coordinator that signed it; `discard_untrusted` undoes what it raised.
+        """
+        if version > self._record.floor:
+            kept = sorted(self._record.floors.items(), key=lambda each: each[1])[1 - _MOST_FLOORS :]
+            floors = {**dict(kept), signer.hex(): version} if signer else dict(kept)
+            self._write_record(replace(self._record, floor=version, floors=floors))
+
+    def discard_untrusted(self, is_trusted: Callable[[KeyId], bool]) -> bool:
+        """Discard floors and answers that come from coordinators without trust; return whether there were any.
+
+        A stolen key may have signed the highest possible versions and rounds, which would block the device forever.
+
+        Args:
+            is_trusted: returns whether a coordinator's key is in the trust metadata.
+        """
+        rounds = self.ledger.discard_untrusted(is_trusted, self.task)
+        record = self._record
+        floors = {key: version for key, version in record.floors.items() if is_trusted(KeyId(bytes.fromhex(key)))}
+        void = [each for each in self._all_answers() if each.signer and not is_trusted(KeyId(each.signer))]
+        if len(floors) == len(record.floors) and not void:
+            return rounds
+        highest = max(record.floors.values(), default=0)
+        # A floor above all recorded ones was raised before the record had keys, and stays.
+        floor = record.floor if record.floor > highest else max(floors.values(), default=0)
+        plans = {each.plan for each in void}
+        outcomes = tuple(each for each in record.outcomes if each.plan not in plans)
+        # The outcomes are written first: after a crash, the next start discards the answers' files.
+        self._write_record(replace(record, floor=floor, floors=floors, outcomes=outcomes))
+        self._outbox.discard(plans)
+        return True
+
+    def install_card(self, ref: BlobRef, policy: Policy) -> ModelCard:
+        """Check a downloaded model card and store it.
+
+        Raises:
+            RemoteProtocolError: its hash is wrong, it is not a valid card, or ``policy`` forbids a change to it.
+        """
+        self._compared_with(ref.digest, policy)
+        raw = self.downloads.unpack(ref)
+        card = ModelCard.decode(raw)
+        self._replace(self._card_path(ref.digest), add_checksum(raw))
+        return card
+
+    def discard_corrupt_models(self, *, older: bool = True) -> bool:
+        """Drop cards and models whose files are corrupt; return whether a model was dropped. The floor stays.
+
+        Args:
+            older: whether to read the model before the current one, too. The next installation deletes it.
+        """
+        for path in self._cards.iterdir():
+            if path.suffix == ".card" and strip_checksum(path.read_bytes()) is None:
+                _log.warning("%s is corrupt. It will be downloaded again", path)
+                self._disk.remove(path)
+        held, release = self._record.models, self._record.release
+        unread = [] if older else [each for each in held[1:] if each != release]
+        intact = tuple(each for each in held if each in unread or self._is_intact(each))
+        if release is not None and release not in intact and not self._is_intact(release):
+            self._disk.remove(self.model_path(release))
+            release = None
+        self._record = replace(self._record, models=intact, release=release)
+        return len(self._record.models) < len(held)
+
+    def _is_intact(self, model: HeldModel) -> bool:
+        path = self.model_path(model)
+        if path.exists() and hashlib.sha256(path.read_bytes()).digest() == model.sha256 and self.has_card(model.card):
+            return True
+        _log.warning("model version %d is corrupt or incomplete (%s). It will be downloaded again", model.version, path)
+        return False
+
+    def keep_release(self, model: HeldModel) -> None:
+        """Keep the file of a release until the next one, so that a version that is held back is not fetched again."""
+        if model != self._record.release:
+            self._write_record(replace(self._record, release=model))
+
+    def has_card(self, card: bytes) -> bool:
+        """Return whether the model card with this digest is on disk."""
+        return self._card_path(card).exists()
+
+    def card(self, model: HeldModel) -> ModelCard:
+        """Return the card of a model on disk.
+
+        Raises:
+            StorageError: it is missing or corrupt.
+        """
+        return self._card(model.card)
+
+    def _read_card(self, card: bytes) -> ModelCard:
+        path = self._card_path(card)
+        try:
+            return ModelCard.decode(strip_checksum(path.read_bytes()) or b"")
+        except (OSError, RemoteProtocolError) as error:
+            raise StorageError(f"cannot read {path}: {error}. {RESTART_REMEDY}") from error
+
+    def model_path(self, model: HeldModel) -> Path:
+        """Return the file of a model on disk; it never changes."""
+        return self._model_path(model.sha256)
+
+    def install(
+        self,
+        manifest: Manifest,
+        *,
+        base: HeldModel | None = None,
+        patches: tuple[PatchRef, ...] = (),
+        policy: Policy,
+    ) -> HeldModel:
+        """Apply patches, and make the result the current model.
+
+        Args:
+            manifest: the manifest of the resulting version.
+            base: a model on disk that the patches begin at; None for the downloaded full file.
+            patches: the downloaded patches, in order; without any, ``base`` becomes the current model.
+            policy: limits the step from one version to the next, and changes of the architecture.
+
+        Raises:
+            RemoteProtocolError: as `shared.model.patch.apply_patch`; `LARGE_STEP` where ``policy`` forbids it; or a
+                file does not have the hash that the manifest names.
+        """
+        if base is None:
+            data: bytes | bytearray = self.downloads.unpack(manifest.full)
+            start, card = manifest.full_sha256, manifest.card.digest
+            _check_sha256(data, start, f"the full file of version {manifest.full_version}")
+        elif patches:
+            data, start, card = self.model_path(base).read_bytes(), base.sha256, base.card
+        else:
+            return self._commit_model(manifest)
+        held = self._compared_with(card, policy)
+        walk = VersionPath(
+            step_bound(policy),
+            held=held.version if held else None,
+            files=frozenset(model.sha256 for model in self.models),
+            start=start,
+            statistics=self._card(card).statistics,
+        )
+        for patch in patches:
+            table = self._card(card).table
+            after = apply_patch(data, table, self.downloads.unpack(patch.blob))
+            versions = {"base": patch.base_version, "target": patch.target_version}
+            walk.step(data, after, table, **versions, sha256=patch.target_sha256)
+            data = after
+        return self._install(data, manifest, walk)
+
+    def _compared_with(self, card: bytes, policy: Policy) -> HeldModel | None:
+        """Return the model from which the step to a file with this card is measured; None for a new architecture.
+
+        Raises:
+            RemoteProtocolError: `LARGE_STEP`: the policy does not allow the change of architecture.
+        """
+        if self.models and self.models[0].card == card:
+            return self.models[0]
+        if self.models and not policy.allows_change_to(card):
+            detail = f"the policy does not allow switching to the model card {card.hex()}"
+            raise RemoteProtocolError(RejectReason.LARGE_STEP, detail)
+        return None
+
+    def _install(self, data: bytes | bytearray, manifest: Manifest, walk: VersionPath) -> HeldModel:
+        _check_sha256(data, manifest.sha256, f"model version {manifest.version}")
+        model = HeldModel(version=manifest.version, sha256=manifest.sha256, card=manifest.card.digest)
+        self._check_file(model, data)
+        if walk.needs_whole(manifest.version, manifest.sha256):
+            held = self._record.models[0]
+            # The old file is mapped, since the new file and its base are in memory already.
+            before, layout = map_file(self.model_path(held)), self.card(held).layout
+            walk.check_whole(before, layout, data, self.card(model).table, version=manifest.version)
+        # The file may exist, and be linked into the directory for applications: it must not be written in place.
+        self._replace(self.model_path(model), data)
+        return self._commit_model(manifest)
+
+    def _check_file(self, model: HeldModel, data: bytes | bytearray) -> None:
+        try:
+            self.card(model).check_file(data)
+        except ConfigError as error:
+            raise RemoteProtocolError(RejectReason.WRONG_MODEL, str(error)) from error
+
+    def _commit_model(self, manifest: Manifest) -> HeldModel:
+        model = HeldModel(version=manifest.version, sha256=manifest.sha256, card=manifest.card.digest)
+        floor = max(self._record.floor, model.version)
+        self._write_record(replace(self._record, floor=floor, models=(model, *self._record.models)[:2]))
+        self._remove_old_models()
+        return model
+
+    def install_release(self, release: Release) -> None:
+        """Make a model file of a downloaded release, for `model_path`; call `keep_release` to keep it.
+
+        Its card must be on disk. The step bound does not apply, because no round trains a release.
+
+        Raises:
+            RemoteProtocolError: the file is corrupt, or does not match its card.
+        """
+        data = self.downloads.unpack(release.file)
+        _check_sha256(data, release.sha256, f"released version {release.version}")
+        model = HeldModel(version=release.version, sha256=release.sha256, card=release.card.digest)
+        self._check_file(model, data)
+        self._disk.write(self.model_path(model), data)
+
+    # --- Answers ------------------------------------------------------------------------------------------------------
+
+    def store_answer(self, answer: Answer, header: bytes, body: bytes) -> None:
+        """Make the one answer to a plan durable.
+
+        Args:
+            answer: the record of the answer; pending.
+            header, body: the signed message.
+
+        Raises:
+            LocalProtocolError: this plan, or a later round, was answered already.
+        """
+        assert answer.outcome is AnswerOutcome.PENDING
+        assert answer.size == len(header) + len(body)
+        latest = max((a.round for a in self._all_answers()), default=0)
+        if answer.round <= latest:
+            raise LocalProtocolError(f"cannot answer round {answer.round}, because round {latest} was already answered")
+        self._outbox.put(answer, header, body)
+        self._compact_outbox()
+
+    def message(self, answer: Answer) -> bytes:
+        """Return the signed message of an answer, byte for byte.
+
+        Raises:
+            StorageError: its file is missing or corrupt.
+        """
+        return self._outbox.message(answer)
+
+    def has_message(self, answer: Answer) -> bool:
+        """Return whether the signed message of an answer is still on disk."""
+        return self._outbox.has_message(answer.plan)
+
+    def save_outcome(self, answer: Answer) -> None:
+        """Make the outcome of an answer durable."""
+        others = tuple(a for a in self._record.outcomes if a.plan != answer.plan)
+        outcomes = sorted((*others, answer), key=lambda a: a.round)
+        if len(outcomes) > _KEPT_OUTCOMES:
+            # The outbox needs the outcomes of all answers that it holds, however many declines followed them.
+            outcomes.remove(next((each for each in outcomes if not self._outbox.has_message(each.plan)), outcomes[0]))
+        self._write_record(replace(self._record, outcomes=tuple(outcomes)))
+        self._compact_outbox()
+
+    def outcomes(self) -> tuple[Answer, ...]:
+        """Return the last answers whose outcome is known, oldest first."""
+        return self._record.outcomes
+
+    # --- Privacy ------------------------------------------------------------------------------------------------------
+
+    def spending(self, fleet: str) -> PrivacySpending:
+        """Return the device's privacy spending in this task of a fleet."""
+        return self.ledger.spending(fleet, self.task)
+
+    def debit(self, fleet: str, spending: PrivacySpending) -> None:
+        """Make privacy spending durable: first in the ledger, then in the record, which detects an older ledger."""
+        self.ledger.save(fleet, spending, self.task)
+        if self.ledger.spent != self._record.spent:
+            self._write_record(replace(self._record, spent=self.ledger.spent))
+
+    def hedge(self) -> bytes:
+        """Return the device's own secret of 32 bytes, which is created at the first call, or if its file is corrupt."""
+        path = self.directory / "hedge"
+        secret = path.read_bytes() if path.exists() else b""
+        if len(secret) != _HEDGE or not any(secret):
+            secret = os.urandom(_HEDGE)
+            self._replace(path, secret)
+        return secret
+
+    # --- Bulletins ----------------------------------------------------------------------------------------------------
+
+    def save_messages(self, cache: MessageCache) -> None:
+        """Store the messages that the next bulletin refers to."""
+        self._replace(self.directory / "messages", codec.encode(_Messages(messages=tuple(cache.messages.values()))))
+
+    def messages(self) -> MessageCache:
+        """Return what `save_messages` stored last. If that is corrupt, the device fetches the messages again."""
+        cache, raw = MessageCache(), self._read_if_present("messages") or b""
+        with suppress(RemoteProtocolError):
+            for message in codec.decode(_Messages, raw, limit=len(raw)).messages:
+                cache.add(message)
+        return cache
+
+    # --- Revocations --------------------------------------------------------------------------------------------------
+
+    def save_revocations(self, message: bytes) -> None:
+        """Store a verified revocation list, as it was signed."""
+        self._replace(self.shared / "revoked", message)
+
+    def revocations(self) -> bytes | None:
+        """Return the revocation list that was stored last; None if there is none."""
+        return self._read_if_present(self.shared / "revoked")
+
+    def save_own_revocation(self, receipt: bytes) -> None:
+        """Store the gateway's verified receipt that this device is revoked, as it was signed."""
+        self._replace(self.shared / "revoked-own", receipt)
+
+    def own_revocation(self) -> bytes | None:
+        """Return what `save_own_revocation` stored last; None if there is none."""
+        return self._read_if_present(self.shared / "revoked-own")
+
+    def _read_if_present(self, name: str | Path) -> bytes | None:
+        try:
+            return (self.directory / name).read_bytes()
+        except FileNotFoundError:
+            return None
+
+    # --- Files --------------------------------------------------------------------------------------------------------
+
+    def _all_answers(self) -> list[Answer]:
+        outcomes = {a.plan: a for a in self._record.outcomes}
+        return [*outcomes.values(), *(a for a in self._outbox.answers() if a.plan not in outcomes)]
+
+    def _read_record(self) -> _Record | None:
+        """Return the record; None if it is corrupt."""
+        path = self.directory / "record"
+        try:
+            raw = self._record_file.read()
+        except CorruptStateError:
+            # The privacy ledger is a separate file, so nothing that was spent is forgotten.
+            _log.warning("%s is corrupt. The device starts without it and downloads the model again", path)
+            return None
+        if raw is None:
+            return _Record()
+        try:
+            return codec.decode(_Record, raw, limit=limits.MAX_SMALL_MESSAGE)
+        except RemoteProtocolError as error:
+            raise StorageError(f"cannot decode {path}: {error}. It may be from a newer FleetFed version") from error
+
+    def _write_record(self, record: _Record) -> None:
+        self._record_file.write(codec.encode(record))
+        self._record = record
+
+    def _replace(self, path: Path, data: bytes | bytearray) -> None:
+        write_atomic(path, memoryview(data), mode=0o600, disk=self._disk)
+
+    def _remove_leftovers(self) -> None:
+        for directory in (self.directory, self._models, self._cards, self._answers):
+            for path in directory.glob("*.new"):
+                self._disk.remove(path)
+        self._remove_old_models()
+        self._compact_outbox()
+
+    def _remove_old_models(self) -> None:
+        kept = [model for model in (*self._record.models, self._record.release) if model is not None]
+        self._remove_others(self._models, ".tflite", {model.sha256 for model in kept})
+        if self._record.models:
+            self._remove_others(self._cards, ".card", {model.card for model in kept})
+
+    def _remove_others(self, directory: Path, suffix: str, kept: set[bytes]) -> None:
+        for name in set(os.listdir(directory)) - {each.hex() + suffix for each in kept}:
+            if name.endswith(suffix):
+                self._disk.remove(directory / name)
+
+    def _compact_outbox(self) -> None:
+        self._outbox.compact(self._all_answers())
+
+
+def _check_sha256(data: bytes | bytearray, expected: bytes, what: str) -> None:
+    found = hashlib.sha256(data).digest()
+    if found != expected:
+        detail = f"{what}: SHA-256 mismatch (expected {expected.hex()[:12]}, got {found.hex()[:12]})"
+        raise RemoteProtocolError(RejectReason.BODY_MISMATCH, detail)

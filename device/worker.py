@@ -1,0 +1,368 @@
+"""The worker thread that schedules the trainer's tasks, so that the device's loop never blocks on training.
+
+Training comes first. The thread also checks the device's data, and works for applications while there is nothing to
+train. After `MOST_FAILURES` trainings in a row in which the training process failed, the device is not ready. The
+thread then repeats the failed work at growing intervals, without sending the result, until the process survives it.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+from typing import Any, Final
+
+from fleetfed.device.round.events import TrainingDeclined, TrainingDone
+from fleetfed.device.training import work
+from fleetfed.device.training.child import UserCodeError
+from fleetfed.device.training.crashing_models import Probes
+from fleetfed.device.training.supervisor import (
+    AnyTrainer,
+    ProcessClosedError,
+    ProcessFailedError,
+    TrainerProcess,
+    run_on,
+)
+from fleetfed.device.training.trainer import Signals, TrainingCancelledError, TrainingDeclinedError, Work
+from fleetfed.device.update import StatisticsJob, TrainingJob, make_update
+from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
+from fleetfed.shared.errors import ConfigError, DataError, DataProblem, FleetFedError, LocalProtocolError, StorageError
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.system.logs import make_thread
+from fleetfed.shared.wire.messages import DeclineReason
+
+_log = logging.getLogger(__name__)
+
+LOOK_AGAIN = 10.0
+"""Seconds until data that could not be used is checked again, and until failed work is first repeated."""
+MOST_FAILURES: Final = 3
+"""Consecutive failures of the training process after which the device is not ready."""
+_LONGEST_PAUSE: Final = 600.0
+
+
+@dataclass(frozen=True, slots=True)
+class DataState:
+    """Whether the device can train on its data.
+
+    Attributes:
+        problem: why it cannot, as a stable label; empty if it can.
+        detail: the reason for the person at the device, with what to do. It never leaves the device.
+        failing: whether the problem is a training process that hangs, crashes or runs out of memory.
+    """
+
+    problem: str = ""
+    detail: str = ""
+    failing: bool = False
+
+    def __str__(self) -> str:
+        return f"not ready: {self.detail}" if self.problem else ""
+
+
+@dataclass(frozen=True, slots=True)
+class RoundLost:
+    """The training process failed in a round. This is reported even if the round is over by then."""
+
+    round: int
+    reason: DeclineReason
+    detail: str
+
+
+TrainingEnd = TrainingDone | TrainingDeclined
+RoundJob = TrainingJob | StatisticsJob
+Job = RoundJob | Work[object]
+"""The work for a plan, or a check of the data that raises `ConfigError`."""
+
+
+class TrainingWorker:
+    """Runs one job at a time; a new job cancels the one before it and waits until that has stopped.
+
+    If the data cannot be used, the worker reports that and tries the job again until it is cancelled: the file may
+    arrive later.
+
+    Args:
+        trainer: the trainer, in this process or in a child process.
+        on_result: called in the worker's thread when a job ended, and when `data` changes.
+        probes: finds files that crash the runtime; None to look for none.
+
+    Attributes:
+        data: whether the device can train.
+        latest: card and file of the latest model, on which failed work is repeated; None before the first.
+    """
+
+    def __init__(
+        self,
+        trainer: AnyTrainer,
+        on_result: Callable[[TrainingEnd | DataState | RoundLost], None],
+        probes: Probes | None = None,
+    ) -> None:
+        self._probes = probes or Probes()
+        self._trainer = trainer
+        self._process = trainer if isinstance(trainer, TrainerProcess) else None
+        self._hang_seconds = self._process.hang_seconds if self._process else math.inf
+        self._on_result = on_result
+        self._check: work.CheckData | None = None
+        self._thread: threading.Thread | None = None
+        self._cancel = threading.Event()
+        self._finish = threading.Event()
+        self._wake = threading.Event()
+        self._lock = threading.Lock()
+        self._next: tuple[Job, threading.Event] | None = None
+        self._idle_work: Callable[[Callable[[], bool]], bool] | None = None
+        self._update_first = False
+        self._stopping = False
+        self._failures = 0
+        self._failed_work: Work[Any] | None = None
+        self._pause = LOOK_AGAIN
+        self.data = DataState()
+        self.latest: tuple[ModelCard, Path] | None = None
+
+    def start(self, job: Job) -> None:
+        """Start a job; cancel the job before it."""
+        if isinstance(job, TrainingJob):
+            # A training reads the data, too. If it does not fit the model, later checks use that model.
+            self._check = work.CheckData(job.card)
+            self._finish = job.finish
+        with self._lock:
+            self.cancel()
+            self._cancel = threading.Event()
+            self._next = (job, self._cancel)
+            self._start_thread()
+
+    def check_data(self) -> None:
+        """Check whether the `latest` model can be trained on the data, unless that was done for its card."""
+        check = work.CheckData(self.latest[0] if self.latest else None)
+        if check != self._check:
+            self._check = check
+            self.start(check)
+
+    def finish_training(self) -> None:
+        """End the training after the current batch, with a result."""
+        self._finish.set()
+
+    def end_training(self) -> None:
+        """Cancel the training; data that cannot be used is checked further."""
+        self.cancel()
+        if self.data.problem and self._check is not None:
+            self.start(self._check)
+
+    @property
+    def is_working(self) -> bool:
+        """Whether the thread has anything to do."""
+        return self._thread is not None
+
+    def when_idle(self, idle_work: Callable[[Callable[[], bool]], bool]) -> None:
+        """Run ``idle_work`` while there is no job, in place of an earlier call.
+
+        A job interrupts it, and it starts again later: after an update was made, with `resume_idle_work`.
+
+        Args:
+            idle_work: called in the worker's thread with a function that returns whether to stop; returns False if it
+                stopped.
+        """
+        with self._lock:
+            self._idle_work = idle_work
+            self._start_thread()
+        self._wake.set()
+
+    def resume_idle_work(self) -> None:
+        """Resume the idle work. Call this when the last update has been sent."""
+        with self._lock:
+            self._update_first = False
+            if self._idle_work is not None:
+                self._start_thread()
+
+    def _start_thread(self) -> None:
+        if self._thread is None:
+            self._thread = make_thread(self._run, name="training")
+            self._thread.start()
+
+    def cancel(self) -> None:
+        """Ask the job to stop."""
+        self._cancel.set()
+
+    def close(self) -> None:
+        """Cancel all work and end the training process, permanently; `join` waits for the thread."""
+        self._stopping = True
+        self.cancel()
+        self._wake.set()
+        if self._process is not None:
+            self._process.close()
+
+    def join(self, timeout: float) -> None:
+        """Wait until the thread ends, for at most the given seconds; work for idle time is discarded."""
+        with self._lock:
+            thread = self._thread
+            self._idle_work = None
+        if thread is not None:
+            thread.join(timeout)
+
+    def _run(self) -> None:
+        while True:
+            while self.data.failing and not self._stopping:
+                self._try_to_recover()
+            with self._lock:
+                if self._stopping or (self._next is None and (self._idle_work is None or self._update_first)):
+                    self._thread = None
+                    return
+                job, cancel = self._next or (None, self._cancel)
+                self._next = None
+            if job is None:
+                self._run_idle_work()
+                continue
+            while not cancel.is_set() and self._attempt(job, cancel):
+                self._run_idle_work()
+                cancel.wait(LOOK_AGAIN)
+
+    def _attempt(self, job: Job, cancel: threading.Event) -> bool:
+        """Run a job and report its result; return whether to try again because the data cannot be used."""
+        try:
+            result = self._run_job(job, cancel)
+        except ProcessFailedError as error:
+            self._on_failure(job, error)
+            return False
+        if result is None or cancel.is_set():
+            return False
+        self._set_data(result if isinstance(result, DataState) else DataState())
+        if isinstance(result, TrainingEnd):
+            self._failures, self._pause, self._update_first = 0, LOOK_AGAIN, True
+            self._trust_process()
+            self._on_result(result)
+        return bool(self.data.problem)
+
+    def _set_data(self, data: DataState) -> None:
+        if data != self.data:
+            self.data = data
+            if data.problem:
+                _log.warning("%s", data, extra={"reason": data.problem})
+            else:
+                _log.info("ready: the training data is usable")
+            self._on_result(data)
+
+    def _run_idle_work(self) -> None:
+        idle_work = self._idle_work
+        if idle_work is None:
+            return
+        try:
+            # A job does not start while the training process keeps failing, so it interrupts nothing then.
+            done = idle_work(lambda: self._idle_work is not idle_work or bool(self._next and not self.data.failing))
+        except ProcessClosedError:
+            done = True
+        # An error there must not end this thread, which trains as well.
+        except Exception:  # noqa: BLE001
+            _log.exception("background work failed. Training is not affected")
+            done = True
+        with self._lock:
+            if done and self._idle_work is idle_work:
+                self._idle_work = None
+
+    def _run_job(self, job: Job, cancel: threading.Event) -> TrainingEnd | DataState | None:
+        """Return the result of a job; None if it was cancelled.
+
+        Raises:
+            ProcessFailedError: the training process failed.
+        """
+        try:
+            if isinstance(job, TrainingJob):
+                if crash := self._probes.known_crash(job.card):
+                    return TrainingDeclined(job.plan, DeclineReason.NO_MODEL, f"model {job.card.name}: {crash}")
+                return TrainingDone(job.plan, make_update(self._trainer, job, cancel.is_set))
+            if isinstance(job, StatisticsJob):
+                return TrainingDone(job.plan, job.make_update(self._trainer, cancel.is_set))
+            run_on(self._trainer, job, self._cancel_when_overdue())
+        except ProcessFailedError:
+            raise
+        except (TrainingCancelledError, ProcessClosedError):
+            return None
+        except DataError as error:
+            return DataState(str(error.problem), str(error))
+        # The user's data source, processing function or trainer may raise anything. Only this job fails. SystemExit
+        # would end this thread, and with it all training.
+        except (Exception, SystemExit) as error:  # noqa: BLE001
+            reason, detail = _explain(error)
+            if isinstance(job, RoundJob):
+                return TrainingDeclined(job.plan, reason, detail[:500])
+            return DataState(str(DataProblem.UNREADABLE), detail)
+        return DataState()
+
+    # --- A training process that fails --------------------------------------------------------------------------------
+
+    def _on_failure(self, job: Job, error: ProcessFailedError) -> None:
+        crashed = error.reason is DeclineReason.TRAINING_CRASHED
+        # A bad model file is not a fault of this device.
+        if not (crashed and isinstance(job, TrainingJob) and self._probes.find_crash(job.card, job.model)):
+            self._failures += 1
+        if self._failures >= MOST_FAILURES or not isinstance(job, RoundJob):
+            self._failed_work = job.work() if isinstance(job, RoundJob) else job
+            self._set_data(DataState(str(error.reason), error.detail, failing=True))
+        if isinstance(job, RoundJob):
+            self._on_result(TrainingDeclined(job.plan, error.reason, error.detail))
+            self._on_result(RoundLost(job.plan.plan.round, error.reason, error.detail))
+
+    def _try_to_recover(self) -> None:
+        """Work for applications during a pause, then repeat the failed work; be ready if the process survives it."""
+        pause, self._pause = self._pause, min(2 * self._pause, _LONGEST_PAUSE)
+        until = time.monotonic() + pause
+        while not self._stopping and (left := until - time.monotonic()) > 0:
+            self._wake.clear()
+            self._run_idle_work()
+            if self._idle_work is None and not self._stopping:
+                self._wake.wait(left)
+        failed = self._failed_work
+        assert failed is not None
+        if isinstance(failed, work.Train):
+            card, model = self.latest or (failed.card, failed.model)
+            failed = replace(failed, card=card, model=model, until=math.inf, compared=())
+        try:
+            run_on(self._trainer, failed, self._cancel_when_overdue(pause))
+        except ProcessFailedError as error:
+            self._set_data(DataState(str(error.reason), error.detail, failing=True))
+            return
+        except ProcessClosedError:
+            return
+        except FleetFedError as error:
+            _log.debug("the repeated work ended with an error, and the process survived: %s", error)
+        self._trust_process()
+        self._set_data(DataState())
+        with self._lock:
+            # The data may have another problem. A training that waits finds that, too.
+            if self._next is None and self._check is not None:
+                self._cancel = threading.Event()
+                self._next = self._check, self._cancel
+
+    def _cancel_when_overdue(self, pause: float | None = None) -> Signals:
+        """Return signals for work that no round's deadline ends, so that an endless loop in it is found.
+
+        Args:
+            pause: for repeated work, the seconds that it gets in any case, even if a release waits.
+        """
+        # The work begins with the first call, after any wait for another task.
+        began = cache(time.monotonic)
+
+        def is_overdue() -> bool:
+            elapsed = -began() + time.monotonic()
+            if pause is None:
+                return elapsed > self._hang_seconds
+            return elapsed > pause and (elapsed > self._hang_seconds or self._idle_work is not None)
+
+        return Signals(is_overdue)
+
+    def _trust_process(self) -> None:
+        if self._process is not None:
+            self._process.failed = False
+
+
+def _explain(error: BaseException) -> tuple[DeclineReason, str]:
+    """Return reason and detail for an error of a job; log the traceback of an unexpected one."""
+    if isinstance(error, TrainingDeclinedError):
+        return error.reason, error.detail
+    if isinstance(error, NonFiniteDeltaError):
+        return DeclineReason.DIVERGED, str(error)
+    if isinstance(error, ConfigError | LocalProtocolError | StorageError | UserCodeError):
+        return DeclineReason.TRAINING_FAILED, str(error)
+    _log.error("the trainer raised an exception", exc_info=error)
+    return DeclineReason.TRAINING_FAILED, f"{type(error).__name__}: {error}"

@@ -1,0 +1,210 @@
+"""What the device believes, byte by byte; `test_runtime` sends the same over a broker."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import pytest
+from fleetfed_testing.signed_fleet import SignedFleet
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from fleetfed.device.incoming.receiver import DeviceReceiver
+from fleetfed.device.round import events
+from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.trust.certificates import Role
+from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.envelope import MessageKind
+from fleetfed.shared.wire.messages import (
+    NO_MESSAGE,
+    MemberState,
+    Outcome,
+    Plan,
+    Presence,
+    Quantization,
+    Receipt,
+    Revocations,
+    RoundEnd,
+)
+from fleetfed.shared.wire.revocations import extension_of, revoked_header, short_list
+
+NOW = unix_ms()
+FLEET = SignedFleet(policy=UNRESTRICTED, live=True)
+DEVICE = FLEET.identity("d-1", Role.DEVICE)
+COORDINATOR = FLEET.signer("coordinator", Role.COORDINATOR, "_")
+GATEWAY = FLEET.signer("g-1", Role.GATEWAY)
+ROOT = "ff1/demo/north"
+
+PLAN = Plan(
+    round=1,
+    model_version=1,
+    model_sha256=bytes(32),
+    dimension=10,
+    quantization=Quantization(bits=4, lane_bits=16, clips=(1.0,), weight_cap=10),
+    opened=NOW,
+    deadline=NOW + 1000,
+    expires=NOW + 2000,
+    nonce=bytes(16),
+)
+RECEIPT = Receipt(message_id=bytes(16), header=bytes(32))
+
+
+def receiver() -> Any:
+    """A new receiver; `Any`, since each test knows which event it gets."""
+    return DeviceReceiver(FLEET.verifier(), DEVICE.certificate, on_revocations=lambda _: None)
+
+
+def plan_message(plan: Plan = PLAN) -> bytes:
+    return COORDINATOR.sign(MessageKind.PLAN, plan, now=NOW, round=plan.round, lifetime=2000).encode()
+
+
+def rejected(topic: str, payload: bytes) -> RejectReason:
+    with pytest.raises(RemoteProtocolError) as caught:
+        receiver().receive(topic, payload, NOW)
+    return caught.value.reason
+
+
+def test_a_plan_and_its_end() -> None:
+    event = receiver().receive(f"{ROOT}/b/plan", plan_message(), NOW)
+    assert event.plan.plan == PLAN
+    end = RoundEnd(round=1, plan=event.plan.hash, outcome=Outcome.COMMITTED)
+    message = COORDINATOR.sign(MessageKind.ROUND_END, end, now=NOW, round=1).encode()
+    assert receiver().receive(f"{ROOT}/b/plan", message, NOW) == events.RoundEnded(end)
+
+
+def test_a_receipt_is_the_own_gateways() -> None:
+    message = GATEWAY.sign(MessageKind.RECEIPT, RECEIPT, now=NOW).encode()
+    topic = f"{ROOT}/d/d-1/dn/receipt"
+    assert receiver().receive(topic, message, NOW) == events.ReceiptArrived(RECEIPT, NOW)
+    other = FLEET.signer("g-2", Role.GATEWAY, "south")
+    assert rejected(topic, other.sign(MessageKind.RECEIPT, RECEIPT, now=NOW).encode()) is RejectReason.WRONG_SITE
+    liar = FLEET.signer("d-2", Role.DEVICE)
+    assert rejected(topic, liar.sign(MessageKind.RECEIPT, RECEIPT, now=NOW).encode()) is RejectReason.WRONG_ROLE
+
+
+@pytest.mark.parametrize("retained", [False, True])
+def test_presence_of_the_gateway(retained: bool) -> None:
+    for state in MemberState:
+        payload = codec.encode(Presence(state=state, session=3))
+        event = receiver().receive(f"{ROOT}/b/node", payload, NOW, retained=retained)
+        assert event == (events.NodeReady(retained) if state is MemberState.READY else None)
+
+
+def test_what_is_not_for_us() -> None:
+    message = plan_message()
+    assert rejected("ff1/other/north/b/plan", message) is RejectReason.WRONG_FLEET
+    assert rejected("ff1/demo/south/b/plan", message) is RejectReason.WRONG_SITE
+    assert rejected("other/topic", message) is RejectReason.MALFORMED
+    assert rejected(f"{ROOT}/b/plan", message + b"x") is RejectReason.MALFORMED
+    assert rejected(f"{ROOT}/b/plan", bytes(300_000)) is RejectReason.TOO_LARGE
+    assert receiver().receive(f"{ROOT}/b/plan", b"", NOW) is None
+    assert receiver().receive(f"{ROOT}/d/d-2/dn/receipt", message, NOW) is None
+    assert receiver().receive(f"{ROOT}/b/status", message, NOW) is None
+
+
+def test_a_plan_whose_times_are_out_of_order() -> None:
+    for plan in (dataclasses.replace(PLAN, deadline=NOW - 1), dataclasses.replace(PLAN, expires=NOW + 999)):
+        message = plan_message(plan)
+        assert rejected(f"{ROOT}/b/plan", message) is RejectReason.MALFORMED
+
+
+def test_an_expired_plan() -> None:
+    with pytest.raises(RemoteProtocolError) as caught:
+        receiver().receive(f"{ROOT}/b/plan", plan_message(), NOW + 2001)
+    assert caught.value.reason is RejectReason.EXPIRED
+    # A broker that still has it has done nothing wrong.
+    assert receiver().receive(f"{ROOT}/b/plan", plan_message(), NOW + 2001, retained=True) is None
+
+
+_WHOLE = plan_message()
+
+
+@settings(max_examples=300, deadline=None)
+@given(data=st.data(), topic=st.sampled_from(["b/plan", "b/model", "b/revoked-short", "b/node", "d/d-1/dn/receipt"]))
+def test_bytes_are_an_event_or_a_rejection(data: Any, topic: str) -> None:
+    """Cut, flipped or made up: parsed, rejected with a reason, or nothing; never anything else, never believed."""
+    payload = bytearray(_WHOLE)
+    how = data.draw(st.sampled_from(["cut", "flip", "noise"]))
+    if how == "cut":
+        payload = payload[: data.draw(st.integers(1, len(payload) - 1))]
+    elif how == "flip":
+        payload[data.draw(st.integers(0, len(payload) - 1))] ^= data.draw(st.integers(1, 255))
+    else:
+        payload = bytearray(data.draw(st.binary(min_size=1, max_size=400)))
+    try:
+        event = receiver().receive(f"{ROOT}/{topic}", bytes(payload), NOW)
+    except RemoteProtocolError:
+        return
+    assert event is None or isinstance(event, events.NodeReady)
+
+
+def test_a_revoked_device_does_not_train_for_nothing() -> None:
+    authority = FLEET.signer("authority", Role.AUTHORITY, "_")
+    body = Revocations(version=1, serials=(DEVICE.certificate.serial,))
+    device = receiver()
+    device.receive(f"{ROOT}/b/revoked-short", authority.sign(MessageKind.REVOCATIONS, body, now=NOW).encode(), NOW)
+    verdict = device.receive(f"{ROOT}/b/plan", plan_message(), NOW).verdict
+    assert verdict.reason is RejectReason.REVOKED
+    assert "Issue a new identity" in verdict.detail
+
+
+def signed_list(version: int, *, devices: int = 0, others: tuple[int, ...] = (), claimed: int = 0) -> bytes:
+    body = Revocations(version=version, serials=(*others, *range(10**6, 10**6 + devices)), for_devices=others)
+    extension = extension_of(dataclasses.replace(body, version=claimed or version))
+    authority = FLEET.signer("authority", Role.AUTHORITY, "_")
+    return authority.sign(MessageKind.REVOCATIONS, body, now=NOW, extension=extension).encode()
+
+
+def test_the_short_list_does_not_grow_with_revoked_devices_and_cannot_be_rolled_back() -> None:
+    others = (COORDINATOR.certificate.serial,)
+    few, many = (short_list(signed_list(3, devices=count, others=others)) for count in (1, 10_000))
+    assert len(few) == len(many)
+    device = receiver()
+    device.receive(f"{ROOT}/b/revoked-short", many, NOW)
+    for topic, payload, reason in (
+        ("b/revoked-short", short_list(signed_list(2)), RejectReason.REPLAYED),
+        ("b/revoked-short", many.replace(b"version\x03", b"version\x04"), RejectReason.BAD_SIGNATURE),
+        ("b/plan", plan_message(), RejectReason.REVOKED),
+    ):
+        with pytest.raises(RemoteProtocolError) as caught:
+            device.receive(f"{ROOT}/{topic}", payload, NOW)
+        assert caught.value.reason is reason
+
+
+def test_a_list_is_relayed_whole_if_its_header_lacks_room_or_disagrees_with_its_body() -> None:
+    for message in (signed_list(2, others=tuple(range(1000, 3000))), signed_list(2, claimed=9)):
+        assert short_list(message) == message
+
+
+def test_the_gateways_word_of_a_revocation_holds_for_one_certificate_until_a_newer_list() -> None:
+    device = receiver()
+
+    def tell(serial: int, version: int) -> None:
+        body = Receipt(message_id=NO_MESSAGE, header=revoked_header(serial, version), reason=RejectReason.REVOKED)
+        device.receive(f"{ROOT}/d/d-1/dn/receipt", GATEWAY.sign(MessageKind.RECEIPT, body, now=NOW).encode(), NOW)
+
+    tell(DEVICE.certificate.serial + 1, 2)
+    assert not device.is_revoked
+    tell(DEVICE.certificate.serial, 2)
+    device.receive(f"{ROOT}/b/revoked-short", short_list(signed_list(2)), NOW)
+    assert device.receive(f"{ROOT}/b/plan", plan_message(), NOW).verdict.reason is RejectReason.REVOKED
+    device.receive(f"{ROOT}/b/revoked-short", short_list(signed_list(3)), NOW)
+    assert (device.is_revoked, device.must_ask_if_revoked) == (False, True)
+
+
+def test_a_kept_revocation_list_is_active_before_the_clock_is_right() -> None:
+    authority = FLEET.signer("authority", Role.AUTHORITY, "_")
+    body = Revocations(version=1, serials=(COORDINATOR.certificate.serial,))
+    kept: list[bytes] = []
+    before = DeviceReceiver(FLEET.verifier(), DEVICE.certificate, on_revocations=kept.append)
+    before.receive(f"{ROOT}/b/revoked-short", authority.sign(MessageKind.REVOCATIONS, body, now=NOW).encode(), NOW)
+    verifier = FLEET.verifier()
+    verifier.restore(kept[0], now=0)
+    after = DeviceReceiver(verifier, DEVICE.certificate, on_revocations=kept.append)
+    with pytest.raises(RemoteProtocolError) as caught:
+        after.receive(f"{ROOT}/b/plan", plan_message(), NOW)
+    assert caught.value.reason is RejectReason.REVOKED
+    assert len(kept) == 1

@@ -1,0 +1,125 @@
+"""Nothing about a device's examples bypasses the masks or the privacy ledger."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import fields, is_dataclass, replace
+from typing import get_args, get_type_hints
+
+import numpy as np
+import pytest
+from fleetfed_testing.device_site import CARD, MODEL, Site, digest
+from fleetfed_testing.documents import ROOT
+from fleetfed_testing.small_models import manifest_of
+from fleetfed_testing.trust_repository import Owners
+
+from fleetfed.device.modes.disclosure import FIELDS, Disclosure, _classify, allowed_disclosure, redact
+from fleetfed.device.storage.ledger import PrivacySpending
+from fleetfed.shared.aggregate.meta import Contribution
+from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.model.table import write_weights
+from fleetfed.shared.trust.policy import UNRESTRICTED, Policy, PrivacyFloor
+from fleetfed.shared.wire.messages import Decline, DeclineReason, MemberState, Plan, Presence, Release
+from fleetfed.shared.wire.telemetry import Telemetry
+from fleetfed.shared.wire.topics import Broadcast, Direction, MemberKind, Verb, verbs
+
+
+def names(cls: type) -> set[str]:
+    """The fields of a message and of all messages in it."""
+    found = {each.name for each in fields(cls)}
+    for hint in get_type_hints(cls).values():
+        for inner in (hint, *get_args(hint)):
+            if isinstance(inner, type) and is_dataclass(inner):
+                found |= names(inner)
+    return found
+
+
+def documented(heading: str) -> set[str]:
+    section = (ROOT / "docs" / "concepts/privacy.md").read_text().partition(f"### {heading}\n")[2].partition("\n#")[0]
+    return set(re.findall(r"`(\w+)`", section))
+
+
+def test_every_field_that_a_device_sends_is_classified() -> None:
+    assert set(verbs(MemberKind.DEVICE, Direction.UP)) == {
+        Verb.STATE,
+        Verb.TELEMETRY,
+        Verb.DECLINE,
+        Verb.UPDATE,
+        Verb.NEED,
+    }
+    for message, levels in FIELDS.items():
+        assert set(levels) == names(message), message
+    revealing = {name for levels in FIELDS.values() for name, level in levels.items() if level}
+    assert not (revealing | names(Contribution)) - documented("What leaves a device")
+
+
+def test_a_field_has_the_level_of_the_list_that_names_it() -> None:
+    assert _classify("a b") == {"a": Disclosure.PARTICIPATION, "b": Disclosure.PARTICIPATION}
+    assert _classify("", amount="c", content="d") == {"c": Disclosure.AMOUNT, "d": Disclosure.CONTENT}
+
+
+def test_every_field_that_can_treat_devices_differently_is_classified() -> None:
+    """A new field of a plan needs a row in the table, and perhaps a rule in the policy."""
+    own = {each.name for each in fields(Release)}
+    assert not (names(Plan) | own) - documented("How a plan can single out a device")
+
+
+@pytest.mark.parametrize(
+    ("policy", "spending", "allowed"),
+    [
+        (UNRESTRICTED, PrivacySpending(), Disclosure.CONTENT),
+        (replace(UNRESTRICTED, same_work=True), PrivacySpending(), Disclosure.AMOUNT),
+        (replace(UNRESTRICTED, privacy=PrivacyFloor()), PrivacySpending(), Disclosure.PARTICIPATION),
+        (UNRESTRICTED, PrivacySpending(most=10), Disclosure.PARTICIPATION),
+        (UNRESTRICTED, PrivacySpending(participations=1), Disclosure.PARTICIPATION),
+    ],
+)
+def test_policy_and_ledger_decide_what_is_said(policy: Policy, spending: PrivacySpending, allowed: Disclosure) -> None:
+    assert allowed_disclosure(policy, spending) is allowed
+    amount, content = allowed >= Disclosure.AMOUNT, allowed >= Disclosure.CONTENT
+    presence = Presence(state=MemberState.READY, session=1, work_time=5, held_back="model_worse")
+    assert (bool(redact(presence, allowed).work_time), bool(redact(presence, allowed).held_back)) == (amount, content)
+    assert redact(replace(presence, held_back="model_crashes"), allowed).held_back == "model_crashes"
+    told = redact(Telemetry(sent=1, cpu=1, memory=1, trained=1, released_version=1), allowed)
+    assert (told.sent, told.cpu, told.memory, told.trained, told.released_version) == (1, *[amount] * 3, content)
+    decline = Decline(plan=bytes(32), reason=DeclineReason.TRAINING_FAILED, detail="could not convert 'Smith'")
+    assert bool(redact(decline, allowed).detail) == content
+    assert redact(replace(decline, reason=DeclineReason.POLICY), allowed).detail
+
+
+@pytest.mark.parametrize(
+    ("policy", "told"),
+    [
+        (UNRESTRICTED, "model_worse"),
+        (Policy(largest_step=0.0), ""),
+        (replace(UNRESTRICTED, privacy=PrivacyFloor()), ""),
+    ],
+    ids=["no limits", "default", "privacy floor"],
+)
+def test_published_models_ask_a_device_nothing_about_its_labels(
+    site: Site, monkeypatch: pytest.MonkeyPatch, policy: Policy, told: str
+) -> None:
+    gateway, heard = site.gateway, list[Presence]()
+    coordinators = [gateway.fleet.coordinator.certificate.public_key]
+    owners = Owners(now=unix_ms(), authority=site.fleet.authority, coordinators=coordinators, policy=policy)
+    site.device = replace(site.device, root=owners.roots[0], bundle=owners.bundle())
+    gateway.publish(gateway.topics.broadcast(Broadcast.TRUST), owners.bundle())
+    np.savez(site.directory / "data.npz", x=np.full((200, *CARD.input_shape), 0.5, "f4"), y=np.full(200, 3))
+
+    class Heard(dict[str, Presence]):
+        def __setitem__(self, device: str, presence: Presence) -> None:
+            heard.append(presence)
+
+    monkeypatch.setattr(gateway, "presence", Heard())
+    stop = site.thread()
+    for version, answer in ((1, 3), (2, 4)):
+        weights, file = np.zeros(CARD.parameters, "f4"), bytearray(MODEL.data)
+        weights[answer - CARD.classes] = 5
+        write_weights(file, CARD.table, weights)
+        gateway.publish_model(*manifest_of(bytes(file), CARD, version=version, sha256=digest(bytes(file))))
+        site.wait_status(lambda s: s["release"]["version"] == 1)
+    site.wait_status(lambda s: s["release"]["held_back"] == "model_worse")
+    stop()
+    gateway.wait(lambda: heard and heard[-1].state is not MemberState.READY)
+    # Not even the number of presences may depend on the answer.
+    assert [each.held_back for each in heard] == ["", *[told] * (2 if told else 1)]

@@ -1,0 +1,84 @@
+"""Covers what a device's telemetry contains, and when it is due."""
+
+from __future__ import annotations
+
+from fleetfed.device.reporting.telemetry import HOUR, MINUTE, TelemetryReporter
+from fleetfed.device.storage.ledger import PrivacySpending
+from fleetfed.shared.mqtt.meter import ByteCount
+from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.telemetry import MAX_TELEMETRY, Telemetry
+
+NOW = 1_700_000_000_000
+
+
+def tell(reporter: TelemetryReporter, now: int = NOW, spending: PrivacySpending | None = None) -> Telemetry:
+    return reporter.report(
+        now,
+        wire=ByteCount(10, 20),
+        model_version=3,
+        released_version=2,
+        spending=spending or PrivacySpending(),
+        cpu=100,
+        memory=50_000_000,
+        peak=60_000_000,
+    )
+
+
+def test_at_rest_it_tells_once_an_hour_and_of_a_change_within_a_minute() -> None:
+    reporter = TelemetryReporter(started=NOW)
+    assert reporter.next_deadline(NOW) == NOW
+    tell(reporter)
+    assert reporter.next_deadline(NOW) == NOW + HOUR
+    reporter.count_outcome("accepted")
+    assert reporter.next_deadline(NOW + 5) == NOW + MINUTE
+    tell(reporter, NOW + MINUTE)
+    assert reporter.next_deadline(NOW + MINUTE) == NOW + MINUTE + HOUR
+
+
+def test_a_clock_that_was_put_back_does_not_silence_it() -> None:
+    reporter = TelemetryReporter(started=NOW)
+    tell(reporter)
+    assert reporter.next_deadline(NOW - HOUR) == NOW - HOUR
+
+
+def test_a_gateway_that_began_anew_is_told_at_once() -> None:
+    reporter = TelemetryReporter(started=NOW)
+    tell(reporter)
+    reporter.report_at_once()
+    assert reporter.next_deadline(NOW + 1) == NOW + 1
+
+
+def test_who_was_told_not_to_says_nothing() -> None:
+    assert TelemetryReporter(started=NOW, enabled=False).next_deadline(NOW) is None
+
+
+def test_rounds_and_reasons_are_counted() -> None:
+    reporter = TelemetryReporter(started=NOW)
+    for outcome in ("accepted", "accepted", "declined:busy", "rejected:late", "unanswered"):
+        reporter.count_outcome(outcome)
+    reporter.count_rejection("bad_signature")
+    reporter.on_training_started(NOW)
+    reporter.on_training_ended(NOW + 1500)
+    reporter.on_training_ended(NOW + 9000)
+    told = tell(reporter)
+    assert told.rounds == {"accepted": 2, "declined": 1, "rejected": 1, "unanswered": 1}
+    assert told.reasons == {"busy": 1, "late": 1}
+    assert told.rejected == {"bad_signature": 1}
+    assert told.trained == 1500
+    assert (told.sent, told.received, told.model_version) == (10, 20, 3)
+
+
+def test_it_tells_the_state_of_its_privacy_ledger() -> None:
+    told = tell(TelemetryReporter(started=NOW), spending=PrivacySpending(participations=2, most=10))
+    assert (told.participations, told.most) == (2, 10)
+
+
+def test_the_longest_message_fits() -> None:
+    reporter = TelemetryReporter(started=NOW)
+    for number in range(100):
+        reporter.count_outcome(f"declined:a_reason_of_common_length_{number}")
+        reporter.count_rejection(f"a_reason_of_common_length_{number}")
+    encoded = codec.encode(tell(reporter))
+    assert len(encoded) <= MAX_TELEMETRY
+    assert codec.decode(Telemetry, encoded, limit=MAX_TELEMETRY).rounds == {"declined": 100}
+    assert len(codec.encode(tell(TelemetryReporter(started=NOW)))) < 250

@@ -1,0 +1,424 @@
+"""The device's machine, without I/O; its invariants are checked after every event."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+from fleetfed_testing.device_driver import UPDATE, Driver, answer, hash_of, held, kinds, plan, receipt, signed, trained
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from fleetfed.device.modes.plan import SignedPlan
+from fleetfed.device.round import events
+from fleetfed.device.round.state_machine import (
+    FIRST_RESEND,
+    LONGEST_RESEND,
+    SLOW_CLOCK,
+    TOO_SLOW,
+    TRUST_WAIT,
+    DeviceMachine,
+    DeviceState,
+)
+from fleetfed.device.storage.records import AnswerKind, AnswerOutcome, DurableState
+from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.machine import TimerFired
+from fleetfed.shared.wire.envelope import Digest
+from fleetfed.shared.wire.messages import NO_MESSAGE, DeclineReason, Eligibility, Outcome, RoundEnd, Training
+
+# --- A round ----------------------------------------------------------------------------------------------------------
+
+
+def test_a_round_from_plan_to_receipt(ready: Driver) -> None:
+    """
+    1. The plan comes and its model is here: train.
+    2. Training is done: sign and store.
+    3. It is durable: send.
+    4. The receipt: settle, and be free.
+    """
+    assert ready.plan() == [events.Train(signed(), held(1))]
+    assert ready.train() == [events.SignUpdate(signed(), UPDATE)]
+    assert ready(events.AnswerStored(answer())) == [events.SendAnswer(answer())]
+    assert ready.state is DeviceState.SENDING
+    settled = dataclasses.replace(answer(), outcome=AnswerOutcome.ACCEPTED)
+    assert ready(receipt()) == [events.SettleAnswer(settled), events.RecordRound(1, "accepted")]
+    assert ready.machine.state is DeviceState.IDLE
+
+
+def test_a_plan_is_answered_once(ready: Driver) -> None:
+    ready.plan()
+    assert ready.plan() == []
+    ready.train_and_store()
+    assert ready.plan() == []
+    ready(receipt())
+    assert ready.plan() == []
+    assert ready(trained(1)) == []
+
+
+def test_a_plan_is_answered_once_over_restarts() -> None:
+    for outcome in AnswerOutcome:
+        driver = Driver(DurableState(models=(held(1),), answer=answer(outcome=outcome)))
+        driver(events.Connected())
+        assert driver.plan() == []
+        assert driver.state is (DeviceState.SENDING if outcome is AnswerOutcome.PENDING else DeviceState.IDLE)
+
+
+def test_another_plan_of_an_answered_round_is_a_conflict(ready: Driver) -> None:
+    ready.plan()
+    ready.train_and_store()
+    (rejection,) = ready(events.PlanArrived(SignedPlan(plan(nonce=b"n" * 16), Digest(b"x" * 32))))
+    assert rejection.reason is RejectReason.CONFLICT
+    (rejection,) = ready(events.PlanArrived(SignedPlan(plan(nonce=b"m" * 16), Digest(b"y" * 32))))
+    assert rejection.reason is RejectReason.CONFLICT
+
+
+def test_training_ends_so_that_the_update_arrives_in_the_plans_time(ready: Driver) -> None:
+    given = Training(seconds=10.0)
+    (train,) = ready.plan(1, training=given)
+    assert train.time == 10_000
+    ready.train()
+    ready(events.AnswerStored(answer()))
+    ready.now += 3_000
+    ready(receipt())
+    (train,) = ready.plan(2, training=given)
+    assert train.time == 7_000, "the last update took three seconds to deliver"
+
+
+def test_a_resting_device_lets_a_plan_wait(ready: Driver) -> None:
+    assert ready(events.ReadinessChanged(False)) == []
+    assert ready.plan() == []
+    assert ready.state is DeviceState.WAITING
+    assert ready.machine.next_deadline() == plan().deadline, "a time in the past would make the loop spin"
+    assert ready(events.ReadinessChanged(True)) == [events.Train(signed(), held(1))]
+
+
+def test_a_device_that_must_rest_while_it_trains_sends_what_is_done(ready: Driver) -> None:
+    ready.plan()
+    assert ready(events.ReadinessChanged(False)) == [events.FinishTraining()]
+    assert ready.train() == [events.SignUpdate(signed(), UPDATE)]
+
+
+def test_a_pause_discards_the_training_and_a_resume_repeats_it(ready: Driver) -> None:
+    ready.plan()
+    assert ready(events.PauseChanged(True)) == [events.CancelTraining()]
+    assert ready.train() + ready(events.ReadinessChanged(True)) == []
+    assert ready(events.PauseChanged(False)) == [events.Train(signed(), held(1))]
+
+
+def test_a_paused_device_sends_nothing_of_a_stored_update() -> None:
+    driver = Driver(DurableState(models=(held(1),), answer=answer()))
+    assert kinds(driver(events.PauseChanged(True))) == ["SettleAnswer", "AbandonSending", "RecordRound"]
+    assert driver(events.Connected()) == [events.Announce()]
+    assert kinds(driver(events.PauseChanged(False))) == ["AskForReceipt"]
+
+
+def test_an_older_plan_is_rejected(ready: Driver) -> None:
+    ready.plan(5)
+    (rejection,) = ready.plan(4)
+    assert rejection.reason is RejectReason.WRONG_ROUND
+    assert ready.state is DeviceState.TRAINING
+
+
+def test_a_device_that_is_told_of_its_quarantine_does_not_train_in_that_round(ready: Driver) -> None:
+    def told(round_: int) -> events.ReceiptArrived:
+        return receipt(reason=RejectReason.QUARANTINED, message_id=NO_MESSAGE, header=signed(round_).hash)
+
+    assert ready(told(1)) + ready.plan(1) == []
+    assert kinds(ready.plan(2)) == ["Train"]
+    assert ready(told(1)) == []
+    assert kinds(ready(told(2))) == ["CancelTraining", "RecordRound"]
+
+
+def test_not_selected_does_nothing(ready: Driver) -> None:
+    assert ready.plan(eligibility=Eligibility(fraction=0.0)) == []
+    assert ready.state is DeviceState.IDLE
+
+
+_STALE = events.PlanVerdict(reason=RejectReason.STALE_TRUST, undecided=True)
+
+
+def test_a_plan_waits_for_the_trust_metadata_that_may_allow_it(ready: Driver) -> None:
+    arrived = events.PlanArrived(signed(), _STALE)
+    assert ready(arrived, arrived) == []
+    assert ready.state is DeviceState.WAITING
+    assert ready(events.PlanArrived(signed())) == [events.Train(signed(), held(1))]
+
+
+def test_a_plan_that_current_trust_metadata_forbids_is_declined(ready: Driver) -> None:
+    ready(events.PlanArrived(signed(), _STALE))
+    decided = dataclasses.replace(_STALE, undecided=False)
+    assert kinds(ready(events.PlanArrived(signed(), decided))) == ["CountRejection", "SignDecline"]
+
+
+def test_a_plan_does_not_wait_for_trust_metadata_forever(ready: Driver) -> None:
+    began = ready.now
+    ready(events.PlanArrived(signed(), _STALE))
+    assert ready.machine.next_deadline() == began + TRUST_WAIT
+    assert kinds(ready(TimerFired(), now=began + TRUST_WAIT)) == ["CountRejection", "SignDecline"]
+
+
+def test_a_plan_waits_for_trust_metadata_as_long_as_the_link_is_busy(ready: Driver) -> None:
+    ready(events.PlanArrived(signed(), _STALE))
+    due = ready.now + TRUST_WAIT
+    assert ready(events.LinkBusy(), TimerFired(), now=due) == []
+    assert ready.state is DeviceState.WAITING
+
+
+def test_labels_that_do_not_fit_are_declined(ready: Driver) -> None:
+    (store,) = ready.plan(eligibility=Eligibility(labels={"region": "north"}))
+    assert isinstance(store, events.SignDecline)
+    assert store.reason is DeclineReason.LABELS
+    assert store.detail == "the round is for devices with region=north"
+    declined = answer(kind=AnswerKind.DECLINE)
+    assert ready(events.AnswerStored(declined)) == [events.SendAnswer(declined)]
+    assert ready.state is DeviceState.IDLE
+    assert events.SendAnswer(declined) in ready(events.Disconnected(), events.Connected())
+
+
+def test_labels_that_fit_train() -> None:
+    driver = Driver(DurableState(models=(held(1),)), labels={"region": "north", "more": "x"})
+    assert kinds(driver.plan(eligibility=Eligibility(labels={"region": "north"}))) == ["Train"]
+
+
+def test_training_that_fails_is_declined(ready: Driver) -> None:
+    ready.plan()
+    (store,) = ready(events.TrainingDeclined(signed(), DeclineReason.DIVERGED, "NaN"))
+    assert store.reason is DeclineReason.DIVERGED
+    ready(events.AnswerStored(answer(kind=AnswerKind.DECLINE)))
+    assert ready.state is DeviceState.IDLE
+
+
+def test_a_plan_that_has_not_begun_waits(ready: Driver) -> None:
+    assert ready.plan(opened=SLOW_CLOCK + 5000, deadline=SLOW_CLOCK + 9000, expires=SLOW_CLOCK + 9999) == []
+    assert ready.state is DeviceState.WAITING
+    assert ready.machine.next_deadline() == 5000
+    assert kinds(ready(TimerFired(), now=5000)) == ["Train"]
+
+
+def test_a_device_whose_clock_is_slow_does_not_hold_up_the_round(ready: Driver) -> None:
+    assert kinds(ready.plan(opened=ready.now + 120_000, deadline=ready.now + 180_000)) == ["Train"]
+
+
+def test_the_deadline_stops_training(ready: Driver) -> None:
+    ready.plan()
+    assert ready.machine.next_deadline() == 60_000
+    assert ready(TimerFired(), now=60_000) == [events.CancelTraining(), events.RecordRound(1, "cancelled", TOO_SLOW)]
+    assert ready(trained(1)) == []
+
+
+def test_a_plan_after_its_deadline_is_missed(ready: Driver) -> None:
+    ready.now = 60_000
+    assert ready.plan() == [events.RecordRound(1, "missed")]
+
+
+def test_a_later_plan_stops_training(ready: Driver) -> None:
+    ready.plan(1)
+    out = ready.plan(2)
+    assert out == [
+        events.CancelTraining(),
+        events.RecordRound(1, "cancelled", TOO_SLOW),
+        events.Train(signed(2), held(1)),
+    ]
+    assert ready(trained(1)) == []
+
+
+def test_the_end_of_the_round_stops_training(ready: Driver) -> None:
+    ready.plan(3)
+    assert ready(events.RoundEnded(RoundEnd(round=2, plan=hash_of(2), outcome=Outcome.COMMITTED))) == []
+    out = ready(events.RoundEnded(RoundEnd(round=3, plan=hash_of(3), outcome=Outcome.ABORTED)))
+    assert out == [events.CancelTraining(), events.RecordRound(3, "cancelled", TOO_SLOW)]
+    assert ready.plan(3) == []
+
+
+# --- Models -----------------------------------------------------------------------------------------------------------
+
+
+def test_a_plan_waits_for_its_model(new: Driver) -> None:
+    new(events.Connected())
+    assert new.plan() == []
+    assert new.state is DeviceState.WAITING
+    assert new(events.ModelInstalled((held(1),))) == [events.Train(signed(), held(1))]
+
+
+def test_training_may_need_the_version_before(ready: Driver) -> None:
+    ready(events.ModelInstalled((held(2), held(1))))
+    assert ready.plan(version=1) == [events.Train(signed(), held(1))]
+
+
+def test_a_plan_for_a_version_that_cannot_be_had_is_declined(ready: Driver) -> None:
+    ready.plan(version=2)
+    (decline,) = ready(events.ModelUnavailable(2, "large_step: too far"))
+    assert (decline.reason, decline.detail) == (DeclineReason.NO_MODEL, "large_step: too far")
+    ready(events.AnswerStored(answer(kind=AnswerKind.DECLINE, reason="no_model")))
+    assert kinds(ready.plan(2, version=2)) == ["SignDecline"]
+    ready(events.AnswerStored(answer(2, kind=AnswerKind.DECLINE, reason="no_model")))
+    assert kinds(ready.plan(3, version=1)) == ["Train"]
+
+
+# --- Sending ----------------------------------------------------------------------------------------------------------
+
+
+def test_a_short_answer_is_asked_for_with_back_off_and_sent_after_every_connect(ready: Driver) -> None:
+    ready.plan(expires=10_000_000, deadline=10_000_000)
+    ready(trained(1))
+    kept = answer(expires=10_000_000)
+    assert ready(events.AnswerStored(kept)) == [events.SendAnswer(kept)]
+    waits = []
+    for _ in range(9):
+        deadline = ready.machine.next_deadline()
+        assert deadline is not None
+        waits.append(deadline - ready.now)
+        assert ready(TimerFired(), now=deadline) == [events.AskForReceipt(kept)]
+    assert waits[0] == FIRST_RESEND
+    assert waits == sorted(waits)
+    assert waits[-1] == LONGEST_RESEND
+    ready(events.Disconnected())
+    assert ready.machine.next_deadline() == 10_000_000
+    assert ready(events.Connected()) == [events.Announce(), events.SendAnswer(kept)]
+
+
+def test_a_gateway_that_announces_itself_gets_it_again(ready: Driver) -> None:
+    assert ready(events.NodeReady(False)) == [events.Announce()]
+    ready.plan()
+    ready.train_and_store()
+    assert ready(events.NodeReady(False)) == [events.Announce(), events.SendAnswer(answer())]
+
+
+def test_the_birth_that_follows_a_connect_sends_nothing_twice(ready: Driver) -> None:
+    ready.plan()
+    ready.train_and_store()
+    assert events.SendAnswer(answer()) in ready(events.Disconnected(), events.Connected())
+    assert ready(events.NodeReady(True)) == []
+
+
+def test_a_rejection_is_settled_with_its_reason(ready: Driver) -> None:
+    ready.plan()
+    ready.train_and_store()
+    settle, abandon, record = ready(receipt(reason=RejectReason.LATE))
+    assert settle.answer.outcome is AnswerOutcome.REJECTED
+    assert settle.answer.reason == "late"
+    assert isinstance(abandon, events.AbandonSending)
+    assert record == events.RecordRound(1, "rejected:late")
+
+
+def test_not_now_is_tried_again(ready: Driver) -> None:
+    ready.plan()
+    ready.train_and_store()
+    assert ready(receipt(reason=RejectReason.OVERLOADED)) == []
+    deadline = ready.machine.next_deadline()
+    assert ready.state is DeviceState.SENDING
+    assert ready(TimerFired(), now=deadline) == [events.AskForReceipt(answer())]
+    assert ready(receipt(reason=RejectReason.INCOMPLETE)) == [events.ResumeSending(answer(), 0)]
+
+
+def test_after_a_reconnect_a_long_update_is_asked_for_and_not_sent_again(ready: Driver) -> None:
+    ready.plan()
+    ready(trained(1))
+    long = dataclasses.replace(answer(), size=100_000)
+    assert ready(events.AnswerStored(long)) == [events.SendAnswer(long)]
+    assert ready(events.Disconnected(), events.Connected()) == [events.Announce(), events.AskForReceipt(long)]
+
+
+def test_receipts_that_are_not_ours_change_nothing(ready: Driver) -> None:
+    ready.plan()
+    assert ready(receipt()) == []
+    ready.train_and_store()
+    assert ready(receipt(2)) == []
+    (rejection,) = ready(receipt(header=b"z" * 32))
+    assert rejection.reason is RejectReason.CONFLICT
+    assert ready.state is DeviceState.SENDING
+
+
+def test_a_round_that_ends_without_a_receipt(ready: Driver) -> None:
+    ready.plan()
+    ready.train_and_store()
+    settle, _, record, _ = ready(events.RoundEnded(RoundEnd(round=1, plan=hash_of(1), outcome=Outcome.COMMITTED)))
+    assert settle.answer.outcome is AnswerOutcome.UNANSWERED
+    assert record == events.RecordRound(1, "unanswered")
+
+
+def test_an_aborted_round_voids_an_accepted_update(ready: Driver) -> None:
+    ready.plan()
+    ready.train_and_store()
+    ready(receipt())
+    settle = ready(events.RoundEnded(RoundEnd(round=1, plan=hash_of(1), outcome=Outcome.ABORTED, reason="operator")))[0]
+    assert settle.answer.outcome is AnswerOutcome.VOID
+
+
+def test_an_answer_expires(ready: Driver) -> None:
+    ready.plan()
+    ready.train_and_store()
+    ready(events.Disconnected())
+    settle = ready(TimerFired(), now=90_000)[0]
+    assert settle.answer.outcome is AnswerOutcome.UNANSWERED
+    assert ready.state is DeviceState.IDLE
+
+
+def test_a_restart_sends_what_was_stored() -> None:
+    driver = Driver(DurableState(models=(held(1),), answer=answer()))
+    assert driver.state is DeviceState.SENDING
+    assert driver(events.Connected()) == [events.Announce(), events.SendAnswer(answer())]
+
+
+def test_a_later_plan_ends_an_answer_without_a_receipt(ready: Driver) -> None:
+    ready.plan(1)
+    ready.train_and_store()
+    out = ready.plan(2)
+    assert out[0].answer.outcome is AnswerOutcome.UNANSWERED
+    assert kinds(out) == ["SettleAnswer", "AbandonSending", "RecordRound", "AskForReceipt", "Train"]
+
+
+# --- Any order --------------------------------------------------------------------------------------------------------
+
+
+def test_the_diagram_comes_from_the_table() -> None:
+    diagram = DeviceMachine.diagram()
+    assert "training --> sending" in diagram
+    assert "idle --> sending" not in diagram
+
+
+_STEPS = st.one_of(
+    st.sampled_from(
+        [events.Connected(), events.Disconnected(), TimerFired(), events.NodeReady(False), events.NodeReady(True)]
+    ),
+    st.builds(lambda r, v: ("plan", r, v), st.integers(1, 4), st.integers(1, 3)),
+    st.builds(lambda v: events.ModelInstalled((held(v), held(v - 1))), st.integers(2, 4)),
+    st.builds(lambda v: events.ModelUnavailable(v, "why"), st.integers(1, 4)),
+    st.builds(
+        lambda r, o: events.RoundEnded(RoundEnd(round=r, plan=hash_of(r), outcome=o)),
+        st.integers(1, 4),
+        st.sampled_from(list(Outcome)),
+    ),
+    st.builds(receipt, st.integers(1, 4), st.sampled_from([None, RejectReason.LATE, RejectReason.OVERLOADED])),
+    st.builds(trained, st.integers(1, 4)),
+    st.builds(lambda r: events.TrainingDeclined(signed(r), DeclineReason.DIVERGED, ""), st.integers(1, 4)),
+    st.integers(1, 40_000),
+)
+
+
+@settings(max_examples=300, deadline=None)
+@given(steps=st.lists(_STEPS, max_size=40))
+def test_whatever_comes_in_whatever_order(steps: list[Any]) -> None:
+    """No illegal transition, no broken invariant, never two answers to one plan, nothing sent that is not durable."""
+    driver = Driver(DurableState(models=(held(1),)))
+    made: list[bytes] = []
+    for step in steps:
+        if isinstance(step, int):
+            driver.now += step
+            continue
+        if isinstance(step, tuple):
+            pending: list[Any] = [events.PlanArrived(signed(step[1], step[2]))]
+        else:
+            pending = [step]
+        while pending:
+            for instruction in driver(pending.pop(0)):
+                match instruction:
+                    case events.SignUpdate(each):
+                        made.append(each.hash)
+                        pending.append(events.AnswerStored(answer(each.plan.round)))
+                    case events.SignDecline(each):
+                        made.append(each.hash)
+                        pending.append(events.AnswerStored(answer(each.plan.round, AnswerKind.DECLINE)))
+                    case events.SendAnswer(each):
+                        assert each.plan in made
+    assert len(made) == len(set(made))

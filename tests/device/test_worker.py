@@ -1,0 +1,164 @@
+"""Covers `TrainingWorker` in `worker.py`: whatever a trainer or its data do, the device goes on."""
+
+from __future__ import annotations
+
+import dataclasses
+import queue
+import threading
+from collections.abc import Callable
+from typing import Any
+
+import numpy as np
+import pytest
+from fleetfed_testing.training_jobs import Fixed, job, trained
+from fleetfed_testing.waiting import PATIENCE, wait_until
+
+from fleetfed.device import worker
+from fleetfed.device.round.events import TrainingDeclined
+from fleetfed.device.training.trainer import Trained, TrainingDeclinedError, TrainingTask
+from fleetfed.device.worker import DataState, TrainingWorker
+from fleetfed.shared.errors import ConfigError, DataError, DataProblem
+from fleetfed.shared.model.card import ModelCard
+from fleetfed.shared.wire.messages import DeclineReason
+
+
+@pytest.fixture
+def said(monkeypatch: pytest.MonkeyPatch) -> queue.Queue[Any]:
+    monkeypatch.setattr(worker, "LOOK_AGAIN", 0.001)
+    return queue.Queue()
+
+
+def test_data_are_looked_at_until_they_can_be_used(said: queue.Queue[Any]) -> None:
+    missing = DataError(DataProblem.MISSING, "no file")
+    fault = ValueError("a fault of the user's code")
+    wrong = [missing, missing, missing, ConfigError("no such function"), fault, SystemExit(1)]
+
+    def look(*_: object) -> None:
+        if wrong:
+            raise wrong.pop(0)
+
+    looking = TrainingWorker(None, said.put)  # type: ignore[arg-type]
+    looking.start(look)
+    assert [said.get(timeout=PATIENCE) for _ in range(5)] == [
+        DataState("data_missing", "no file"),
+        DataState("data_unreadable", "no such function"),
+        DataState("data_unreadable", "ValueError: a fault of the user's code"),
+        DataState("data_unreadable", "SystemExit: 1"),
+        DataState(),
+    ]
+    looking.join(PATIENCE)
+    assert said.empty()
+
+
+def test_looking_ends_when_it_is_cancelled(said: queue.Queue[Any]) -> None:
+    def look(*_: object) -> None:
+        raise DataError(DataProblem.MISSING, "no file")
+
+    looking = TrainingWorker(None, said.put)  # type: ignore[arg-type]
+    looking.start(look)
+    said.get(timeout=PATIENCE)
+    looking.cancel()
+    looking.join(PATIENCE)
+    looking.start(lambda *_: None)
+    assert said.get(timeout=PATIENCE) == DataState()
+
+
+# --- Trainings --------------------------------------------------------------------------------------------------------
+
+
+def outcome(result: Any) -> Any:
+    done: list[Any] = []
+    running = TrainingWorker(Fixed(result), done.append)
+    running.start(job())
+    running.join(PATIENCE)
+    (finished,) = done
+    return finished
+
+
+@pytest.mark.parametrize(
+    ("result", "reason"),
+    [
+        (trained(np.nan), DeclineReason.DIVERGED),
+        (trained(np.inf), DeclineReason.DIVERGED),
+        (TrainingDeclinedError(DeclineReason.BUSY, ""), DeclineReason.BUSY),
+        (ZeroDivisionError("oops"), DeclineReason.TRAINING_FAILED),
+        (dataclasses.replace(trained(), delta=np.zeros(3, np.float32)), DeclineReason.TRAINING_FAILED),
+        (dataclasses.replace(trained(), training_loss=np.nan), DeclineReason.TRAINING_FAILED),
+        ("not a result", DeclineReason.TRAINING_FAILED),
+    ],
+)
+def test_whatever_a_trainer_does_is_an_outcome(result: Any, reason: DeclineReason) -> None:
+    finished = outcome(result)
+    assert isinstance(finished, TrainingDeclined)
+    assert finished.reason is reason
+
+
+def test_a_cancelled_job_says_nothing() -> None:
+    done: list[Any] = []
+    running = TrainingWorker(Fixed(trained()), done.append)
+    running.start(job())
+    running.start(job(round=2))
+    running.join(PATIENCE)
+    assert done[-1].plan.plan.round == 2
+    assert len(done) <= 2
+
+
+def test_data_that_do_not_fit_the_first_model_stay_a_problem_between_rounds(said: queue.Queue[Any]) -> None:
+    unfit = DataError(DataProblem.UNFIT, "9 classes, the model has 10")
+    looked = queue.Queue[ModelCard]()
+
+    class Unfit(Fixed):
+        def prepare(self, card: ModelCard) -> str:
+            looked.put(card)
+            raise unfit
+
+    running = TrainingWorker(Unfit(unfit), said.put)
+    running.check_data()
+    running.join(PATIENCE)
+    # A plan may wait for the first model, and its training begins before anything else is done with that model.
+    running.start(job())
+    assert said.get(timeout=PATIENCE) == DataState("data_unfit", str(unfit))
+    running.end_training()
+    assert looked.get(timeout=PATIENCE) == job().card
+    running.cancel()
+    running.join(PATIENCE)
+    assert said.empty(), "it is not ready"
+
+
+def test_a_trainer_that_never_returns_holds_up_one_thread_and_then_the_latest_round_trains() -> None:
+    done: list[Any] = []
+    release, begun = threading.Event(), []
+
+    class Stuck(Fixed):
+        def train(self, task: TrainingTask) -> Trained:
+            begun.append(task)
+            release.wait(PATIENCE)
+            return super().train(task)
+
+    running, threads = TrainingWorker(Stuck(trained()), done.append), threading.active_count()
+    for number in range(1, 8):
+        running.start(job(round=number))
+    assert threading.active_count() == threads + 1
+    release.set()
+    running.join(PATIENCE)
+    assert [finished.plan.plan.round for finished in done] == [7]
+    assert len(begun) <= 2
+
+
+def test_work_for_idle_time_waits_until_the_update_is_sent() -> None:
+    done: list[Any] = []
+    running, threads = TrainingWorker(Fixed(trained()), done.append), threading.active_count()
+    running.start(job())
+    wait_until(lambda: done)
+    worked = threading.Event()
+
+    def work(_: Callable[[], bool]) -> bool:
+        worked.set()
+        return True
+
+    running.when_idle(work)
+    wait_until(lambda: threading.active_count() == threads)
+    assert not worked.is_set()
+    running.resume_idle_work()
+    assert worked.wait(PATIENCE)
+    running.join(PATIENCE)
