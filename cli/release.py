@@ -118,9 +118,7 @@ def _show(result: ReleaseList, as_json: bool) -> None:
         empty="no version has been released yet",
         spare=("since", "for"),
     )
-    if not result.every:
-        console.print_lines("Applications use every version immediately ([release] every = 0).")
-    elif result.held:
+    if result.held:
         console.print_lines("Automatic releases are paused. Resume them with `fleetfed release hold --off`.")
 
 

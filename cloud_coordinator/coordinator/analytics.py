@@ -80,7 +80,7 @@ class FleetAnalytics:
         files = {sha256 for _, sha256, card in pair if card.digest == base.card_ref.digest}
         # Devices compare versions by the model's own metric, which must not overrule another monitor.
         judges = config.monitor in (None, self.registry.versions.card(base).metric)
-        if self.config.release.every and len(files) == 2 and judges and not self.verifier.policy.same_work:
+        if len(files) == 2 and judges and not self.verifier.policy.same_work:
             analytics = replace(analytics, compare=tuple(VersionRef(version=n, sha256=sha256) for n, sha256, _ in pair))
         return None if analytics == AnalyticsQuery() else analytics
 

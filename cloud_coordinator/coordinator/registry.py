@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
-from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.outbox import Outbox
 from fleetfed.cloud_coordinator.coordinator.releases import RELEASES, ReleaseLog, ReleaseStage
 from fleetfed.cloud_coordinator.coordinator.retained import Publisher
@@ -31,7 +30,6 @@ class ModelRegistry:
         ownership: Decides whether this database may delete objects.
     """
 
-    config: CoordinatorConfig
     task: str
     store: CoordinatorStore
     blobs: BlobStore
@@ -52,8 +50,6 @@ class ModelRegistry:
     @property
     def released_version(self) -> int:
         """The version that applications use, except on canary devices. It is 0 before the first release."""
-        if not self.config.release.every:
-            return self.versions.latest_number
         record = self.releases.last(ReleaseStage.ACTIVE)
         return 0 if record is None else record.release.version
 
@@ -112,21 +108,10 @@ class ModelRegistry:
                 self.store_manifest(self.clock())
                 self.publisher.model()
 
-    def keep_version_in_use(self) -> None:
-        """Release the latest version if releases were off until now, because applications already use it."""
-        manifest = self.publisher.manifest
-        if self.config.release.every and manifest is not None and manifest.releases_every_version:
-            latest, now = self.versions.recent[0], self.clock()
-            release, score = self.versions.release_of(latest), Score.of(latest.metrics)
-            with self.store.transaction():
-                self._store_releases(self.releases.add(release, score, now=now, reason="already in use"))
-                self.store_manifest(now)
-
     @property
     def _offered(self) -> tuple[Release, ...]:
         # Gateways would reject the whole manifest for a release whose card the owners have removed from the policy.
-        allowed = (each for each in self.releases.named if self.verifier.policy.allows_card(each.card.digest))
-        return tuple(allowed) if self.config.release.every else ()
+        return tuple(each for each in self.releases.named if self.verifier.policy.allows_card(each.card.digest))
 
     def _store_releases(self, changed: ReleaseLog) -> None:
         self.releases = changed
@@ -135,8 +120,7 @@ class ModelRegistry:
     def store_manifest(self, now: int) -> None:
         """Sign and store the manifest of the latest version."""
         manifest = manifest_of(self.versions.recent, available=self.blobs.has, releases=self._offered)
-        unreleased = bool(self.config.release.every) and not manifest.releases
-        manifest = self.publisher.fitted(replace(manifest, unreleased=unreleased))
+        manifest = self.publisher.fitted(manifest)
         self.publisher.store_manifest(self.signer.sign(MessageKind.MANIFEST, manifest, now=now).encode())
 
     def collect_blobs(self) -> None:

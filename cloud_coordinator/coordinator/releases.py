@@ -414,7 +414,7 @@ def candidate(
     # Devices measure a version in the round that starts from it, so without a validation set the latest is unknown.
     validated = (score := Score.of(made.metrics, monitor)) is not None and not score.held_out
     chosen = made if validated else base
-    if not config.every or not log.is_due(chosen.version, 1 if last else config.every):
+    if not log.is_due(chosen.version, 1 if last else config.every):
         return None
     # Rounds may be faster than stages. If each release ended the stage before it, none would ever be active.
     if log.last(ReleaseStage.CANARY) is not None and not last:
@@ -428,7 +428,7 @@ def candidate(
 def overdue(log: ReleaseLog, config: ReleaseConfig, latest: int) -> str:
     """Return a warning if applications use a version that is far older than ``latest``; else an empty string."""
     used = log.last(ReleaseStage.ACTIVE)
-    if used is None or log.held or not config.every or latest - used.release.version <= _long_time(config):
+    if used is None or log.held or latest - used.release.version <= _long_time(config):
         return ""
     return (
         f"applications still use version {used.release.version}, although the latest is {latest}: no later version "

@@ -73,7 +73,7 @@ class ModelSync:
         on_progress: called during a long download, and with None at its end.
 
     Attributes:
-        releases: those of the last valid manifest; None before the first, or if it says that nothing is released.
+        releases: those of the last valid manifest; empty before the first.
     """
 
     def __init__(
@@ -92,7 +92,7 @@ class ModelSync:
         self._largest = largest
         self._policy = policy
         self._on_rejection = on_rejection
-        self.releases: tuple[Release, ...] | None = None
+        self.releases: tuple[Release, ...] = ()
         self._release: Release | None = None
         self._manifest: Manifest | None = None
         self._base: HeldModel | None = None
@@ -128,7 +128,7 @@ class ModelSync:
 
     def forget(self) -> None:
         """Forget the manifest and its releases; the next one is judged by the floor and the models on disk."""
-        self.releases = None
+        self.releases = ()
         self._end_fetching()
 
     def _end_download(self) -> None:
@@ -150,7 +150,7 @@ class ModelSync:
         manifest = event.manifest
         try:
             held = self._check(manifest)
-            self.releases = None if manifest.unreleased else manifest.releases
+            self.releases = manifest.releases
             if held:
                 return None
         except RemoteProtocolError as error:

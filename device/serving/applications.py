@@ -1,4 +1,4 @@
-"""Choose the version that applications on this device use: the fleet's release, or the latest version without one."""
+"""Choose the version that applications on this device use, from the fleet's releases."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ class Choice:
         model: the version.
         card: its card; None if its file must be fetched first.
         path: its file.
-        release: the fleet's decision; None where the latest version is used.
+        release: the fleet's decision.
     """
 
     model: HeldModel
     card: ModelCard | None
     path: Path
-    release: Release | None = None
+    release: Release
 
 
 def choose(
-    releases: tuple[Release, ...] | None,
+    releases: tuple[Release, ...],
     store: DeviceStore,
     directory: ReleaseDirectory,
     *,
@@ -45,20 +45,15 @@ def choose(
     """Return the version for applications; None to leave the one that they use.
 
     Args:
-        releases: the releases in the latest manifest; None if nothing is known to be released.
+        releases: the releases in the latest manifest.
         store: holds the models on this device.
         directory: holds the version that applications use, and those before it.
         device, site, labels: this device's id, site and labels.
         reuse: whether earlier releases in the directory may save a download. Which are there depends on the device's
             examples, so a download would show that it held a version back.
     """
-    if releases is None or not store.models:
-        return None
-    if not releases:
-        latest = store.models[0]
-        return Choice(latest, store.card(latest), store.model_path(latest))
     release = next((each for each in releases if is_for(each, device, site=site, labels=labels)), None)
-    if release is None:
+    if release is None or not store.models:
         return None
     model = HeldModel(version=release.version, sha256=release.sha256, card=release.card.digest)
     path, current = store.model_path(model), directory.current()

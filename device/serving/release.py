@@ -130,14 +130,14 @@ class Releases:
         path: Path,
         interrupted: Callable[[], bool],
         *,
-        decision: Release | None = None,
+        decision: Release,
     ) -> bool:
         """Check a version, release it, and tune its personal layers; return False if that was interrupted.
 
         Args:
             model, card, path: the version, its card and its file.
             interrupted: returns whether to stop.
-            decision: the fleet's release of this version; None if applications use the latest version.
+            decision: the fleet's release of this version.
         """
         self._settled = False
         before = self.directory.current()
@@ -146,9 +146,9 @@ class Releases:
         if before is None or is_new:
             try:
                 # The fleet rolls back to an older version because the one in use is not good, whatever it scores here.
-                is_rollback = decision.rolls_back(version) if decision else model.version < version
+                is_rollback = decision.rolls_back(version)
                 scores = self._check(card, path, None if is_rollback else before, interrupted)
-                about = describe(model, card, scores) | ({"decided": decision.decided} if decision else {})
+                about = describe(model, card, scores) | {"decided": decision.decided}
                 before = self.directory.put(path, card.encode(), about | self._calibrate(card, path, interrupted))
             except InterruptedCheckError:
                 return False

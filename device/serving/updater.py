@@ -65,8 +65,8 @@ class ApplicationUpdater:
         if choice is None:
             return None
         if choice.card is None:
-            return None if choice.release is None else self._sync.fetch_release(choice.release, now)
-        if choice.release is not None and choice.path == self._store.model_path(choice.model):
+            return self._sync.fetch_release(choice.release, now)
+        if choice.path == self._store.model_path(choice.model):
             self._store.keep_release(choice.model)
         if choice == self._scheduled and self._releases.is_settled:
             return None

@@ -204,7 +204,7 @@ async def _assemble(
         latest = manifest.version if manifest.version != release.version else 0
         encoded_card, data = await blob(release.card), await blob(release.file)
         return FetchedModel(version=release.version, card=encoded_card, data=data, latest=latest)
-    if released and not manifest.releases_every_version:
+    if released:
         raise CommandFailedError("no version is released. See `fleetfed release list`, or use --latest.")
     encoded_card = await blob(manifest.card)
     card = ModelCard.decode(encoded_card)

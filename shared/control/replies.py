@@ -411,11 +411,10 @@ class ReleaseRow(Reply):
 
 @dataclass(frozen=True, kw_only=True)
 class ReleaseList(Reply):
-    """The releases, latest first, whether automatic releases are on hold, and the setting ``[release] every``."""
+    """The releases, latest first, and whether automatic releases are on hold."""
 
     releases: tuple[ReleaseRow, ...]
     held: bool
-    every: int
 
 
 # --- The fleet --------------------------------------------------------------------------------------------------------

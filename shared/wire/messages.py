@@ -119,9 +119,8 @@ class Manifest:
         patches: consecutive patches, oldest first, that end at ``version``; possibly none. Where ``full_version`` is
             not ``version`` they begin at ``full_version`` or before, so that the file and the patches after it make
             ``version``.
-        releases: versions for applications; a device uses the first one that is for it. Without any, applications use
-            the latest version, unless ``unreleased`` is set.
-        unreleased: whether the fleet uses releases but has none to offer. Applications then keep their model.
+        releases: versions for applications; a device uses the first one that is for it. Without any, applications keep
+            their model.
         created: when it was published.
         metrics: the coordinator's evaluation: the loss, and a `Metric`.
     """
@@ -137,14 +136,8 @@ class Manifest:
     full_sha256: Bytes32
     patches: Annotated[tuple[PatchRef, ...], Length(0, limits.MAX_PATCH_CHAIN)] = ()
     releases: Annotated[tuple[Release, ...], Length(0, 2)] = ()
-    unreleased: bool = field(default=False, metadata=SPARSE)
     created: Millis = 0
     metrics: Annotated[dict[str, float], Length(0, 64)] = field(default_factory=dict)
-
-    @property
-    def releases_every_version(self) -> bool:
-        """Whether applications use the latest version, because the fleet has turned releases off."""
-        return not self.releases and not self.unreleased
 
 
 # --- The round -------------------------------------------------------------------------------------------------------

@@ -12,6 +12,7 @@ import pytest
 import torch
 from fleetfed_testing.documents import ROOT
 from fleetfed_testing.local_fleet import prepared
+from fleetfed_testing.small_models import decision_for
 from fleetfed_testing.waiting import wait_until
 
 import fleetfed
@@ -89,7 +90,7 @@ def test_an_autoencoder_gets_personal_layers_and_an_anomaly_threshold(tmp_path: 
     personal = PersonalConfig(tensors=("1.*",), batches=100, learning_rate=0.5)
     releases = Releases(ReleaseConfig(), tmp_path / "release", trainer, lambda _: None, personal=personal)
     held = HeldModel(version=1, sha256=bytes.fromhex(run.sha256), card=bytes(16))
-    releases.release(held, run.card, run.save(tmp_path / "1.safetensors"), bool)
+    releases.release(held, run.card, run.save(tmp_path / "1.safetensors"), bool, decision=decision_for(held))
     current = CurrentModel(tmp_path / "release", module=autoencoder())
     assert "fleet" in current.about
     assert current.anomaly(x[1000:]).is_anomaly.mean() < 0.04

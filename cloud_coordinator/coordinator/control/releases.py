@@ -41,9 +41,7 @@ class ReleaseCommands:
     def rows(self) -> ReleaseList:
         """Return the releases, latest first, with the devices' reports about those in use."""
         log = self.registry.releases
-        return ReleaseList(
-            releases=tuple(map(self._row, reversed(log.records))), held=log.held, every=self.config.every
-        )
+        return ReleaseList(releases=tuple(map(self._row, reversed(log.records))), held=log.held)
 
     def warnings(self) -> list[str]:
         """Return warnings about releases that are overdue, or that no score protects."""
@@ -68,7 +66,7 @@ class ReleaseCommands:
     def _other_model(self) -> list[str]:
         """Return warnings if the fleet trains a different model than applications use."""
         log, latest = self.registry.releases, self.versions.latest
-        if not self.config.every or latest is None or log.continues_release(latest):
+        if latest is None or log.continues_release(latest):
             return []
         found = [
             "applications do not use the model that is being trained. It is released automatically only if it is "
@@ -84,7 +82,6 @@ class ReleaseCommands:
 
     async def promote(self, command: commands.PromoteRelease) -> Callable[[], ReleaseList]:
         """Release a version to some or all devices. Without a version, release the canary release to all."""
-        self._check_enabled()
         if not command.version:
             if command.percent < 100 or command.labels or command.site:
                 raise CommandError("no_version", "a canary release needs a version. Specify the version to release.")
@@ -113,7 +110,6 @@ class ReleaseCommands:
 
     def roll_back(self, command: commands.RollBackRelease) -> Callable[[], ReleaseList]:
         """Make devices use the previous release again, if the policy still allows its architecture."""
-        self._check_enabled()
         after = self.registry.releases.roll_back(ReleaseStage.WITHDRAWN, command.reason[:300], self.clock())
         if after is None:
             raise CommandError(
@@ -127,7 +123,6 @@ class ReleaseCommands:
 
     def hold(self, command: commands.HoldReleases) -> Callable[[], ReleaseList]:
         """Suspend or resume automatic releases."""
-        self._check_enabled()
         return lambda: self._apply(replace(self.registry.releases, held=bool(command.held)))
 
     def _apply(self, changed: ReleaseLog) -> ReleaseList:
@@ -145,14 +140,6 @@ class ReleaseCommands:
             known |= {device.site for device in self.store.devices()}
         if site not in known:
             raise CommandError("no_such_site", f"there is no site {site!r}. Known sites: {', '.join(sorted(known))}")
-
-    def _check_enabled(self) -> None:
-        if not self.config.every:
-            raise CommandError(
-                "no_releases",
-                "releases are disabled, so applications use each new version immediately. "
-                "To enable them, set `every` in the [release] section of coordinator.toml.",
-            )
 
     def _row(self, record: ReleaseRecord) -> ReleaseRow:
         release, in_use = record.release, record.stage in (ReleaseStage.CANARY, ReleaseStage.ACTIVE)

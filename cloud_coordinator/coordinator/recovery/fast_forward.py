@@ -143,9 +143,6 @@ class Adoption:
             releases = replace(releases, records=())
         if manifest is None:
             releases = replace(releases, restarted=record.version)
-        elif manifest.releases_every_version:
-            release = await asyncio.to_thread(self.registry.versions.release_of, record)
-            releases = releases.add(release, None, now=now, reason="already in use")
         elif manifest.releases != releases.named:
             for release in reversed(manifest.releases):
                 releases = releases.add(release, None, now=release.decided, reason="released after the backup")

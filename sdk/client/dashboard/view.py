@@ -21,7 +21,7 @@ from fleetfed.shared.control.tables import Table
 from fleetfed.shared.wire.messages import Status
 from fleetfed.shared.wire.tasks import DEFAULT
 
-NO_RELEASES: Final = ReleaseList(releases=(), held=False, every=0)
+NO_RELEASES: Final = ReleaseList(releases=(), held=False)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -15,7 +15,6 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
 from fleetfed.models import zoo
 from fleetfed.models.export.inference import make_inference_file
-from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.envelope import MessageKind, check_body, parse_header
@@ -127,8 +126,3 @@ async def test_a_release_that_cannot_be_exported_is_logged_and_withdraws_the_las
     await world.settle()
     assert f"version 3 is not published for microcontrollers: its export has {size} bytes" in caplog.text
     assert held(world) == {}
-
-
-def test_micro_needs_releases() -> None:
-    with pytest.raises(ConfigError, match="Set `every` to 1 or more"):
-        ReleaseConfig(micro=True, every=0)

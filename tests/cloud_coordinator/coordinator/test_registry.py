@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-import pytest
 from fleetfed_testing.coordinator_harness import World
 
 from fleetfed.shared.model.metric import UNCONFIRMED
@@ -29,14 +28,11 @@ async def test_only_a_change_of_the_active_releases_publishes_a_manifest(tmp_pat
     await world.close()
 
 
-@pytest.mark.parametrize(("every", "released"), [(0, 2), (100, 1)])
-async def test_applications_use_the_latest_version_only_without_releases(
-    tmp_path: Path, every: int, released: int
-) -> None:
-    world, north = await started(tmp_path, every=every)
+async def test_a_new_version_is_not_released_before_a_release_is_due(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=100)
     await world.ask(Command.ROUND_START, rounds=5)
     await world.run_round(north)
-    assert (world.manifest().version, world.coordinator.registry.released_version) == (2, released)
+    assert (world.manifest().version, world.coordinator.registry.released_version) == (2, 1)
     await world.close()
 
 

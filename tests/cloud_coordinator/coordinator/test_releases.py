@@ -12,7 +12,6 @@ from fleetfed_testing.small_models import write_model
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
 from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, ReleaseStage, Verdict, judge, judge_scores
 from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.model.metric import Metric, Score
@@ -298,15 +297,6 @@ async def test_a_policy_without_the_released_card_does_not_release_the_latest_ve
     verifier.policy = replace(verifier.policy, other_cards=OtherCards.NONE, cards=(world.manifest().card.digest,))
     world.coordinator.registry.apply_policy()
     verifier.check_manifest(world.manifest())
-    assert not world.manifest().releases_every_version
+    assert not world.manifest().releases
     assert "cannot get the release" in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
-    await world.close()
-
-
-async def test_turning_releases_on_keeps_the_version_that_applications_use(tmp_path: Path) -> None:
-    world, north = await started(tmp_path, every=0)
-    await rounds(world, north, 2)
-    world.config = replace(world.config, release=ReleaseConfig())
-    await world.restart()
-    assert named(world) == [3]
     await world.close()

@@ -307,7 +307,7 @@ def test_the_releases_are_followed_again_after_a_fresh_start(ready: Syncing) -> 
     ready.follow(manifest(1))
     assert ready.sync.releases == ()
     ready.sync.forget()
-    assert ready.sync.releases is None
+    assert not ready.sync.releases
     ready.follow(manifest(1))
     assert ready.sync.releases == ()
 

@@ -89,7 +89,7 @@ class ReleaseHarness:
         model = HeldModel(version=version, sha256=hashlib.sha256(data).digest(), card=bytes(16))
         ref = BlobRef(digest=bytes(32), size=1, raw_size=1, chunk=1, parts=bytes(16))
         release = Release(version=version, sha256=model.sha256, card=ref, file=ref, decided=1, **decided)
-        self.worker.when_idle(partial(self.releases.release, model, card, path, decision=release if decided else None))
+        self.worker.when_idle(partial(self.releases.release, model, card, path, decision=release))
         return self._said.get(timeout=PATIENCE)
 
     @property

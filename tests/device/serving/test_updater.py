@@ -101,7 +101,7 @@ def test_applications_keep_their_model_if_the_fleet_offers_no_release(site: Site
     publish(site, site.manifest, release_of(site.manifest, decided=1), blobs=site.blobs)
     site.wait_status(lambda s: s["release"]["version"] == 1)
     latest, blobs, _ = next_version(site, 0.01)
-    publish(site, dataclasses.replace(latest, unreleased=True), blobs=blobs)
+    publish(site, latest, blobs=blobs)
     site.wait_status(lambda s: s["model_version"] == 2)
     site.next_plan()
     assert released(site) == MODEL.data

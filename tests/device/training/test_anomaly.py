@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 from fleetfed_testing.device_site import Site, digest
-from fleetfed_testing.small_models import manifest_of
+from fleetfed_testing.small_models import decision_for, manifest_of
 
 from fleetfed.device import CurrentModel, Examples
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint, PersonalConfig, ReleaseConfig
@@ -53,7 +53,8 @@ def release(directory: Path, file: bytes, card: ModelCard = CARD, *, personal: A
     releases = Releases(
         ReleaseConfig(**settings), directory / "release", TfliteTrainer(config), lambda _: None, personal=personal
     )
-    releases.release(HeldModel(version=1, sha256=digest(file), card=bytes(16)), card, directory / "1.tflite", bool)
+    held = HeldModel(version=1, sha256=digest(file), card=bytes(16))
+    releases.release(held, card, directory / "1.tflite", bool, decision=decision_for(held))
     return CurrentModel(directory / "release")
 
 

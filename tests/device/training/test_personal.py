@@ -8,6 +8,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing.small_models import decision_for
 
 from fleetfed.device import CurrentModel
 from fleetfed.device.config import PersonalConfig, ReleaseConfig
@@ -40,7 +41,7 @@ class OneDevice:
         trainer: Any = self
         releases = Releases(ReleaseConfig(), self.directory / "release", trainer, self.states.append, personal=personal)
         model = HeldModel(version=version, sha256=hashlib.sha256(data).digest(), card=bytes(32))
-        assert releases.release(model, CARD, path, lambda: busy) is not busy
+        assert releases.release(model, CARD, path, lambda: busy, decision=decision_for(model)) is not busy
         current = releases.directory.current()
         assert current is not None
         assert (current.fleet_model.read_bytes(), current.fleet_sha256) == (data, model.sha256.hex())

@@ -9,11 +9,12 @@ from typing import Any
 
 import numpy as np
 
+from fleetfed.device.stored_records import HeldModel
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.model.card import Input, ModelCard, Output, file_fields
 from fleetfed.shared.model.table import TensorSlot
-from fleetfed.shared.wire.blobs import Publishable, make_publishable
-from fleetfed.shared.wire.messages import Manifest, Mode, PatchRef, Plan, Quantization, Training
+from fleetfed.shared.wire.blobs import Publishable, make_publishable, wrap
+from fleetfed.shared.wire.messages import Manifest, Mode, PatchRef, Plan, Quantization, Release, Training
 
 
 def small_model(
@@ -74,6 +75,7 @@ def manifest_of(
         full_version=version,
         full_sha256=sha256,
         patches=tuple(ref for ref, _ in patches),
+        releases=(Release(version=version, sha256=sha256, card=card_blob.ref, file=full.ref, decided=0),),
     )
     return manifest, (card_blob, full, *(blob for _, blob in patches))
 
@@ -102,3 +104,9 @@ def plan_for(
 def with_output(card: ModelCard, **changes: Any) -> ModelCard:
     """Return a card whose only output has these fields changed."""
     return replace(card, outputs=(replace(card.output, **changes),))
+
+
+def decision_for(model: HeldModel) -> Release:
+    """The release of a model whose files the device already has."""
+    unused = wrap(b"-", raw_size=1).ref
+    return Release(version=model.version, sha256=model.sha256, card=unused, file=unused, decided=0)

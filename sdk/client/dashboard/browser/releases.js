@@ -49,7 +49,7 @@ function heldBack(release) {
 
 /** The tags that say who uses a version. Without releases, applications use the latest one. */
 function usesOf(version, isLatest) {
-  const isReleased = shown.releases.every ? releaseIn("active")?.version === version : isLatest;
+  const isReleased = releaseIn("active")?.version === version;
   return [isReleased && "released", releaseIn("canary")?.version === version && "canary", isLatest && "training"];
 }
 

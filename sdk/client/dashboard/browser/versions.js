@@ -41,7 +41,7 @@ function drawVersions() {
 
 function versionRow(version, { score, isLatest, isBest }) {
   const uses = usesOf(version.version, isLatest);
-  const mayRelease = shown.releases.every && !uses.includes("released") && version.kept && mayAct();
+  const mayRelease = !uses.includes("released") && version.kept && mayAct();
   const tags = [...uses, isBest && "best"].filter(Boolean).map((tag) =>
     element("span", { class: "tag" }, tag)
   );

@@ -40,13 +40,6 @@ async def test_an_operator_decides(tmp_path: Path) -> None:
     await world.close()
 
 
-async def test_without_releases_applications_use_every_version(tmp_path: Path) -> None:
-    world, _ = await started(tmp_path, every=0)
-    assert named(world) == []
-    assert (await world.ask(Command.RELEASE_ROLLBACK)).error == "no_releases"
-    await world.close()
-
-
 async def test_an_unknown_site_is_rejected_only_if_all_gateways_have_listed_their_devices(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=100)
     await rounds(world, north, 1)

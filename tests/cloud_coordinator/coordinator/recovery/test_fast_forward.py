@@ -62,5 +62,4 @@ async def test_a_new_database_that_catches_up_releases_nothing_new(start: Start,
     signed = retained(fleet, Broadcast.MODEL) if has_manifest else b""
     await new.coordinator.adoption.adopt(assemble(fleet.manifest(), new.coordinator.blobs), version=3, signed=signed)
     assert new.manifest().releases == (fleet.manifest().releases if has_manifest else ())
-    assert not new.manifest().releases_every_version
     assert (await new.ask(Command.RELEASE_ROLLBACK)).error == "nothing_before"

@@ -7,16 +7,17 @@ from dataclasses import replace
 import pytest
 from fleetfed_testing.coordinator_harness import World, plain_rounds
 
-from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
 from fleetfed.cloud_coordinator.coordinator.recovery.objects import assemble
 from fleetfed.shared.errors import CorruptStateError, RemoteProtocolError
+from fleetfed.shared.wire.messages import Command
 from tests.cloud_coordinator.coordinator.recovery.restored import Start, train
 
 
 @pytest.fixture
 async def trained(start: Start) -> World:
     """A coordinator whose version 2 is published as version 1 and a patch."""
-    world = start("own", rounds=plain_rounds(weight_cap=50, rounds=1), release=ReleaseConfig(every=0))
+    world = start("own", rounds=plain_rounds(weight_cap=50, rounds=1))
+    await world.ask(Command.RELEASE_HOLD)
     await train(world, 1)
     assert (world.manifest().full_version, len(world.manifest().patches)) == (1, 1)
     return world
