@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from fleetfed.device.stored_records import HeldModel
+from fleetfed.device.storage.records import HeldModel
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.model.card import Input, ModelCard, Output, file_fields
 from fleetfed.shared.model.table import TensorSlot
