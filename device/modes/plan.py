@@ -9,6 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from fleetfed.device.modes.base import NoPrivacy, NoSecrecy
+from fleetfed.device.modes.interface import PrivacyRules, SecrecyRules
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import Plan
 
@@ -37,13 +38,30 @@ class SignedPlan:
 class DeviceMode:
     """The mode of one plan: the rules for who can read updates, and for what updates may reveal."""
 
-    secrecy: NoSecrecy
-    privacy: NoPrivacy
+    secrecy: SecrecyRules
+    privacy: PrivacyRules
+
+    def needs_cohort(self, *, has_floor: bool) -> bool:
+        """Return whether only the cohort is sure to hide an update from the coordinator, so that none may be zeros.
+
+        Args:
+            has_floor: whether the policy has a privacy floor. Without one, a plan's noise may be negligible.
+        """
+        return self.secrecy.is_masked and (self.privacy.trusts_coordinator or not has_floor)
+
+    def hides_failures(self, *, has_floor: bool) -> bool:
+        """Return whether the device must send an update even if its training diverged or changed nothing.
+
+        A model can fail on certain examples only, so a decline would reveal them outside the privacy accounting. In a
+        secure round without a floor, the cohort is the only guarantee, and takes precedence.
+        """
+        return self.privacy.has_noise and (has_floor or not self.secrecy.is_masked)
 
 
 def mode_of(plan: Plan) -> DeviceMode:
     """Return the mode of a plan."""
-    secrecy, privacy = NoSecrecy(plan), NoPrivacy(plan)
+    secrecy: SecrecyRules = NoSecrecy(plan)
+    privacy: PrivacyRules = NoPrivacy(plan)
     if plan.secure is not None:
         from fleetfed.device.modes.secure import MaskedSecrecy
 

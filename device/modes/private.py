@@ -25,10 +25,11 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.device.modes.base import NoPrivacy, QuantizedUpdate
+from fleetfed.device.modes.interface import PrivacyRules, QuantizedUpdate
 from fleetfed.device.storage.ledger import MOST_SIGNERS, NO_SPENDING, PrivacySpending
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.meta import private_meta
+from fleetfed.shared.aggregate.quantize import is_rounded_to_zero
 from fleetfed.shared.aggregate.scheme import Scheme
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.privacy.clipping import clip_and_round, unrounded_norm
@@ -43,12 +44,15 @@ from fleetfed.shared.wire.privacy import Privacy
 _NOISE_KEY: Final = 32
 
 
-class DifferentialPrivacy(NoPrivacy):
-    """The rules of a DP round. `NoPrivacy` describes the methods."""
+class DifferentialPrivacy(PrivacyRules):
+    """The rules of a DP round."""
+
+    has_noise = True
 
     def __init__(self, plan: Plan, privacy: Privacy) -> None:
-        super().__init__(plan)
+        self._plan = plan
         self._privacy = privacy
+        self.trusts_coordinator = privacy.mechanism.trusts_coordinator
 
     def check(self) -> None:
         """Reject a plan whose settings cannot give the differential privacy that it promises."""
@@ -128,5 +132,10 @@ class DifferentialPrivacy(NoPrivacy):
         # The key comes from the operating system and not from ``rng``: anyone who guessed it could remove the noise.
         values = add_device_noise(clipped.values, self._privacy, os.urandom(_NOISE_KEY))
         return QuantizedUpdate(
-            values=values, meta=private_meta(), limit=ring.own_limit, weight=1, clipped=float(beyond)
+            values=values,
+            meta=private_meta(),
+            limit=ring.own_limit,
+            weight=1,
+            clipped=float(beyond),
+            rounded_to_zero=is_rounded_to_zero(vector, clipped.values, grid),
         )

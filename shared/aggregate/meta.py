@@ -31,7 +31,7 @@ geometric mean, which one outlier moves little and the range of 32 bounds.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
@@ -59,6 +59,8 @@ _LOG_LOW: Final = -24
 _LOG_SPAN: Final = 32
 _WORD_CAP: Final = (1 << 46) - 1
 _HOLDOUT: Final = slice(4, 7)
+_BLINDED: Final = 1 << 36
+"""No real sum has this many held-out examples. A random word has fewer with a probability of 2**-28."""
 _SCALARS: Final = 8
 _WORK_SPAN: Final = 64
 PRIVATE_WORDS: Final = 1
@@ -274,6 +276,27 @@ class MetaLayout:
             statistics=statistics,
             counts=decode_counts(self._counts, counted, count=n),
         )
+
+    def blind_missing_holdout(self, words: Words, randomness: Callable[[int], bytes]) -> Words:
+        """Return a contribution's words for a masked sum, with random held-out words if it has no such examples.
+
+        Zeros would count toward the cohort, and expose the scores of the devices that have such examples. One uniform
+        word makes the sum's word uniform, so a sum shows held-out scores only if they come from all of its devices.
+
+        Args:
+            words: uint64 of shape (words,). Not changed.
+            randomness: returns the given number of unpredictable bytes.
+        """
+        if self.private or words[_HOLDOUT.start]:
+            return words
+        blinded = words.copy()
+        blinded[_HOLDOUT] = np.frombuffer(randomness(words[_HOLDOUT].nbytes), dtype=np.uint64)
+        return blinded
+
+    def clear_blinded_holdout(self, words: Words) -> None:
+        """Zero the held-out words of an unmasked sum in place, if a device has blinded them."""
+        if not self.private and words[_HOLDOUT.start] >= _BLINDED:
+            words[_HOLDOUT] = 0
 
     def level_holdout(self, total: Words, each: Sequence[Words]) -> Words:
         """Return summed words in which no contribution has more held-out examples than the median one.

@@ -124,7 +124,7 @@ class GatewayProcess(Process):
 
 
 class SimulatedDeviceSession:
-    """In the place of `fleetfed.device.link.session.DeviceSession`, with its rules. Set `network` before any is made."""
+    """In the place of `DeviceSession`, with its rules. Set `network` before any is made."""
 
     network: Network
 

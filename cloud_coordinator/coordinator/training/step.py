@@ -126,6 +126,8 @@ class ExactSums:
             card: The card of the model.
         """
         config = replace(config, bits=config.bits or default_bits(plan.dimension, sketched=bool(plan.sketch)))
+        # The plan's clips may be smaller than its version's (`shrink_clips`).
+        clips = replace(clips, clips=plan.quantization.clips)
         return next_clips(
             clips, meta, config, card.statistics, frozen=not plan.training.live_statistics, votes=self._votes
         )

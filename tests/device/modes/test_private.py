@@ -125,7 +125,7 @@ def test_a_training_that_diverges_looks_like_any_other(result: Any) -> None:
     job = replace(training_jobs.job(), plan=training_jobs.signed(plan_of(Mechanism.COORDINATOR)), card=CARD)
     made = make_update(training_jobs.Fixed(result), job, lambda: False)
     values, _ = decode_body(bytes(made.body), dimension=made.dimension, limit=127, meta_words=made.meta_words)
-    assert not values.any()
+    assert 55**2 < squared_norm(values) <= 65**2
 
 
 def test_the_floor_bounds_all_tasks_together(tmp_path: Path) -> None:

@@ -239,6 +239,7 @@ def test_the_update_opens_to_exactly_the_plain_values() -> None:
         meta_words=plain.meta_words,
     )
     np.testing.assert_array_equal(values, wanted)
+    ring.meta.clear_blinded_holdout(meta)
     np.testing.assert_array_equal(meta, wanted_meta)
 
 

@@ -7,18 +7,20 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing.training_jobs import Fixed, job, plan, trained
+from fleetfed_testing.training_jobs import CARD, Fixed, job, plan, trained
 
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.trainer import Evaluated, Signals, Trained, TrainingDeclinedError, TrainingTask
 from fleetfed.device.training.work import Describe
-from fleetfed.device.update import make_update
+from fleetfed.device.update import TrainingJob, make_update
+from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery, StatisticsQuery
 from fleetfed.shared.wire.masking import SecureAggregation
 from fleetfed.shared.wire.messages import DeclineReason, Mode, Weighting
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
+SIZES = tuple(each.size for each in CARD.tensors)
 PLAIN: dict[str, Any] = {"quantization": replace(plan().quantization, weight_cap=1)}
 SECURE = PLAIN | {"mode": Mode.SECURE, "secure": SecureAggregation(seal_key=bytes(32), minimum_cohort=5)}
 
@@ -52,20 +54,88 @@ def test_a_straggler_with_enough_work_contributes(steps: int, planned: int) -> N
     assert make_update(trainer, job(**SECURE), lambda: False).training.steps == steps
 
 
-@pytest.mark.parametrize("result", [trained(0.0), TrainingDeclinedError(DeclineReason.DIVERGED, "the loss is nan")])
-def test_a_secure_dp_round_gets_zeros_only_under_a_floor(result: object) -> None:
+def with_clips(*clips: float) -> dict[str, Any]:
+    """Return the fields of a plan with these clips; the last one is for all remaining tensors."""
+    clips += clips[-1:] * (len(SIZES) - len(clips))
+    return {"quantization": replace(PLAIN["quantization"], clips=clips)}
+
+
+@pytest.mark.parametrize("clips", [(1e6,), (200.0,), (1e-6, 1e6)], ids=["all", "all but a few", "all but a tensor"])
+def test_a_device_whose_values_are_rounded_to_zero_declines_a_secure_round(clips: tuple[float, ...]) -> None:
+    with pytest.raises(TrainingDeclinedError, match="rounded_to_zero"):
+        make_update(Fixed(trained()), job(**SECURE | with_clips(*clips)), lambda: False)
+    assert make_update(Fixed(trained()), job(**with_clips(*clips)), lambda: False).weight == 1
+
+
+def test_an_update_a_hundred_times_smaller_than_the_clips_expect_contributes() -> None:
+    assert make_update(Fixed(trained(0.01)), job(**SECURE | with_clips(16.0)), lambda: False).weight == 1
+
+
+def test_a_sparse_update_that_survives_rounding_contributes() -> None:
+    result = trained(0.0)
+    result.delta[-100] = 0.05
+    assert make_update(Fixed(result), job(**SECURE), lambda: False).weight == 1
+
+
+def dp_job(mechanism: Mechanism, *, has_floor: bool, **asked: Any) -> TrainingJob:
     privacy = Privacy(
-        mechanism=Mechanism.COORDINATOR,
-        clip=100.0,
-        noise_multiplier=1.0,
-        max_participations=1,
-        epsilon=10.0,
-        delta=1e-6,
+        mechanism=mechanism, clip=100.0, noise_multiplier=1.0, max_participations=1, epsilon=10.0, delta=1e-6
     )
-    private = job(**SECURE, privacy=privacy, weighting=Weighting.UNIFORM)
+    return replace(job(**SECURE, **asked, privacy=privacy, weighting=Weighting.UNIFORM), has_floor=has_floor)
+
+
+FAILURES = [trained(0.0), trained(1e-12), TrainingDeclinedError(DeclineReason.DIVERGED, "the loss is nan")]
+
+
+@pytest.mark.parametrize("result", FAILURES)
+@pytest.mark.parametrize("mechanism", [Mechanism.COORDINATOR, Mechanism.GATEWAYS])
+def test_a_failed_training_declines_a_secure_dp_round_only_without_a_floor(
+    mechanism: Mechanism, result: object
+) -> None:
     with pytest.raises(TrainingDeclinedError):
-        make_update(Fixed(result), private, lambda: False)
-    assert make_update(Fixed(result), replace(private, has_floor=True), lambda: False).weight == 1
+        make_update(Fixed(result), dp_job(mechanism, has_floor=False), lambda: False)
+    assert make_update(Fixed(result), dp_job(mechanism, has_floor=True), lambda: False).weight == 1
+
+
+@pytest.mark.parametrize("result", FAILURES)
+def test_a_coordinator_trusted_with_the_noise_gets_a_full_random_update_instead_of_zeros(result: object) -> None:
+    asked = dp_job(Mechanism.COORDINATOR, has_floor=True)
+    layout = derive_scheme(asked.plan.plan, SIZES).ring.layout
+    bodies = (make_update(Fixed(result), asked, lambda: False).body for _ in range(2))
+    first, second = (layout.unpack(np.asarray(body))[0] for body in bodies)
+    assert 90 < np.linalg.norm(first) <= 100
+    assert abs(np.corrcoef(first, second)[0, 1]) < 0.1
+
+
+@pytest.mark.parametrize(
+    ("asked", "result"),
+    [
+        ({"analytics": AnalyticsQuery(counts=CountQuery(classes=10))}, trained()),
+        ({}, replace(trained(), steps=9, planned=901)),
+    ],
+)
+def test_a_device_without_an_answer_declines_under_a_floor_that_trusts_the_coordinator(
+    asked: dict[str, Any], result: Trained
+) -> None:
+    with pytest.raises(TrainingDeclinedError, match="cannot_answer"):
+        make_update(Fixed(result), dp_job(Mechanism.COORDINATOR, has_floor=True, **asked), lambda: False)
+    assert make_update(Fixed(result), dp_job(Mechanism.GATEWAYS, has_floor=True, **asked), lambda: False).weight == 1
+
+
+@pytest.mark.parametrize("others", [0, 10])
+def test_a_masked_sum_shows_held_out_scores_only_if_every_device_has_some(others: int) -> None:
+    ring = derive_scheme(plan(**SECURE), SIZES).ring
+
+    def summed() -> Any:
+        results = (replace(trained(), holdout_examples=n, holdout_score=0.5) for n in (7, *[others] * 4))
+        bodies = [np.asarray(make_update(Fixed(each), job(**SECURE), lambda: False).body) for each in results]
+        return np.sum(bodies, axis=0)[ring.layout.value_words :]
+
+    words = summed()
+    assert np.count_nonzero(words != summed()) == (0 if others else 3), "number, score and loss are random"
+    ring.meta.clear_blinded_holdout(words)
+    meta = ring.meta.decode(words, count=5)
+    assert (meta.holdout_examples, meta.holdout_score) == ((47, 0.5) if others else (0, None))
 
 
 @pytest.mark.parametrize("row", [[1.0], [1.0, 2.0, 3.0], [1.0, np.nan]])

@@ -319,3 +319,12 @@ def test_exact_statistics_need_the_permission_of_fleet_and_owner(plan: Plan) -> 
 def test_counts_need_no_permission_under_a_floor_or_without_classes() -> None:
     check_plan(replace(PLAN, analytics=COUNTS), Policy(privacy=PrivacyFloor()))
     check_plan(replace(PLAN, analytics=AnalyticsQuery(counts=CountQuery(log_loss=True))), Policy())
+
+
+def test_counts_need_permission_if_the_floor_trusts_the_coordinator_with_their_noise() -> None:
+    policy = Policy(privacy=PrivacyFloor(mechanisms=tuple(Mechanism)))
+    trusting = replace(with_("privacy", mechanism=Mechanism.COORDINATOR), analytics=COUNTS)
+    with pytest.raises(RemoteProtocolError, match="exact_statistics=true"):
+        check_plan(trusting, policy)
+    check_plan(trusting, replace(policy, exact_statistics=True))
+    check_plan(replace(PLAN, analytics=COUNTS), policy)

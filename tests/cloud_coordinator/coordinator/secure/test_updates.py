@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 from unittest import mock
 
+import numpy as np
 import pytest
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
@@ -69,3 +70,33 @@ async def test_a_reveal_that_comes_again_while_it_is_unmasked_is_unmasked_once(w
             await world.deliver("g", Verb.REVEAL, message)
     assert [receipt.reason for receipt in world.receipts("g")] == [None]
     assert world.store.latest_version().contributors == len(DEVICES)
+
+
+async def test_a_sum_with_blinded_held_out_scores_counts_without_them(worlds: Any) -> None:
+    world = worlds(rounds=secure_settings(rounds=1))
+    blinded, other = ScriptedGateway(world.fleet, "a", DEVICES[:3]), ScriptedGateway(world.fleet, "b", DEVICES[3:])
+    blinded.correct, other.correct = 1, 8
+    await world.join(blinded, other)
+    plan, plan_hash, ring = world.plan()
+    first, *updates = blinded.train(plan, plan_hash, ring)
+    first.meta[4:7] = 0
+    words = ring.layout.pack(first.values, ring.meta.blind_missing_holdout(first.meta, np.random.default_rng(1).bytes))
+    updates.append(blinded.update(first.device, plan, plan_hash, ring, words=words))
+    with mock.patch.object(blinded, "train", return_value=updates):
+        await world.run_round(blinded, other)
+    row = (await world.ask(Command.ROUND_STATUS)).result["history"][-1]
+    assert (row["contributors"], row["holdout_accuracy"]) == (len(DEVICES), 0.8)
+
+
+async def test_clips_shrink_after_each_round_whose_updates_were_rounded_to_zero(worlds: Any) -> None:
+    world = worlds(rounds=secure_settings())
+    gateway = ScriptedGateway(world.fleet, "g", DEVICES)
+    await world.join(gateway)
+    first = np.array(world.plan()[0].quantization.clips)
+    for reason, factor in (("cannot_answer", 1), ("rounded_to_zero", 32), ("rounded_to_zero", 1024)):
+        plan, plan_hash, _ = world.plan()
+        await world.deliver("g", Verb.PROPOSE, gateway.propose(plan, plan_hash, (), declined={reason: len(DEVICES)}))
+        await world.pass_time(20_000)
+        assert world.plan()[0].quantization.clips == pytest.approx(first / factor)
+    await world.run_round(gateway)
+    assert world.plan()[0].quantization.clips == pytest.approx(first / 1024 * 8), "they adapt from the smaller ones"
