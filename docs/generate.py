@@ -23,7 +23,7 @@ from fleetfed.cloud_coordinator.authority.enrollment.config import EnrollConfig
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.device.cli import _parser as device_parser
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
-from fleetfed.gateway.cli import COMMANDS as GATEWAY
+from fleetfed.gateway.cli import make_parser as gateway_parser
 from fleetfed.gateway.config import GatewayConfig
 from fleetfed.gateway.round_state import RoundMachine
 from fleetfed.sdk.client.control import OperatorConfig
@@ -277,7 +277,7 @@ def _settings_table(cls: type) -> Callable[[], str]:
 def service_help() -> str:
     """The ``--help`` of each command of the services that use argparse."""
     sections = []
-    for parser in (device_parser(), GATEWAY.parser()):
+    for parser in (device_parser(), gateway_parser()):
         sections += [f"## {parser.prog}", *_epilog(parser)]
         (commands,) = (each.choices for each in parser._actions if isinstance(each.choices, dict))
         for command in commands.values():

@@ -2,42 +2,110 @@
 
 from __future__ import annotations
 
+import argparse
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from pathlib import Path
+from typing import Final
 
 from fleetfed.gateway.config import GatewayConfig, load
-from fleetfed.shared.system import console
-from fleetfed.shared.system.commandline import ServiceCommands
+from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.errors import ConfigError, NotReadyError, StorageError
+from fleetfed.shared.system import console, health
+from fleetfed.shared.system.logs import FORMATS, LEVELS, configure_logging
+from fleetfed.shared.system.on_demand import WAIT, WAIT_HELP
+from fleetfed.shared.system.service import STATUS_FILE, Service, run_program
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 
-if TYPE_CHECKING:
-    from fleetfed.gateway.runtime import Gateway
+OK: Final = 0
+FAILED: Final = 1
+BAD_CONFIG: Final = 2
+BAD_STORAGE: Final = 3
 
+REPLACEABLE: Final = ("journal.db*", "relay", "plan.bin", "revoked.bin")
+"""The state files that a gateway can start without."""
 
-def _make(config: GatewayConfig) -> Gateway:
-    # Imported late, so that `--help` and `status` start without the MQTT client.
-    from fleetfed.gateway.runtime import Gateway
-
-    return Gateway(config, Identity.load(config.identity, role=Role.GATEWAY))
-
-
-COMMANDS: Final = ServiceCommands(
-    role="gateway",
-    description="Aggregate the model updates of one site, and forward their sum toward the coordinator.",
-    examples="""\
+_PROGRAM: Final = "fleetfed-gateway"
+_EPILOG: Final = """\
 example:
   fleetfed-gateway run --config gateway.toml
   fleetfed-gateway status --config gateway.toml --json
   fleetfed-gateway status --config gateway.toml --healthy
-""",
-    load=load,
-    make=_make,
-    replaceable=("journal.db*", "relay", "plan.bin", "revoked.bin"),
-)
+
+exit codes:
+  0 clean shutdown   1 failure   2 configuration error   3 the state directory is corrupt or the disk is full
+"""
 
 
 @console.exit_quietly
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command line; return the exit code."""
-    return COMMANDS.main(argv)
+    arguments = make_parser().parse_args(argv)
+    try:
+        config = load(arguments.config)
+        if arguments.command == "status":
+            return _status(config.state / STATUS_FILE, arguments)
+        log_format = arguments.log_format or config.log_format
+        configure_logging("gateway", arguments.log_level or config.log_level, log_format=log_format)
+        wait = arguments.wait if arguments.once else None
+        run_program(config.state, lambda: make_gateway(config).once(wait), replaceable=REPLACEABLE)
+    except NotReadyError as error:
+        console.print_error(_PROGRAM, error)
+        return FAILED
+    except (ConfigError, StorageError) as error:
+        console.print_error(_PROGRAM, error)
+        return BAD_CONFIG if isinstance(error, ConfigError) else BAD_STORAGE
+    return OK
+
+
+def make_parser() -> argparse.ArgumentParser:
+    """Return the parser of the command line."""
+    parser = argparse.ArgumentParser(
+        prog=_PROGRAM,
+        description="Aggregate the model updates of one site, and forward their sum toward the coordinator.",
+        epilog=_EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
+    run = commands.add_parser("run", help="run until SIGTERM or SIGINT")
+    run.add_argument(
+        "--once", action="store_true", help="finish the pending work, then exit (for timers and batch jobs)"
+    )
+    run.add_argument(
+        "--wait",
+        type=float,
+        default=WAIT,
+        metavar="SECONDS",
+        help=f"with --once: {WAIT_HELP} (default: {WAIT:g})",
+    )
+    run.add_argument("--log-level", choices=LEVELS, help="override log_level in the configuration file")
+    run.add_argument("--log-format", choices=FORMATS, help="override log_format in the configuration file")
+    status = commands.add_parser("status", help="show the status that the gateway last wrote")
+    status.add_argument("--json", action="store_true", help="print JSON")
+    status.add_argument(
+        "--healthy",
+        action="store_true",
+        help="exit with 0 if running and connected; otherwise print the reason and exit with 1",
+    )
+    for command in (run, status):
+        command.add_argument("--config", type=Path, required=True, metavar="FILE", help="path to gateway.toml")
+    return parser
+
+
+def _status(path: Path, arguments: argparse.Namespace) -> int:
+    if arguments.healthy:
+        return health.report(lambda: health.read(path), now=unix_ms())
+    status = health.read(path)
+    if arguments.json:
+        print(console.to_json(status, indent=2, sort_keys=True))
+    else:
+        console.print_lines(*health.lines(status))
+    return OK
+
+
+def make_gateway(config: GatewayConfig) -> Service:
+    """Load the identity and create the gateway. Call this on its event loop."""
+    # Imported late, so that `--help` and `status` start without the MQTT client.
+    from fleetfed.gateway.runtime import Gateway
+
+    return Gateway(config, Identity.load(config.identity, role=Role.GATEWAY))

@@ -10,10 +10,10 @@ import pytest
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.gateway import cli
+from fleetfed.gateway.cli import BAD_CONFIG, OK
 from fleetfed.gateway.config import load
 from fleetfed.gateway.runtime import Gateway
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.system.commandline import BAD_CONFIG, OK
 from fleetfed.shared.trust.certificates import Role
 
 SHORT = 'identity = "identity"\nstate = "state"\n[broker]\nhost = "127.0.0.1"\nport = 1\ntls = false\n'

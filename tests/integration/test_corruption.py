@@ -7,7 +7,7 @@ import hashlib
 import json
 import random
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
@@ -29,7 +29,8 @@ from fleetfed.device.agent.runtime import DeviceRuntime
 from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training.factory import make_trainer
-from fleetfed.gateway.cli import COMMANDS as GATEWAY_COMMANDS
+from fleetfed.gateway import config as gateway_config
+from fleetfed.gateway.cli import REPLACEABLE, make_gateway
 from fleetfed.sdk.local.layout import BROKER, COORDINATOR
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import StorageError
@@ -144,17 +145,14 @@ def start_coordinator(config: Path) -> None:
     run_coordinator(settings, make)
 
 
-def start_service(commands: Any) -> Callable[[Path], None]:
-    def start(config: Path) -> None:
-        settings = commands.load(config)
-        run_program(settings.state, lambda: stopping(commands.make(settings)), replaceable=commands.replaceable)
-
-    return start
+def start_gateway(config: Path) -> None:
+    settings = gateway_config.load(config)
+    run_program(settings.state, lambda: stopping(make_gateway(settings)), replaceable=REPLACEABLE)
 
 
 STARTS = {
     DEVICE: start_device,
-    GATEWAY: start_service(GATEWAY_COMMANDS),
+    GATEWAY: start_gateway,
     COORDINATOR: start_coordinator,
 }
 

@@ -18,14 +18,14 @@ from fleetfed_testing.sources import sources
 from fleetfed.cli.app import cli
 from fleetfed.cli.enroll.commands import cli as enroll
 from fleetfed.device.cli import _parser as device_parser
-from fleetfed.gateway.cli import COMMANDS as GATEWAY
+from fleetfed.gateway.cli import make_parser as gateway_parser
 
 DOCUMENTS: Final = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
 PROGRAMS: Final[dict[str, Callable[[list[str]], object]]] = {
     "fleetfed": lambda words: cli.main(words, standalone_mode=False),
     "fleetfed-enroll": lambda words: enroll.main(words, standalone_mode=False),
     "fleetfed-device": lambda words: device_parser().parse_args(words),
-    "fleetfed-gateway": lambda words: GATEWAY.parser().parse_args(words),
+    "fleetfed-gateway": lambda words: gateway_parser().parse_args(words),
 }
 _UNKNOWN: Final = ("No such command", "No such option", "invalid choice", "unrecognized arguments")
 

@@ -1,4 +1,4 @@
-"""The ``run`` and ``status`` commands of a service and their exit codes, with the gateway as the example."""
+"""The messages and exit codes of ``fleetfed-gateway``, without a broker."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import pytest
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.gateway import cli
+from fleetfed.gateway.cli import BAD_CONFIG, BAD_STORAGE, OK
 from fleetfed.gateway.runtime import Gateway
-from fleetfed.shared.system.commandline import BAD_CONFIG, BAD_STORAGE, OK
 from fleetfed.shared.system.files import lock_directory
 from fleetfed.shared.trust.certificates import Role
 
