@@ -62,9 +62,10 @@ def environment() -> Path:
     # Tests in other processes must not use a half-installed environment.
     with (directory / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (directory / "bin" / "pip").exists():
+            venv.create(directory, with_pip=True)
         wanted, installed = HERE / "requirements.txt", directory / "requirements.txt"
         if not installed.exists() or installed.read_text() != wanted.read_text():
-            venv.create(directory, with_pip=True)
             _run(directory / "bin" / "pip", "install", "--quiet", "-r", wanted)
             installed.write_text(wanted.read_text())
     return directory / "bin"
