@@ -14,7 +14,7 @@ from fleetfed.gateway.members import Members
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.compression import compress
 from fleetfed.shared.wire.devices import DeviceOutcome
-from fleetfed.shared.wire.messages import MemberState, Mode, Plan, Presence, Quantization
+from fleetfed.shared.wire.messages import MemberState, Mode, Plan, Presence, Quantization, TrainPurpose
 from fleetfed.shared.wire.topics import MemberKind
 
 DAY = 24 * 3_600_000
@@ -24,11 +24,13 @@ START = 1_800_000_000_000
 def plan(number: int) -> Plan:
     """The plan of a round; only its number and version matter here."""
     return Plan(
+        purpose=TrainPurpose(
+            model_version=number,
+            model_sha256=bytes(32),
+            dimension=1,
+            quantization=Quantization(bits=4, lane_bits=16, clips=(1.0,), weight_cap=1),
+        ),
         round=number,
-        model_version=number,
-        model_sha256=bytes(32),
-        dimension=1,
-        quantization=Quantization(bits=4, lane_bits=16, clips=(1.0,), weight_cap=1),
         mode=Mode.PLAIN,
         opened=START,
         deadline=START,

@@ -29,6 +29,8 @@ from typing import Any
 
 import numpy as np
 
+from fleetfed.cloud_coordinator.coordinator.training.plan import training_purpose
+
 sys.path.insert(0, str(Path(__file__).parents[1] / "tests" / "support"))
 
 from fleetfed_testing.brokers import Embedded, FleetPki, Mosquitto
@@ -41,8 +43,8 @@ from process_usage import children, memory_mb
 from fleetfed.broker.mosquitto import find_mosquitto
 from fleetfed.cloud_coordinator.authority.keys.pki import MemberRole
 from fleetfed.cloud_coordinator.coordinator.config import ClipConfig, RoundConfig
-from fleetfed.cloud_coordinator.coordinator.storage.tables import History
-from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState, default_bits
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState, History
+from fleetfed.cloud_coordinator.coordinator.training.clips import default_bits
 from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan
 from fleetfed.models import zoo
 from fleetfed.shared.model.card import ModelCard
@@ -168,16 +170,20 @@ def default_encoding(card: ModelCard, number: int, *, secure: bool) -> dict[str,
     clips = ClipState(bits=bits, clips=(0.05,) * len(card.tensors), multipliers=(1.0,) * len(card.tensors))
     plan = make_plan(
         RoundConfig(mode=Mode.SECURE if secure else Mode.PLAIN),
-        base=SimpleNamespace(version=1, sha256=bytes(32), clips=clips),
-        card=card,
-        history=History(since=1, rounds=number - 1),
+        training_purpose(
+            RoundConfig(mode=Mode.SECURE if secure else Mode.PLAIN),
+            base=SimpleNamespace(version=1, sha256=bytes(32), clips=clips),
+            card=card,
+            history=History(since=1, rounds=number - 1),
+            devices=10,
+        ),
         devices=10,
         number=number,
         tiers=1,
         now=0,
         nonce=bytes(16),
     )
-    return {"quantization": plan.quantization, "sketch": plan.sketch}
+    return {"quantization": plan.train.quantization, "sketch": plan.train.sketch}
 
 
 def measure(

@@ -18,7 +18,7 @@ import numpy as np
 from sklearn.datasets import load_digits
 
 from fleetfed.cloud_coordinator.coordinator.config import DriftConfig
-from fleetfed.cloud_coordinator.coordinator.drift import DataProfile, DriftLog, profile_analytics
+from fleetfed.cloud_coordinator.coordinator.training.drift import DataProfile, DriftLog, profile_analytics
 from fleetfed.device.training.analytics import profile_data
 from fleetfed.models import zoo
 from fleetfed.shared.aggregate.analytics import decode_analytics, encode_analytics

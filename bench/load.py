@@ -45,8 +45,8 @@ from process_usage import cpu_seconds, peak_megabytes
 from fleetfed.broker.config import BrokerConfig, BrokerLimits, broker_tls
 from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring
 from fleetfed.cloud_coordinator.authority.keys.policy import first_policy
+from fleetfed.cloud_coordinator.coordinator.settings.database_url import sqlite_url
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.cloud_coordinator.coordinator.storage.url import sqlite_url
 from fleetfed.sdk.client.control import ControlClient
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit

@@ -22,10 +22,10 @@ import numpy as np
 from local_run import LocalRun, run
 
 from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
-from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, candidate
+from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, candidate
+from fleetfed.cloud_coordinator.coordinator.settings.database_url import sqlite_url
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
-from fleetfed.cloud_coordinator.coordinator.storage.url import sqlite_url
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.metric import Score

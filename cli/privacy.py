@@ -124,7 +124,7 @@ def plan(
     assumes no privacy amplification by sampling, because participation is public.
     """
     from fleetfed.cloud_coordinator.coordinator.privacy import planner
-    from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
+    from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
 
     size, tensors = _size(model, parameters)
     fleet = planner.PlannedFleet(

@@ -125,7 +125,7 @@ def catch_up(
     The model is fetched from the broker or a gateway. If neither has it, get the version and round from
     `fleetfed-device status`, and the model file from a device's state/models directory.
     """
-    from fleetfed.cloud_coordinator.coordinator.recovery.catch_up_command import CatchUpOnce, Given
+    from fleetfed.cloud_coordinator.coordinator.catch_up_command import CatchUpOnce, Given
     from fleetfed.cloud_coordinator.coordinator.runtime import run_coordinator
 
     if model and not version:

@@ -28,7 +28,7 @@ from fleetfed.shared.model.metric import Score
 from fleetfed.shared.mqtt.diagnosis import find_local_problem
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.envelope import Digest
-from fleetfed.shared.wire.messages import Eligibility, Plan, Quantization, Training
+from fleetfed.shared.wire.messages import Eligibility, Plan, Quantization, Training, TrainPurpose
 
 _BITS = 4
 
@@ -162,17 +162,19 @@ def _describe_update(trained: Trained, card: ModelCard) -> str:
         clips.append(max(4 * float(np.sqrt(np.mean(np.square(part)))), 1e-9))
         at += slot.size
     plan = Plan(
-        round=1,
-        model_version=1,
-        model_sha256=bytes(32),
-        dimension=card.parameters,
-        metric=card.metric,
-        quantization=Quantization(
-            bits=_BITS,
-            lane_bits=choose_lane_bits(_BITS, 1000),
-            clips=tuple(clips),
-            weight_cap=max(trained.examples, 1),
+        purpose=TrainPurpose(
+            model_version=1,
+            model_sha256=bytes(32),
+            dimension=card.parameters,
+            metric=card.metric,
+            quantization=Quantization(
+                bits=_BITS,
+                lane_bits=choose_lane_bits(_BITS, 1000),
+                clips=tuple(clips),
+                weight_cap=max(trained.examples, 1),
+            ),
         ),
+        round=1,
         opened=0,
         deadline=0,
         expires=0,

@@ -17,6 +17,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
+from fleetfed.device.purposes.jobs import RoundJob
 from fleetfed.device.round.events import TrainingDeclined, TrainingDone
 from fleetfed.device.training import work
 from fleetfed.device.training.child import UserCodeError
@@ -29,7 +30,7 @@ from fleetfed.device.training.supervisor import (
     run_on,
 )
 from fleetfed.device.training.trainer import Signals, TrainingCancelledError, TrainingDeclinedError, Work
-from fleetfed.device.update import StatisticsJob, TrainingJob, make_update
+from fleetfed.device.update import ModelJob
 from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem, FleetFedError, LocalProtocolError, StorageError
 from fleetfed.shared.model.card import ModelCard
@@ -73,7 +74,6 @@ class RoundLost:
 
 
 TrainingEnd = TrainingDone | TrainingDeclined
-RoundJob = TrainingJob | StatisticsJob
 Job = RoundJob | Work[object]
 """The work for a plan, or a check of the data that raises `ConfigError`."""
 
@@ -123,7 +123,7 @@ class TrainingWorker:
 
     def start(self, job: Job) -> None:
         """Start a job; cancel the job before it."""
-        if isinstance(job, TrainingJob):
+        if isinstance(job, ModelJob):
             # A training reads the data, too. If it does not fit the model, later checks use that model.
             self._check = work.CheckData(job.card)
             self._finish = job.finish
@@ -267,11 +267,9 @@ class TrainingWorker:
             ProcessFailedError: the training process failed.
         """
         try:
-            if isinstance(job, TrainingJob):
-                if crash := self._probes.known_crash(job.card):
-                    return TrainingDeclined(job.plan, DeclineReason.NO_MODEL, f"model {job.card.name}: {crash}")
-                return TrainingDone(job.plan, make_update(self._trainer, job, cancel.is_set))
-            if isinstance(job, StatisticsJob):
+            if isinstance(job, ModelJob) and (crash := self._probes.known_crash(job.card)):
+                return TrainingDeclined(job.plan, DeclineReason.NO_MODEL, f"model {job.card.name}: {crash}")
+            if isinstance(job, RoundJob):
                 return TrainingDone(job.plan, job.make_update(self._trainer, cancel.is_set))
             run_on(self._trainer, job, self._cancel_when_overdue())
         except ProcessFailedError:
@@ -294,7 +292,7 @@ class TrainingWorker:
     def _on_failure(self, job: Job, error: ProcessFailedError) -> None:
         crashed = error.reason is DeclineReason.TRAINING_CRASHED
         # A bad model file is not a fault of this device.
-        if not (crashed and isinstance(job, TrainingJob) and self._probes.find_crash(job.card, job.model)):
+        if not (crashed and isinstance(job, ModelJob) and self._probes.find_crash(job.card, job.model)):
             self._failures += 1
         if self._failures >= MOST_FAILURES or not isinstance(job, RoundJob):
             self._failed_work = job.work() if isinstance(job, RoundJob) else job
@@ -314,7 +312,7 @@ class TrainingWorker:
                 self._wake.wait(left)
         failed = self._failed_work
         assert failed is not None
-        if isinstance(failed, work.Train):
+        if isinstance(failed, work.ModelWork):
             card, model = self.latest or (failed.card, failed.model)
             failed = replace(failed, card=card, model=model, until=math.inf, compared=())
         try:

@@ -128,6 +128,8 @@ def _hint(hint: object) -> str:
     if typing.get_origin(hint) in (tuple, dict):
         inside = ", ".join(_hint(a) for a in typing.get_args(hint) if a is not Ellipsis)
         return f"{'array' if typing.get_origin(hint) is tuple else 'map'} of {inside}"
+    if typing.get_origin(hint) is typing.Literal:
+        return " or ".join(f"`{value}`" for value in typing.get_args(hint))
     if typing.get_args(hint):
         return " or ".join("nil" if a is type(None) else _hint(a) for a in typing.get_args(hint))
     if isinstance(hint, type) and issubclass(hint, str) and hint is not str:

@@ -40,7 +40,7 @@ from fleetfed.shared.wire.envelope import MessageId, SignedHeader
 from fleetfed.shared.wire.messages import TRAINING_MARGIN, MemberState, Plan
 from fleetfed.shared.wire.selection import check_invited, is_invited
 from fleetfed.shared.wire.topics import MemberKind
-from fleetfed.shared.wire.update import UpdateExtension
+from fleetfed.shared.wire.update import UpdateExtension, model_hash
 
 RETRY: Final = 5_000
 """Milliseconds until an unanswered message is sent again; doubled up to `RETRY_CAP`."""
@@ -225,7 +225,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
             detail = f"the update is for round {fields.round}, but round {plan.round} is open"
             raise RemoteProtocolError(RejectReason.WRONG_ROUND, detail)
         self.rules.check_update(fields, extension)
-        if extension.model_sha256 != plan.model_sha256:
+        if extension.model_sha256 != model_hash(plan):
             raise RemoteProtocolError(RejectReason.WRONG_MODEL)
         check_invited(self.record.hash, device, plan.eligibility, self.record.quarantined)
         old = self.record.accepted.get(device)
@@ -384,7 +384,7 @@ class RoundMachine(Machine[RoundState, ev.RoundEvent, ev.Instruction]):
     @property
     def _end_of_training(self) -> int:
         """The time by which every device has trained and sent its update, or 0 if the plan sets no training time."""
-        seconds = self.record.plan.training.seconds
+        seconds = self.record.plan.seconds
         return max(self._opened, self.context.awake) + round(1000 * TRAINING_MARGIN * seconds) if seconds else 0
 
     def _wait_for_slow(self) -> int:

@@ -30,7 +30,7 @@ from fleetfed.gateway.relay import Relay
 from fleetfed.gateway.round_state import GatewayContext
 from fleetfed.gateway.state_machine import GatewayMachine
 from fleetfed.gateway.work_queues import JournalWriter, WorkQueue
-from fleetfed.shared.aggregate.scheme import derive_scheme
+from fleetfed.shared.aggregate.scheme import derive_ring
 from fleetfed.shared.clock import steady_ms, unix_ms
 from fleetfed.shared.errors import ConfigError, CorruptStateError, RemoteProtocolError
 from fleetfed.shared.machine import TimerFired
@@ -239,7 +239,7 @@ class Gateway(Service):
         if stored.record is None:
             return
         try:
-            ring = derive_scheme(stored.record.plan, stored.sizes).ring
+            ring = derive_ring(stored.record.plan, stored.sizes)
             rnd = self.machine.restore(stored.record, ring, self.clock())
             self.executor.restore(rnd, stored)
         except (RemoteProtocolError, CorruptStateError, ValueError) as error:

@@ -29,7 +29,7 @@ from fleetfed.gateway.results import SiteResults
 from fleetfed.gateway.round_state import GatewayContext, RoundMachine, close_time
 from fleetfed.gateway.saved_round import RoundState, SavedRound
 from fleetfed.shared.aggregate.accumulator import Ring
-from fleetfed.shared.aggregate.scheme import NO_TENSORS, derive_scheme
+from fleetfed.shared.aggregate.scheme import derive_ring
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.system.on_demand import Workload
@@ -124,7 +124,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
         self._published_results = Results()
         self._revocations = ev.RevocationsChanged(serials=frozenset())
         self._connected = False
-        self._task: tuple[Training, int] | None = None
+        self._task: tuple[Training | None, int] | None = None
         self._device_count: DeviceCount | None = None
         self._device_count_due: int | None = None
         self._device_count_sent = 0
@@ -320,19 +320,18 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
 
     def _open_if_served(self, now: int) -> list[ev.Instruction]:
         pending, served = self._pending, self.served
-        if pending is not None and pending.plan.statistics:
-            served = ev.ModelServed(version=0, sha256=pending.plan.model_sha256, sizes=NO_TENSORS)
-        if pending is None or served is None or served.version < pending.plan.model_version:
+        version, sha256, sizes = (served.version, served.sha256, served.sizes) if served else (0, b"", ())
+        if pending is None or version < pending.plan.model_version:
             return []
         pending, self._pending = self._with_room(pending), None
         plan = pending.plan
         try:
             if now >= plan.expires:
                 raise RemoteProtocolError(RejectReason.EXPIRED, "the plan expired before its model arrived")
-            if served.version == plan.model_version and served.sha256 != plan.model_sha256:
+            if plan.model and version == plan.model_version and sha256 != plan.model.model_sha256:
                 detail = "the plan names a different file for this model version"
                 raise RemoteProtocolError(RejectReason.WRONG_MODEL, detail)
-            ring = derive_scheme(plan, served.sizes).ring
+            ring = derive_ring(plan, sizes)
             rnd = self._begin(SavedRound(plan=plan, hash=pending.hash, quarantined=pending.quarantined), ring, now)
         except RemoteProtocolError as error:
             self.state = GatewayState.IDLE
@@ -343,7 +342,7 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
             round=plan.round,
             hash=pending.hash,
             raw=pending.raw,
-            sizes=served.sizes,
+            sizes=sizes,
             devices=tuple(sorted(rnd.expected)),
             gateways=tuple(sorted(rnd.expected_gateways)),
             quarantined=pending.quarantined,
@@ -378,7 +377,9 @@ class GatewayMachine(Machine[GatewayState, ev.Event, ev.Instruction]):
     def _begin(self, record: SavedRound, ring: Ring, now: int) -> RoundMachine:
         # A member that was too slow for other settings may be fast enough for these. Frozen statistics save no time,
         # and the training time, which changes from round to round, makes nobody too slow: both are left out.
-        training = replace(record.plan.training, live_statistics=True, seconds=0.0)
+        training = (
+            replace(record.plan.train.training, live_statistics=True, seconds=0.0) if record.plan.trains else None
+        )
         task = (training, record.plan.deadline - record.plan.opened)
         if task != self._task:
             self._task = task

@@ -98,8 +98,11 @@ def _decoder(hint: Any, directory: Path | None) -> Decoder:
             decode = _bounded(decode, bound)
         return decode
     if origin is types.UnionType or origin is typing.Union:
-        options = [_decoder(option, directory) for option in inner if option is not types.NoneType]
+        kinds = [option for option in inner if option is not types.NoneType]
+        options = [_tagged(kinds, directory)] if all(map(_tag, kinds)) else [_decoder(k, directory) for k in kinds]
         return _union(options, optional=types.NoneType in inner)
+    if origin is typing.Literal:
+        return _literal(inner)
     if origin is tuple:
         return _array(_decoder(inner[0], directory))
     if origin is dict:
@@ -146,6 +149,40 @@ def _union(options: list[Decoder], *, optional: bool) -> Decoder:
         raise errors[0]
 
     return first_that_fits
+
+
+def _tag(hint: Any) -> tuple[str, str] | None:
+    """Return the name and the value of a dataclass's `Literal` field, or None if it has none."""
+    hints = typing.get_type_hints(hint) if dataclasses.is_dataclass(hint) else {}
+    return next(((k, typing.get_args(v)[0]) for k, v in hints.items() if typing.get_origin(v) is typing.Literal), None)
+
+
+def _tagged(kinds: list[Any], directory: Path | None) -> Decoder:
+    """Decode a table as the dataclass that its tag names. A table without the tag is of the first kind."""
+    by_tag = {tag: _decoder(kind, directory) for kind in kinds if (tag := _tag(kind))}
+    name, first = next(iter(by_tag))
+    known = _literal(tuple(value for _, value in by_tag))
+
+    def tagged(value: Any) -> Any:
+        if type(value) is not dict:
+            raise SchemaError("expected a table")
+        try:
+            tag = known(value.get(name, first))
+        except SchemaError as error:
+            error.path.insert(0, name)
+            raise
+        return by_tag[name, tag](value)
+
+    return tagged
+
+
+def _literal(values: tuple[str, ...]) -> Decoder:
+    def literal(value: Any) -> Any:
+        if value not in values:
+            raise SchemaError(f"{value!r:.40} is not one of: {', '.join(values)}")
+        return values[values.index(value)]
+
+    return literal
 
 
 def _array(decode: Decoder) -> Decoder:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from fleetfed.cloud_coordinator.coordinator.control.report import history_row
+from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
 from fleetfed.shared.control.aborts import answered_devices
 from fleetfed.shared.monitoring.failures import Failure, of_abort, of_decline, of_rejection

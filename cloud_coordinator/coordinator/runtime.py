@@ -14,20 +14,22 @@ import os
 import secrets
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Any, Final, Self
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.control.factory import command_handler
-from fleetfed.cloud_coordinator.coordinator.control.tasks import task_names
-from fleetfed.cloud_coordinator.coordinator.outbox import Outgoing
+from fleetfed.cloud_coordinator.coordinator.monitoring import add_metrics
+from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
 from fleetfed.cloud_coordinator.coordinator.recovery.catch_up import CatchUpStatus
 from fleetfed.cloud_coordinator.coordinator.recovery.fast_forward import PAUSED
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
+from fleetfed.cloud_coordinator.coordinator.settings.database_url import database_file
+from fleetfed.cloud_coordinator.coordinator.shared_state import SharedState
 from fleetfed.cloud_coordinator.coordinator.standby import watch_lock
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import open_blobs
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.cloud_coordinator.coordinator.storage.url import database_file
+from fleetfed.cloud_coordinator.coordinator.storage.task_names import task_names
 from fleetfed.shared.audit.log import watch_log
 from fleetfed.shared.clock import steady_ms, unix_ms
 from fleetfed.shared.errors import CorruptStateError, StorageError
@@ -39,7 +41,7 @@ from fleetfed.shared.mqtt.errors import PublishRejectedError, SessionLostError
 from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.mqtt.session import SessionStatistics
-from fleetfed.shared.mqtt.task_session import TaskSession
+from fleetfed.shared.mqtt.task_session import SharedConnection, TaskSession
 from fleetfed.shared.node.fleet_clock import FleetClock
 from fleetfed.shared.system.on_demand import IdleWatch, Workload
 from fleetfed.shared.system.service import Service, run_program
@@ -116,12 +118,21 @@ class PacketSender:
             _log.error("%s", error)
 
 
+@dataclass(frozen=True, slots=True)
+class SharedByTasks:
+    """What the tasks of one process have in common. ``restart`` restarts all of them."""
+
+    state: SharedState
+    connection: SharedConnection
+    restart: Callable[[], None]
+
+
 class Runtime(Service):
     """The running coordinator. Create it on its event loop.
 
     Args:
         config: The configuration.
-        task, default: The named task to run, and the runtime of the default task.
+        task, shared: The named task to run, and what it shares with the others.
         identity: The coordinator's identity, if it is loaded already. A restart then asks for no passphrase.
 
     Attributes:
@@ -137,13 +148,12 @@ class Runtime(Service):
         self,
         config: CoordinatorConfig,
         task: str = "",
-        default: Runtime | None = None,
+        shared: SharedByTasks | None = None,
         *,
         identity: Identity | None = None,
     ) -> None:
-        identity = default._identity if default else identity or Identity.load(config.identity, role=Role.COORDINATOR)
-        identity = replace(identity, task=task)
-        self._identity: Identity = identity
+        identity = shared.state.identity if shared else identity
+        identity = replace(identity or Identity.load(config.identity, role=Role.COORDINATOR), task=task)
         super().__init__("coordinator", identity.certificate, config.state, config.monitoring)
         self.config = config
         self._topics = SiteTopics(self.certificate.fleet, CLOUD_SITE)
@@ -160,9 +170,15 @@ class Runtime(Service):
         self._store = CoordinatorStore(config.database_url, blobs)
         try:
             self.task_names = task_names(self._store, config.tasks)
-            self.coordinator: Coordinator = Coordinator(
+            self._shared = shared = shared or SharedByTasks(
+                SharedState(config, identity=identity, store=self._store, clock=self._clock, send=self._send),
+                SharedConnection(),
+                self.restart,
+            )
+            self.coordinator = Coordinator(
                 config,
-                identity=identity,
+                shared.state,
+                task=task,
                 store=self._store,
                 blobs=blobs,
                 clock=self._clock,
@@ -170,15 +186,14 @@ class Runtime(Service):
                 randomness=os.urandom,
                 send=self._send,
                 wake=self._changed.set,
-                default=default.coordinator if default else None,
             )
             self.catch_up = self.coordinator.make_catch_up()
-            control = command_handler(self.coordinator, (default or self).restart)
+            control = command_handler(self.coordinator, shared.restart)
             self._receiver = self.coordinator.make_receiver(control.request)
             self._session: TaskSession = TaskSession(
                 config.connection(self.id),
                 task=task,
-                connection=default._session.connection if default else None,
+                connection=shared.connection,
                 subscriptions=[*self.catch_up.subscriptions, *self._receiver.subscriptions],
                 on_connect=self._connected,
                 on_message=self._message,
@@ -197,7 +212,7 @@ class Runtime(Service):
 
     def make_task(self, name: str) -> Self:
         """Return the runtime of a named task."""
-        return type(self)(self.config.for_task(name), name, self)
+        return type(self)(self.config.for_task(name), name, self._shared)
 
     async def start(self) -> list[Coroutine[Any, Any, None]]:
         """Continue from the database, and return the tasks of a running coordinator."""
@@ -219,7 +234,7 @@ class Runtime(Service):
     async def say_goodbye(self) -> None:
         """Finish a step in progress, so that a restart need not repeat it, and notify the fleet."""
         self._receiver.stop()
-        await self.coordinator.executor.idle()
+        await self.coordinator.background.idle()
         with contextlib.suppress(TimeoutError, SessionLostError, PublishRejectedError):
             async with asyncio.timeout(_SHUTDOWN):
                 await self._sender.drain()
@@ -228,7 +243,7 @@ class Runtime(Service):
     async def close(self) -> None:
         """Close the database once no step uses it, and stop the workers."""
         self._receiver.stop()
-        await self.coordinator.executor.idle()
+        await self.coordinator.background.idle()
         if (updates := self.coordinator.active.updates) is not None:
             updates.workers.close()
         self._store.close()
@@ -251,7 +266,7 @@ class Runtime(Service):
             steps = len(self.catch_up.report)
             await self.catch_up.message(topic, payload)
             if len(self.catch_up.report) > steps:
-                self.coordinator.update_tasks()
+                self.coordinator.shared.refresh_tasks()
         else:
             await self._receiver.message(topic, payload, live=not retained)
 
@@ -295,12 +310,12 @@ class Runtime(Service):
             await asyncio.sleep(_LOOK)
 
     async def _check_audit_log(self) -> None:
-        self.coordinator.status.write_audit()
+        self.coordinator.shared.write_audit()
 
     async def _watch_steps(self) -> None:
         """Fail with the error of a step or a message that failed in its own task."""
-        assert self.coordinator.executor.failed is not None
-        await self.coordinator.executor.failed
+        assert self.coordinator.background.failed is not None
+        await self.coordinator.background.failed
 
     def connection(self) -> tuple[SessionStatistics, ByteCount]:
         """Return the statistics of the broker connection, and the bytes sent and received."""
@@ -316,7 +331,7 @@ class Runtime(Service):
         """Return why the coordinator cannot work now; empty if it can."""
         if not self._session.connected:
             return not_connected("the broker", self._session.trouble.cause)
-        if self.coordinator.trust.store.status(self._clock())["stale"]:
+        if self.coordinator.shared.trust.store.status(self._clock())["stale"]:
             return "the trust metadata has expired, so all rounds are rejected"
         return ""
 
@@ -335,8 +350,8 @@ class Runtime(Service):
                 paused=PAUSED if coordinator.machine.run.problem == PAUSED else "",
             ),
             "wire": asdict(self._session.meter.snapshot()),
-            "rejected": coordinator.rejected.snapshot(),
-            "trust": coordinator.trust.store.status(self._clock()),
+            "rejected": coordinator.context.rejected.snapshot(),
+            "trust": coordinator.shared.trust.store.status(self._clock()),
             "clock": self._clock_problem(),
             "quota": self._session.quota.status(),
             "certificates": self._session.certificates.check(self.certificate),
@@ -345,12 +360,12 @@ class Runtime(Service):
     def collect(self) -> Samples:
         """Return the metrics."""
         coordinator, samples = self.coordinator, Samples(MetricSource.COORDINATOR)
-        coordinator.metrics.add_to(samples)
+        add_metrics(samples, coordinator)
         common_metrics.add_identity(samples, self.certificate, ready=self.not_ready_reason())
-        common_metrics.add_trust(samples, coordinator.trust.store.status(self._clock()))
+        common_metrics.add_trust(samples, coordinator.shared.trust.store.status(self._clock()))
         modes = coordinator.counters.modes()
         modes += common_metrics.add_connection(samples, "broker", *self.connection())
-        modes += common_metrics.add_rejections(samples, coordinator.rejected.snapshot())
+        modes += common_metrics.add_rejections(samples, coordinator.context.rejected.snapshot())
         common_metrics.add_failures(samples, modes)
         common_metrics.add_files(samples, self.config.state, self.config.identity)
         return samples

@@ -13,6 +13,7 @@ from fleetfed.device.incoming.trust import DeviceTrust
 from fleetfed.device.link.announcer import Announcer
 from fleetfed.device.link.answers import Answers
 from fleetfed.device.participation.readiness import Readiness, ReadinessTracker
+from fleetfed.device.purposes.jobs import EvaluationJob, QueryJob
 from fleetfed.device.reporting.round_log import Recorder
 from fleetfed.device.round import events
 from fleetfed.device.round.state_machine import DeviceMachine
@@ -21,7 +22,7 @@ from fleetfed.device.serving.directory import ReleaseDirectory
 from fleetfed.device.storage.ledger import PrivacySpending
 from fleetfed.device.storage.records import Answer, AnswerKind, AnswerOutcome
 from fleetfed.device.storage.store import DeviceStore
-from fleetfed.device.update import StatisticsJob, TrainingJob
+from fleetfed.device.update import TrainingJob
 from fleetfed.device.worker import RoundLost, TrainingWorker
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.trust.identity import Identity
@@ -195,7 +196,7 @@ class InstructionExecutor:
         plan = order.plan.plan
         if order.model is None:
             self._recorder.on_training_started(plan)
-            self._worker.start(StatisticsJob(order.plan))
+            self._worker.start(QueryJob(order.plan))
             return
         if not self._trust.verifier.policy.allows_card(order.model.card):
             detail = "the policy no longer allows this model card"
@@ -203,12 +204,11 @@ class InstructionExecutor:
             return
         self._recorder.on_training_started(plan)
         # Examples stay new until they are trained on.
-        if not plan.evaluation:
+        if plan.trains:
             self._readiness.on_training_started(plan.round)
-        job = TrainingJob.of(
-            order, self._store, device=self._id, labels=self._config.labels, seed=self._config.run.seed
-        )
-        slack = (plan.deadline - self._trust.clock()) / 1000 - plan.training.seconds
+        kind: type[TrainingJob | EvaluationJob] = TrainingJob if plan.trains else EvaluationJob
+        job = kind.of(order, self._store, device=self._id, labels=self._config.labels, seed=self._config.run.seed)
+        slack = (plan.deadline - self._trust.clock()) / 1000 - plan.seconds
         job = dataclasses.replace(job, slack=max(slack, 0.0), has_floor=self._trust.receiver.floor is not None)
         if plan.analytics is not None:
             job = dataclasses.replace(job, compared=files_to_compare(plan.analytics, self._store, self._released))

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
+from fleetfed.device.purposes.evaluate import evaluate_model
 from fleetfed.device.training.faas_messages import (
     CONTENT_TYPE,
     MOST_TEXT,
@@ -27,7 +28,6 @@ from fleetfed.device.training.faas_messages import (
 )
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.trainer import TrainingDeclinedError, TrainingTask
-from fleetfed.device.training.work import evaluate_model
 from fleetfed.shared.config import build
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem, LocalProtocolError, RemoteProtocolError
@@ -139,7 +139,11 @@ class TrainingFunction:
             until=until,
             time_is_up=lambda needed: time.monotonic() + needed >= until,
         )
-        trained = trainer.train(task) if call.action is Action.TRAIN else evaluate_model(trainer, task)
+        if call.action is Action.EVALUATE:
+            found = evaluate_model(trainer, task)
+            examples, score, loss = int(found.examples), float(found.score), float(found.loss)
+            return Reply(figures=Figures(holdout_examples=examples, holdout_score=score, holdout_loss=loss))
+        trained = trainer.train(task)
         numbers: dict[str, Any] = {each.name: _plain(getattr(trained, each.name)) for each in fields(Figures)}
         return Reply(figures=Figures(**numbers), delta=trained.delta.astype("<f4").tobytes())
 

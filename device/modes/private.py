@@ -69,7 +69,7 @@ class DifferentialPrivacy(PrivacyRules):
         return min(most, floor.max_participations), max(apart, floor.min_separation)
 
     def _cost_after(self, spending: PrivacySpending) -> tuple[float, ...]:
-        return add_costs(spending.cost, participation_cost(self._privacy, self._plan.noised_coordinates))
+        return add_costs(spending.cost, participation_cost(self._privacy, self._plan.train.noised_coordinates))
 
     def rejection(
         self,

@@ -59,9 +59,7 @@ class Recorder:
 
     def on_training_started(self, plan: Plan) -> None:
         """Start to measure the training time."""
-        self._status.on_training_started(
-            plan.round, self._clock(), evaluation=plan.evaluation, statistics=bool(plan.statistics)
-        )
+        self._status.on_training_started(plan.round, self._clock(), purpose=plan.purpose.kind)
         self._telemetry.on_training_started(self._clock())
         self._status.usage.on_training_started(self._steady())
 
@@ -73,8 +71,8 @@ class Recorder:
     def on_update_made(self, answer: Answer, update: PreparedUpdate) -> None:
         """Record an update that was signed and stored."""
         self._status.on_update_made(answer.round, self._clock(), update, size=answer.size)
-        steps, loss = update.training.steps, update.training.training_loss
-        _log.info("round %d: update of %d bytes, %d steps, loss %.4f", answer.round, answer.size, steps, loss)
+        work = f", {update.training.steps} steps, loss {update.training.training_loss:.4f}" if update.training else ""
+        _log.info("round %d: update of %d bytes%s", answer.round, answer.size, work)
 
     def on_update_accepted(self, answer: Answer) -> None:
         """Record that the gateway has the usage that this update reported."""

@@ -96,20 +96,18 @@ class StatusFile:
         for answer in answers:
             self.record_answer(answer)
 
-    def on_training_started(self, round_: int, now: int, *, evaluation: bool = False, statistics: bool = False) -> None:
-        """Record that training started, or the evaluation in a round without training."""
-        self._row(round_).update(train_started=now, train_ended=0, outcome="training")
-        if evaluation:
-            self._row(round_)["statistics" if statistics else "evaluation"] = True
+    def on_training_started(self, round_: int, now: int, *, purpose: str = "train") -> None:
+        """Record that the work for a round with this purpose started."""
+        self._row(round_).update(train_started=now, train_ended=0, outcome="training", purpose=purpose)
 
     def on_update_made(self, round_: int, now: int, update: PreparedUpdate, *, size: int) -> None:
         """Record an update of ``size`` bytes and how its training went."""
-        training = update.training
+        self._row(round_).update(train_ended=now, update_bytes=size, outcome="sent")
+        if (training := update.training) is None:
+            return
         took = max(0, now - self._row(round_)["train_started"])
         self._row(round_).update(
-            train_ended=now,
             work_time=round(took * max(training.planned, training.steps) / max(training.steps, 1)),
-            update_bytes=size,
             steps=training.steps,
             loss=round(training.training_loss, 6),
             weight=update.weight,
@@ -117,7 +115,6 @@ class StatusFile:
             holdout_examples=training.holdout_examples,
             holdout_score=round(training.holdout_score, 6),
             before_score=round(training.before_score, 6),
-            outcome="sent",
         )
 
     @property
@@ -147,12 +144,9 @@ class StatusFile:
     def record_result(self, answer: Answer) -> str:
         """Record whether a version counts an accepted update; return that as text."""
         if answer.version:
-            what = "the evaluation of version" if self._row(answer.round).get("evaluation") else "version"
-            text = (
-                "counted in the statistics"
-                if self._row(answer.round).get("statistics")
-                else f"counted in {what} {answer.version}"
-            )
+            purpose, version = self._row(answer.round).get("purpose", "train"), f"version {answer.version}"
+            where = {"train": version, "evaluate": f"the evaluation of {version}"}.get(purpose, f"the {purpose}")
+            text = f"counted in {where}"
         elif answer.outcome is AnswerOutcome.VOID:
             text = f"not counted: {answer.reason}"
         else:

@@ -51,7 +51,7 @@ class PreparedUpdate:
         meta_words: number of meta words.
         weight: weight of the update in the mean.
         clipped: as in `QuantizedUpdate`.
-        training: the figures of the training; its delta is left out.
+        training: the figures of the training; its delta is left out. None in a round without training.
     """
 
     body: bytes | Words
@@ -59,7 +59,7 @@ class PreparedUpdate:
     meta_words: int
     weight: int
     clipped: float
-    training: Trained
+    training: Trained | None
 
 
 # --- Events, in the order of a round ----------------------------------------------------------------------------------

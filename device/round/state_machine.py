@@ -174,7 +174,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
                 return self._on_cosign(event, now)
             case ModelInstalled(models):
                 self._models = models
-                if self._plan is not None and now - self._plan_arrived >= 1000 * self._plan.plan.training.seconds:
+                if self._plan is not None and now - self._plan_arrived >= 1000 * self._plan.plan.seconds:
                     # The download took all the time for training. A round that still waits wants more than one step.
                     self._plan_arrived = now
                 return self._start_if_waiting(now)
@@ -351,7 +351,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         return signed.mode.secrecy.gateway_key(cosign.seal_key if cosign else None)
 
     def _find_model(self, plan: Plan) -> HeldModel | None:
-        wanted = plan.model_version, plan.model_sha256
+        wanted = plan.model and (plan.model_version, plan.model.model_sha256)
         return next((model for model in self._models if (model.version, model.sha256) == wanted), None)
 
     def _start_if_waiting(self, now: int) -> list[Instruction]:
@@ -370,7 +370,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         if self._defers_plans or now < plan.opened - SLOW_CLOCK or self._gateway_key(signed, now) is None:
             return []
         model = self._find_model(plan)
-        if model is not None or plan.statistics:
+        if model is not None or plan.model is None:
             self.state = DeviceState.TRAINING
             return [Train(signed, model, self._training_time(plan, now))]
         if self._unavailable.version == plan.model_version:
@@ -379,7 +379,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
 
     def _training_time(self, plan: Plan, now: int) -> int:
         """Return the milliseconds for training, so that the update arrives in the plan's time; 0 for no limit."""
-        given = round(1000 * plan.training.seconds)
+        given = round(1000 * plan.seconds)
         if not given:
             return 0
         until = min(self._plan_arrived + given, plan.deadline) - min(self._delivery_time, given // 2)

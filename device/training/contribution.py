@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 
 from fleetfed.device.training.trainer import Trained, TrainingDeclinedError
+from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.wire.messages import DeclineReason, Plan
 
 _ENOUGH_STEPS: Final = 10
@@ -21,24 +22,35 @@ class EmptyUpdateError(TrainingDeclinedError):
 
 
 def check_contribution(trained: Trained, plan: Plan) -> None:
-    """Check that a result answers everything that the plan sums.
+    """Check that a training answers everything that the plan sums.
 
     A comparison of two versions is optional. Only some devices have both, so ``same_work`` forbids it.
 
     Raises:
         TrainingDeclinedError: `CANNOT_ANSWER`. It is an `EmptyUpdateError` if no weight changed.
     """
-    if plan.evaluation and not trained.holdout_examples:
-        problem = "an evaluation needs held-out examples. Set data.holdout"
-    elif plan.counts is not None and not trained.counts:
-        problem = "the plan's metrics need held-out examples (data.holdout), and a trainer with predict_holdout()"
-    elif plan.analytics is not None and plan.analytics.features and not trained.profile:
-        problem = "drift detection needs a trainer whose examples() fit the plan's data profile"
-    elif trained.steps < min(_ENOUGH_STEPS, _ENOUGH_SHARE * trained.planned):
+    _check_analytics(trained, plan)
+    if trained.steps < min(_ENOUGH_STEPS, _ENOUGH_SHARE * trained.planned):
         problem = f"the time ran out after {trained.steps} of {trained.planned} batches. Raise training.seconds"
-    elif not plan.evaluation and not trained.delta.any():
+        raise TrainingDeclinedError(DeclineReason.CANNOT_ANSWER, problem)
+    if not trained.delta.any():
         problem = "the training changed no weight. Check the learning rate and the sample weights"
         raise EmptyUpdateError(DeclineReason.CANNOT_ANSWER, problem)
+
+
+def check_evaluation(measured: Contribution, plan: Plan) -> None:
+    """Check that an evaluation answers everything that the plan sums. Raises like `check_contribution`."""
+    if not measured.holdout_examples:
+        problem = "an evaluation needs held-out examples. Set data.holdout"
+        raise TrainingDeclinedError(DeclineReason.CANNOT_ANSWER, problem)
+    _check_analytics(measured, plan)
+
+
+def _check_analytics(result: Trained | Contribution, plan: Plan) -> None:
+    if plan.counts is not None and not result.counts:
+        problem = "the plan's metrics need held-out examples (data.holdout), and a trainer with predict_holdout()"
+    elif plan.analytics is not None and plan.analytics.features and not result.profile:
+        problem = "drift detection needs a trainer whose examples() fit the plan's data profile"
     else:
         return
     raise TrainingDeclinedError(DeclineReason.CANNOT_ANSWER, problem)

@@ -34,7 +34,7 @@ from fleetfed.device.config import DeviceConfig
 from fleetfed.device.training import child
 from fleetfed.device.training.child import Heartbeat, Raised, Returned, Setup, Signal, UserCodeError
 from fleetfed.device.training.trainer import Signals, Trainer, TrainingCancelledError, Work
-from fleetfed.device.training.work import Train
+from fleetfed.device.training.work import ModelWork
 from fleetfed.shared import clock
 from fleetfed.shared.errors import FleetFedError
 from fleetfed.shared.system import logs, memory
@@ -155,11 +155,11 @@ class TrainerProcess:
         while not self._slot.lock.acquire(timeout=_POLL):
             if self._closed.is_set():
                 raise ProcessClosedError
-            if isinstance(work, Train) and signals.cancelled():
+            if isinstance(work, ModelWork) and signals.cancelled():
                 raise TrainingCancelledError
         try:
             waited = time.monotonic() - began
-            yield replace(work, until=work.until + min(waited, work.slack)) if isinstance(work, Train) else work
+            yield replace(work, until=work.until + min(waited, work.slack)) if isinstance(work, ModelWork) else work
         finally:
             self._slot.lock.release()
 

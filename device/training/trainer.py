@@ -123,7 +123,6 @@ class Trained:
         before_score, before_loss: The same scores before training, which the update reports to the fleet. If the
             loss is None, the update reports the trained model's scores instead.
         comparison, profile, counts: The answers to the plan's analytics query, filled in by the device.
-        statistics: The answer in a statistics round, filled in by the device.
         weight: The update's weight, filled in by the device. 0 uses ``examples``.
     """
 
@@ -140,7 +139,6 @@ class Trained:
     before_loss: float | None = None
     comparison: Comparison | None = None
     profile: tuple[float, ...] = ()
-    statistics: tuple[int, ...] = ()
     counts: tuple[float, ...] = ()
     weight: int = 0
 

@@ -45,17 +45,17 @@ def weigh(trained: Trained, plan: Plan, training: Training, card: ModelCard) -> 
         compensation = min(trained.planned / max(trained.steps, 1), MOST_COMPENSATION)
         scale = min(compensation, MOST_SCALE)
         weight *= compensation / scale
-    weight = plan.weight_of(round(weight))
+    weight = plan.train.weight_of(round(weight))
     parts = {index: part for index, part in enumerate(card.table.splits()) if index not in card.statistics}
     # An unusual amount of work may reduce an update by that factor. Any other large update stays an outlier.
-    if (extra := _extra_work(weight, trained.seen, plan.quantization)) > 1:
+    if (extra := _extra_work(weight, trained.seen, plan.train.quantization)) > 1:
         with np.errstate(over="ignore", invalid="ignore"):
             squares = {index: float(np.dot(trained.delta[part], trained.delta[part])) for index, part in parts.items()}
-        levels = sum(square / plan.quantization.clips[index] ** 2 for index, square in squares.items())
+        levels = sum(square / plan.train.quantization.clips[index] ** 2 for index, square in squares.items())
         size = sum(card.tensors[index].size for index in parts)
-        fill = scale * weight / plan.quantization.weight_cap * math.sqrt(levels / size)
+        fill = scale * weight / plan.train.quantization.weight_cap * math.sqrt(levels / size)
         # A lower weight biases the model against this device's data, so the strict limit applies only where needed.
-        limit = _COMPARED_FILL if plan.quantization.compared else _MASKED_FILL
+        limit = _COMPARED_FILL if plan.train.quantization.compared else _MASKED_FILL
         if fill > limit:
             wanted = weight / min(fill / limit, extra)
             weight = max(math.floor(wanted), 1)

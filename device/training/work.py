@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import math
 import time
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 
 from fleetfed.device.config import PersonalConfig
 from fleetfed.device.training import anomaly
 from fleetfed.device.training.analytics import compare_versions, count_holdout, profile_data
-from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.personal import Tuned, tune
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import (
-    EvaluatingTrainer,
     ExampleSource,
     InterruptedCheckError,
     MeasuringTrainer,
@@ -25,35 +22,34 @@ from fleetfed.device.training.trainer import (
     Signals,
     Trained,
     Trainer,
-    TrainingDeclinedError,
     TrainingTask,
 )
-from fleetfed.shared.aggregate.scheme import NO_TENSORS
-from fleetfed.shared.aggregate.statistics import decode_statistics, encode_statistics
+from fleetfed.shared.aggregate.analytics import Comparison
+from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.probe import probe
 from fleetfed.shared.system import memory
-from fleetfed.shared.wire.analytics import StatisticsQuery
-from fleetfed.shared.wire.messages import DeclineReason, Plan, Training
+from fleetfed.shared.wire.messages import Plan, Training
+
+_Result = TypeVar("_Result", Trained, Contribution)
 
 _FOR_COMPARING = 0.25
 """Part of the training time after which a device gives up comparing two versions."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Train:
-    """Train for a plan, or evaluate its model; and answer its analytics query.
+class ModelWork:
+    """Work on the model of a plan.
 
     Attributes:
         plan: the plan.
-        training, card, model, rng, until, counted: as in `TrainingTask`.
+        card, model, rng, until, counted: as in `TrainingTask`.
         compared: files of the two versions that the plan's analytics query compares; empty unless the device has both.
         slack: seconds by which ``until`` may be postponed without missing the round's deadline.
     """
 
     plan: Plan
-    training: Training
     card: ModelCard
     model: Path
     rng: np.random.Generator
@@ -62,58 +58,59 @@ class Train:
     counted: tuple[int, ...] = ()
     slack: float = 0.0
 
-    def __call__(self, trainer: Trainer, signals: Signals) -> Trained:
-        """Return the result, or raise as `Trainer.train`."""
+    def task(self, training: Training, signals: Signals) -> TrainingTask:
+        """Return the trainer's view of the work."""
         plan = self.plan
-        task = TrainingTask(
-            training=self.training,
+        assert plan.model is not None
+        return TrainingTask(
+            training=training,
             eligibility=plan.eligibility,
             card=self.card,
             model=self.model,
             rng=self.rng,
             cancelled=signals.cancelled,
-            since=plan.since,
+            since=plan.model.since,
             round=plan.round,
             counted=self.counted,
             until=self.until,
             time_is_up=lambda needed: signals.finish() or time.monotonic() + needed >= self.until,
         )
-        comparison = None
-        if self.compared:
-            # This comes before the training, which takes all the time that is left.
-            reserved = 0.0 if plan.evaluation else (1 - _FOR_COMPARING) * plan.training.seconds
-            comparison = compare_versions(
-                trainer, self.card, self.compared, lambda: task.cancelled() or task.time_is_up(reserved)
-            )
-        trained = evaluate_model(trainer, task) if plan.evaluation else trainer.train(task)
+
+    def compare(self, trainer: Trainer, task: TrainingTask, *, reserved: float = 0.0) -> Comparison | None:
+        """Compare two versions if the plan asks for that. Give up when only ``reserved`` seconds are left."""
+        if not self.compared:
+            return None
+        return compare_versions(
+            trainer, self.card, self.compared, lambda: task.cancelled() or task.time_is_up(reserved)
+        )
+
+    def with_analytics(
+        self, result: _Result, trainer: Trainer, task: TrainingTask, comparison: Comparison | None
+    ) -> _Result:
+        """Return a result with the answers to the plan's analytics query."""
+        plan = self.plan
         if plan.counts is not None:
-            trained = replace(trained, counts=count_holdout(trainer, task, plan.counts))
+            result = replace(result, counts=count_holdout(trainer, task, plan.counts))
         # A device without held-out examples has compared the versions on examples that they were trained on.
-        if comparison is not None and trained.holdout_examples:
-            trained = replace(trained, comparison=comparison)
+        if comparison is not None and result.holdout_examples:
+            result = replace(result, comparison=comparison)
         if plan.analytics is not None and plan.analytics.features:
-            trained = replace(trained, profile=profile_data(trainer, self.card, plan.analytics))
-        return trained
+            result = replace(result, profile=profile_data(trainer, self.card, plan.analytics))
+        return result
 
 
-def evaluate_model(trainer: Trainer, task: TrainingTask) -> Trained:
-    """Measure the plan's model; return that as a training without steps, with a zero for each tensor as its delta."""
-    if not isinstance(trainer, EvaluatingTrainer):
-        detail = f"{type(trainer).__name__} has no evaluate() method. See docs/how-to/trainers.md"
-        raise TrainingDeclinedError(DeclineReason.TRAINING_FAILED, detail)
-    measured = trainer.evaluate(task)
-    if not math.isfinite(measured.loss + measured.score):
-        raise TrainingDeclinedError(DeclineReason.DIVERGED, "the holdout loss is not finite")
-    return Trained(
-        delta=np.zeros(len(task.card.tensors), dtype=np.float32),
-        examples=0,
-        seen=0,
-        steps=0,
-        training_loss=0.0,
-        holdout_examples=measured.examples,
-        holdout_score=measured.score,
-        holdout_loss=measured.loss,
-    )
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Train(ModelWork):
+    """Train the plan's model with the settings ``training``."""
+
+    training: Training
+
+    def __call__(self, trainer: Trainer, signals: Signals) -> Trained:
+        """Return the result, or raise as `Trainer.train`."""
+        task = self.task(self.training, signals)
+        # This comes before the training, which takes all the time that is left.
+        comparison = self.compare(trainer, task, reserved=(1 - _FOR_COMPARING) * self.plan.seconds)
+        return self.with_analytics(trainer.train(task), trainer, task, comparison)
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,29 +126,6 @@ class CheckData:
         elif type(trainer) is TfliteTrainer:
             # Statistics rounds count missing values, so these must not keep the device from taking part.
             trainer.data.read(None, allow_missing=True)
-
-
-@dataclass(frozen=True, slots=True)
-class Describe:
-    """Compute the device's part of the fleet's statistics."""
-
-    query: StatisticsQuery
-
-    def __call__(self, trainer: Trainer, signals: Signals) -> Trained:
-        """Return the statistics as a training without steps, or raise as `Trainer.train`."""
-        data = getattr(trainer, "data", None)
-        if not isinstance(data, TrainingData):
-            detail = (
-                f"{type(trainer).__name__} has no attribute `data` of type TrainingData. See docs/how-to/trainers.md"
-            )
-            raise TrainingDeclinedError(DeclineReason.TRAINING_FAILED, detail)
-        words = encode_statistics(self.query, data.read(None, allow_missing=True)[0])
-        # Zeros for a feature would count toward the cohort, and expose the devices that have it.
-        if not words or (self.query.features and not decode_statistics(self.query, words, count=1).count.all()):
-            detail = f"the statistics need {self.query.features} features, each with a value that is not missing"
-            raise TrainingDeclinedError(DeclineReason.CANNOT_ANSWER, detail)
-        delta = np.zeros(sum(NO_TENSORS), dtype=np.float32)
-        return Trained(delta=delta, examples=0, seen=0, steps=0, training_loss=0.0, statistics=words)
 
 
 @dataclass(frozen=True, slots=True)

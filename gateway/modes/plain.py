@@ -86,10 +86,10 @@ class PlainSum(Summation):
 
     def __init__(self, rules: ModeRules) -> None:
         super().__init__(rules)
-        self._quantization = rules.plan.quantization
+        self._statistics = rules.plan.train.quantization.statistics if rules.plan.trains else ()
         sizes = self.ring.meta.sizes
         ends = np.cumsum(sizes)
-        self._statistics_spans = [slice(int(ends[i]) - sizes[i], int(ends[i])) for i in self._quantization.statistics]
+        self._statistics_spans = [slice(int(ends[i]) - sizes[i], int(ends[i])) for i in self._statistics]
         self._meta_words: dict[MessageId, Words] = {}
 
     def open(self, header: SignedHeader, body: bytes | memoryview) -> tuple[Values, Words]:
@@ -104,9 +104,9 @@ class PlainSum(Summation):
         return values, meta
 
     def length(self, opened: tuple[Values, Words]) -> UpdateLength | None:
-        """Measure an update; None in DP rounds, whose noise does not hide who is left out after a comparison."""
+        """Measure a delta. Return None without one, and in DP rounds, whose noise does not hide who is left out."""
         meta = self.ring.meta
-        if meta.private:
+        if meta.private or not self.rules.plan.trains:
             return None
         values, words = opened
         return measure(
@@ -114,8 +114,8 @@ class PlainSum(Summation):
             meta.decode(words, count=1),
             limit=self.ring.own_limit,
             sizes=meta.sizes,
-            clips=self._quantization.clips,
-            statistics=self._quantization.statistics,
+            clips=self.rules.plan.train.quantization.clips,
+            statistics=self._statistics,
         )
 
     def add(self, opened: tuple[Values, Words]) -> None:

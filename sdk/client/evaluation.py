@@ -26,8 +26,8 @@ async def run_evaluation(
         # The published status may be older than the request, so the coordinator is asked.
         status = await client.ask(commands.GetStatus())
         for row in status.history:
-            if row.round == number and row.evaluates is not None:
-                if row.outcome != Outcome.EVALUATED:
+            if row.round == number and row.purpose != "train":
+                if row.outcome == Outcome.ABORTED:
                     why = "; ".join(filter(None, (aborts.explain(row), row.remedy)))
                     raise CommandFailedError(f"round {row.round} was aborted: {why}")
                 return row

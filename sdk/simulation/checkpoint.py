@@ -12,7 +12,7 @@ from typing import Final
 import msgpack
 import numpy as np
 
-from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.step import ServerState
 from fleetfed.sdk.run import Run
 from fleetfed.sdk.simulation.data import DataSource

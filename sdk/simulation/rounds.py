@@ -100,8 +100,8 @@ class SimulatedRounds:
             row |= self._step(signed, ring, results, sites) | {"participants": tuple(sorted(seconds))}
         if self.scaffold:
             # Control variates travel as float32: the fleet's to each device that trains, and a device's own back.
-            row["bytes_down"] += 4 * signed.plan.dimension * len(chosen)
-            row["bytes_up"] += 4 * signed.plan.dimension * len(seconds)
+            row["bytes_down"] += 4 * signed.plan.train.dimension * len(chosen)
+            row["bytes_up"] += 4 * signed.plan.train.dimension * len(seconds)
         return make_row({"participants": (), **row, "seconds": time.perf_counter() - began})
 
     def finish(self) -> Run:
@@ -139,7 +139,9 @@ class SimulatedRounds:
             elif reason := self.server.debit(device.id, signed):
                 missing[reason] += 1
             else:
-                correction = self.server.run.variates.correction(device.id, plan.dimension) if self.scaffold else None
+                correction = (
+                    self.server.run.variates.correction(device.id, plan.train.dimension) if self.scaffold else None
+                )
                 chosen.append(replace(device, pace=pace, correction=correction))
         return chosen, missing
 

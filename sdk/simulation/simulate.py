@@ -14,13 +14,13 @@ from typing import Any, Final
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, RoundConfig
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudgetError
-from fleetfed.cloud_coordinator.coordinator.secure.config import cohort_for, cohort_warning
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import Strategy
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.sdk import pytorch
 from fleetfed.sdk.callbacks import CallbackList, Callbacks
+from fleetfed.sdk.cohort import cohort_for, cohort_warning
 from fleetfed.sdk.models import as_run
 from fleetfed.sdk.run import Run, progress_line
 from fleetfed.sdk.settings import as_toml, rounds_table
@@ -348,11 +348,11 @@ def _new(simulated: SimulatedRounds, checkpoint: Checkpoint | None) -> _Plans:
 def _replayed(simulated: SimulatedRounds, state: Path) -> _Plans:
     for signed, members in recorded_rounds(state):
         plan = signed.plan
-        if plan.training.keep_state:
+        if plan.train.training.keep_state:
             raise ConfigError(f"replay: round {plan.round} uses keep_state, which cannot be simulated")
         if unknown := members - {device.id for device in simulated.devices}:
             raise ConfigError(f"replay: there is no data for {min(unknown)}, which took part in round {plan.round}")
-        if plan.model_sha256.hex() != simulated.server.run.sha256:
+        if plan.train.model_sha256.hex() != simulated.server.run.sha256:
             raise ConfigError(
                 f"replay: the fleet began round {plan.round} with a different model. The arguments `model`, `data`, "
                 "`seed`, `server`, `clips` and `patch` must match the fleet's configuration"

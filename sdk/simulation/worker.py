@@ -129,6 +129,7 @@ def run_task(work: RoundWork, devices: Sequence[SimulatedDevice]) -> TaskResult:
                 error.add_note(f"This happened on device {device.id} in round {work.plan.round}.")
                 raise
             else:
+                assert update.training is not None
                 took = update.training.steps * device.pace
                 if work.plan.opened + 1000 * took > work.plan.deadline:
                     result.declined[device.id] = str(RejectReason.LATE)

@@ -25,7 +25,8 @@ from fleetfed.shared.aggregate.lanes import WORD_BITS, LaneLayout, Values, Words
 from fleetfed.shared.aggregate.meta import MetaLayout, MetaSum
 from fleetfed.shared.errors import LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.model.metric import Metric
-from fleetfed.shared.wire.analytics import AnalyticsQuery, StatisticsQuery
+from fleetfed.shared.wire.analytics import AnalyticsQuery
+from fleetfed.shared.wire.messages import DataQuery
 
 _NARROW_MAX: Final = (1 << 15) - 1
 _WORTHWHILE: Final = 16
@@ -88,11 +89,11 @@ class Ring:
         noise: RingNoise | None = None,
         metric: Metric = Metric.ACCURACY,
         analytics: AnalyticsQuery | None = None,
-        statistics: StatisticsQuery | None = None,
+        query: DataQuery | None = None,
         checksum: bool = False,
     ) -> Ring:
         """Return the ring of a plan; ``sizes`` come from the model card."""
-        meta = MetaLayout(sizes, weight_cap, noise is not None, metric, analytics, statistics)
+        meta = MetaLayout(sizes, weight_cap, noise is not None, metric, analytics, query)
         return cls(LaneLayout(sum(sizes), lane_bits, meta.words, checksum), meta, bits, noise)
 
     @property

@@ -144,7 +144,7 @@ def unpack_symbols(packed: Bytes, peak: int, dimension: int) -> Values:
     if peak > _BYTE_PEAK:
         kind: Any = _kind(peak)
         planes = np.zeros((dimension, np.dtype(kind).itemsize), dtype=np.uint8)
-        planes[:, : _planes(peak)] = packed.reshape(-1, dimension).T
+        planes[:, : _planes(peak)] = packed.reshape(_planes(peak), dimension).T
         zigzag: Values = planes.view(np.dtype(kind).newbyteorder("<")).reshape(-1).astype(kind)
         sign = -(zigzag & kind(1))
         # The shift must bring in a zero for any top bit: zigzag is an unsigned number.
@@ -157,7 +157,7 @@ def unpack_symbols(packed: Bytes, peak: int, dimension: int) -> Values:
             )
         return zigzag
     m, base = _per_byte(peak), 2 * peak + 1
-    if int(packed.max()) >= base**m:
+    if int(packed.max(initial=0)) >= base**m:
         detail = f"a byte is not a valid group of {m} symbols in base {base}"
         raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, detail)
     padding = packed.size * m - dimension
@@ -191,4 +191,4 @@ def _planes(peak: int) -> int:
 
 
 def _peak(values: NDArray[np.signedinteger[Any]]) -> int:
-    return max(-int(values.min()), int(values.max()), 0)
+    return max(-int(values.min(initial=0)), int(values.max(initial=0)))

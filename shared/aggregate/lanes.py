@@ -81,7 +81,7 @@ class LaneLayout:
     """The position of every coordinate and meta word in a vector's words.
 
     Attributes:
-        dimension: number of coordinates D.
+        dimension: number of coordinates D; 0 in a round without training.
         lane_bits: k, width of a lane in bits, 4..64.
         meta_words: whole words after the value words.
         checksum: whether the last value word is a checksum of the coordinates.
@@ -93,7 +93,11 @@ class LaneLayout:
     checksum: bool = False
 
     def __post_init__(self) -> None:
-        if self.dimension < 1 or self.meta_words < 0 or not MIN_LANE_BITS <= self.lane_bits <= WORD_BITS:
+        if (
+            min(self.dimension, self.meta_words) < 0
+            or not self.dimension + self.meta_words
+            or not MIN_LANE_BITS <= self.lane_bits <= WORD_BITS
+        ):
             raise ValueError(f"the lane layout is invalid: {self}")
 
     @property
@@ -169,7 +173,7 @@ class LaneLayout:
         if meta.shape != (self.meta_words,) or meta.dtype != np.uint64:
             detail = f"expected {self.meta_words} uint64 metadata words, got {meta.dtype} of shape {meta.shape}"
             raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
-        if not wrap and (int(values.min()) < self.lane_min or int(values.max()) > self.lane_max):
+        if not wrap and (int(values.min(initial=0)) < self.lane_min or int(values.max(initial=0)) > self.lane_max):
             raise RemoteProtocolError(RejectReason.OUT_OF_RANGE, f"a value does not fit in {self.lane_bits} bits")
         n, combine = self.lane_words, np.subtract if negate else np.add
         scratch = np.empty(min(_CHUNK, n), dtype=np.int64)

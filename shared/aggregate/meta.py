@@ -15,7 +15,7 @@ log2_work             log2 of w times examples, in units of 2**-8, within 0..64
 clipped  (T words)    per tensor, clipped coordinates
 log2_rms (T words)    per tensor, log2 of the weighted delta's rms plus 24, in units of 2**-8, within 0..32
 analytics             the answers to the plan's query, if it has one (`fleetfed.shared.aggregate.analytics`)
-statistics            the answers of a statistics round (`fleetfed.shared.aggregate.statistics`)
+answer                the answer to a data query (`fleetfed.shared.aggregate.answers`)
 counts                the counts of predictions, if the query asks for them (`fleetfed.shared.aggregate.counts`)
 ====================  =========================================================================================
 
@@ -45,13 +45,14 @@ from fleetfed.shared.aggregate.analytics import (
     decode_analytics,
     encode_analytics,
 )
+from fleetfed.shared.aggregate.answers import ANSWERS
 from fleetfed.shared.aggregate.counts import count_words, decode_counts, encode_counts, level_counts
 from fleetfed.shared.aggregate.lanes import Words
-from fleetfed.shared.aggregate.statistics import check_statistics, statistics_words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.counts import Counts
 from fleetfed.shared.model.metric import Metric
-from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery, StatisticsQuery
+from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery
+from fleetfed.shared.wire.messages import DataQuery
 
 _FIXED: Final = 1 << 16
 _LOG_UNIT: Final = 1 << 8
@@ -81,21 +82,21 @@ class Contribution:
         clipped: per tensor, from `quantize.Quantized`.
         log2_rms: per tensor, from `quantize.Quantized`.
         comparison, profile: answers to the plan's analytics query, as `encode_analytics` takes them.
-        statistics: the words of `encode_statistics`.
+        answer: the words that answer a data query.
         counts: the counts of predictions, as `encode_counts` takes them.
     """
 
-    weight: int
-    examples: int
-    training_loss: float
+    weight: int = 1
+    examples: int = 0
+    training_loss: float = 0.0
     holdout_examples: int = 0
     holdout_score: float = 0.0
     holdout_loss: float = 0.0
-    clipped: tuple[int, ...]
-    log2_rms: tuple[float, ...]
+    clipped: tuple[int, ...] = ()
+    log2_rms: tuple[float, ...] = ()
     comparison: Comparison | None = None
     profile: tuple[float, ...] = ()
-    statistics: tuple[int, ...] = ()
+    answer: tuple[int, ...] = ()
     counts: tuple[float, ...] = ()
 
 
@@ -125,7 +126,7 @@ class MetaSum:
         log2_rms: per tensor, mean over the contributions.
         work: geometric mean of ``examples * weight / weight_cap``.
         comparison, profile, counts: answers to the plan's analytics query; None if no device gave one.
-        statistics: the summed words of a statistics round.
+        answer: the summed answers to a data query.
         unconfirmed: the parts that come from so few masked sums that one device may have forged them.
     """
 
@@ -141,7 +142,7 @@ class MetaSum:
     work: float = 0.0
     comparison: Comparison | None = None
     profile: ProfileSum | None = None
-    statistics: tuple[int, ...] = ()
+    answer: tuple[int, ...] = ()
     counts: Counts | None = None
     unconfirmed: frozenset[Report] = frozenset()
 
@@ -151,12 +152,12 @@ class MetaLayout:
     """The number of a model's meta words, and their bounds.
 
     Attributes:
-        sizes: coordinates of each tensor.
+        sizes: coordinates of each tensor; empty in a round without training.
         weight_cap: largest weight that the plan allows.
         private: whether the round is differentially private, so that the count is the only word.
         metric: the model's metric.
         analytics: the plan's analytics query, or None.
-        statistics: the query of a statistics round, which has no analytics query; or None.
+        query: the data query that is the round's purpose, or None.
     """
 
     sizes: tuple[int, ...]
@@ -164,10 +165,10 @@ class MetaLayout:
     private: bool = False
     metric: Metric = Metric.ACCURACY
     analytics: AnalyticsQuery | None = None
-    statistics: StatisticsQuery | None = None
+    query: DataQuery | None = None
 
     def __post_init__(self) -> None:
-        if not self.sizes or min(self.sizes) < 1 or not 1 <= self.weight_cap <= _WORD_CAP:
+        if min(self.sizes, default=1) < 1 or not 1 <= self.weight_cap <= _WORD_CAP:
             raise ValueError(f"the metadata layout is invalid: {self}")
 
     @property
@@ -176,7 +177,7 @@ class MetaLayout:
         if self.private:
             return PRIVATE_WORDS
         return meta_words(len(self.sizes), self.analytics) + (
-            statistics_words(self.statistics) if self.statistics else 0
+            ANSWERS[self.query.kind].words(self.query) if self.query else 0
         )
 
     @property
@@ -219,7 +220,7 @@ class MetaLayout:
             *c.clipped,
             *(_log_word(value) for value in c.log2_rms),
             *(() if self.analytics is None else encode_analytics(self.analytics, c.comparison, c.profile)),
-            *c.statistics,
+            *c.answer,
             *encode_counts(self._counts, c.counts),
         ]
         return np.array(words, dtype=np.uint64)
@@ -257,9 +258,9 @@ class MetaLayout:
         comparison = profile = None
         if self.analytics is not None:
             comparison, profile = decode_analytics(self.analytics, values[meta_words(t) :], count=n, metric=self.metric)
-        statistics = tuple(values[meta_words(t) :]) if self.statistics else ()
-        if self.statistics:
-            check_statistics(self.statistics, statistics, count=n)
+        answer = tuple(values[meta_words(t) :]) if self.query else ()
+        if self.query:
+            ANSWERS[self.query.kind].check(self.query, answer, count=n)
         return MetaSum(
             count=n,
             weight=weight,
@@ -273,7 +274,7 @@ class MetaLayout:
             work=2.0 ** (work / _LOG_UNIT / n) / self.weight_cap,
             comparison=comparison,
             profile=profile,
-            statistics=statistics,
+            answer=answer,
             counts=decode_counts(self._counts, counted, count=n),
         )
 

@@ -4,22 +4,22 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.shared.aggregate.accumulator import Ring, RingNoise
+from fleetfed.shared.aggregate.lanes import WORD_BITS
 from fleetfed.shared.aggregate.quantize import Floats, Grid
 from fleetfed.shared.aggregate.sketch import CountSketch
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.analytics import AnalyticsQuery
-from fleetfed.shared.wire.messages import Mode, Plan
+from fleetfed.shared.wire.messages import EvaluatePurpose, Mode, Plan, TrainPurpose
 
 _LEAST_CLIP_SHARE: Final = 0.5
 """A slot that adds several values has no long tail, so it needs only this fraction of its tensor's clip."""
-NO_TENSORS: Final = (1,)
-"""The tensor sizes of a statistics round, which has no model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,8 +56,37 @@ class Scheme:
         return np.concatenate([each.lift(y / g) for each, y, g in zip(self.sketches, parts, self.gains, strict=True)])
 
 
+def derive_ring(plan: Plan, sizes: tuple[int, ...] = ()) -> Ring:
+    """Return the ring of a plan with any purpose. Without training it has only meta words, and ``sizes`` is not used.
+
+    Raises:
+        RemoteProtocolError: as `derive_scheme`.
+    """
+    _check_masking(plan)
+    bits, lane_bits = widths(plan)
+    without_lanes = partial(Ring.of, (), bits=bits, lane_bits=lane_bits, weight_cap=1)
+    match plan.purpose:
+        case TrainPurpose():
+            return derive_scheme(plan, sizes).ring
+        case EvaluatePurpose(metric=metric, analytics=analytics):
+            return without_lanes(metric=metric, analytics=analytics)
+        case query:
+            return without_lanes(query=query)
+
+
+def widths(plan: Plan) -> tuple[int, int]:
+    """Return the bits of a value and of a lane. A round without values has those that allow the largest cohort."""
+    return (plan.train.quantization.bits, plan.train.quantization.lane_bits) if plan.trains else (2, WORD_BITS)
+
+
+def _check_masking(plan: Plan) -> None:
+    if (plan.mode is Mode.SECURE) != (plan.secure is not None):
+        detail = f"a plan in {plan.mode} mode {'must' if plan.secure is None else 'must not'} use masking"
+        raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
+
+
 def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
-    """Return the scheme that a plan fixes for a model.
+    """Return the scheme that a training plan fixes for a model.
 
     Args:
         plan: the signed plan.
@@ -66,27 +95,20 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
     Raises:
         RemoteProtocolError: `WRONG_SHAPE`: plan and model do not fit each other, or the lanes could overflow.
     """
-    quantization = plan.quantization
+    quantization = plan.train.quantization
     try:
-        if sum(sizes) != plan.dimension or len(quantization.clips) != len(sizes):
+        if sum(sizes) != plan.train.dimension or len(quantization.clips) != len(sizes):
             raise ValueError(
-                f"the plan has {plan.dimension} values and {len(quantization.clips)} clipping thresholds, "
+                f"the plan has {plan.train.dimension} values and {len(quantization.clips)} clipping thresholds, "
                 f"but the model has {sum(sizes)} values in {len(sizes)} tensors"
             )
         if max(quantization.statistics, default=0) >= len(sizes) or len(set(quantization.statistics)) == len(sizes):
             raise ValueError(
                 f"the statistics tensors {quantization.statistics} are invalid for a model with {len(sizes)} tensors"
             )
-        if (plan.mode is Mode.SECURE) != (plan.secure is not None):
-            raise ValueError(f"a plan in {plan.mode} mode {'must' if plan.secure is None else 'must not'} use masking")
+        _check_masking(plan)
         noise = _checked_noise(plan)
-        if plan.evaluation and plan.sketch:
-            raise ValueError("an evaluation cannot be combined with a sketch")
-        if (plan.statistics is None) != bool(plan.model_version):
-            raise ValueError("a plan must have either a model or a statistics query")
-        if plan.statistics and (plan.analytics or not plan.evaluation):
-            raise ValueError("a statistics round must be an evaluation round without an analytics query")
-        traveling = (1,) * len(sizes) if plan.evaluation else plan.sketch or sizes
+        traveling = plan.train.sketch or sizes
         if counts := 0 if noise is None or plan.counts is None else plan.counts.size:
             traveling += (counts,)
         sketches = _sketches(plan, sizes)
@@ -99,10 +121,9 @@ def derive_scheme(plan: Plan, sizes: tuple[int, ...]) -> Scheme:
             lane_bits=quantization.lane_bits,
             weight_cap=quantization.weight_cap,
             noise=noise,
-            metric=plan.metric,
+            metric=plan.train.metric,
             analytics=plan.analytics,
-            statistics=plan.statistics,
-            checksum=bool(plan.sketch),
+            checksum=bool(plan.train.sketch),
         )
         if plan.quorum.cohort_cap > ring.capacity:
             raise ValueError(f"cohort_cap {plan.quorum.cohort_cap} exceeds the ring's capacity of {ring.capacity}")
@@ -120,13 +141,13 @@ def _sketches(plan: Plan, sizes: tuple[int, ...]) -> tuple[CountSketch, ...]:
     Raises:
         ValueError: the plan's sketch does not fit the model or the other settings.
     """
-    if not plan.sketch:
+    if not plan.train.sketch:
         return ()
-    if len(plan.sketch) != len(sizes):
-        raise ValueError(f"the plan has sketches for {len(plan.sketch)} tensors, but the model has {len(sizes)}")
+    if len(plan.train.sketch) != len(sizes):
+        raise ValueError(f"the plan has sketches for {len(plan.train.sketch)} tensors, but the model has {len(sizes)}")
     return tuple(
-        CountSketch(seed=plan.model_sha256, tensor=i, size=size, slots=slots)
-        for i, (size, slots) in enumerate(zip(sizes, plan.sketch, strict=True))
+        CountSketch(seed=plan.train.model_sha256, tensor=i, size=size, slots=slots)
+        for i, (size, slots) in enumerate(zip(sizes, plan.train.sketch, strict=True))
     )
 
 
@@ -138,9 +159,9 @@ def _checked_noise(plan: Plan) -> RingNoise | None:
     """
     if plan.privacy is None:
         return None
-    if plan.analytics not in (None, AnalyticsQuery(counts=plan.counts)) or plan.evaluation:
+    if plan.analytics not in (None, AnalyticsQuery(counts=plan.counts)):
         raise ValueError(
-            "a differentially private round cannot include evaluation, or analytics other than counts, because "
+            "a differentially private round cannot include analytics other than counts, because "
             "no noise is added to them"
         )
     # Imported late, so that devices in rounds without differential privacy do not load it.

@@ -21,7 +21,7 @@ from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.schema import Length, Range, SchemaError
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.analytics import StatisticsQuery
-from fleetfed.shared.wire.messages import Command
+from fleetfed.shared.wire.messages import Command, DataQuery
 
 R = TypeVar("R")
 
@@ -168,7 +168,7 @@ class QueryStatistics(Change[replies.EvaluationStarted]):
     """Make the next round a statistics round, on the devices that have these labels."""
 
     command = Command.DATA_QUERY
-    query: StatisticsQuery = field(default_factory=StatisticsQuery)
+    query: DataQuery = field(default_factory=StatisticsQuery)
     labels: Labels = field(default_factory=dict)
 
 

@@ -76,7 +76,7 @@ def check_privacy(plan: Plan) -> None:
     privacy = plan.privacy
     if privacy is None:
         return
-    if plan.weighting is not Weighting.UNIFORM or plan.quantization.weight_cap != 1:
+    if plan.train.weighting is not Weighting.UNIFORM or plan.train.quantization.weight_cap != 1:
         raise ValueError(
             "differential privacy needs uniform weights, because a weight reveals how much data a device has"
         )
@@ -85,7 +85,7 @@ def check_privacy(plan: Plan) -> None:
             "differential privacy cannot be combined with a robust rule, which drops values based on other devices' "
             "updates"
         )
-    unrounded_norm(privacy.clip, plan.noised_coordinates)
+    unrounded_norm(privacy.clip, plan.train.noised_coordinates)
     secure = plan.secure if plan.mode is Mode.SECURE else None
     if not privacy.mechanism.trusts_coordinator and secure is None:
         # In plain mode gateway and brokers read each update, and its compressed size depends on the data.
@@ -105,7 +105,7 @@ def check_privacy(plan: Plan) -> None:
             f"the noise scale ({least:g} quantization levels) is outside the supported range of "
             f"{LEAST_SIGMA:g} to {most:g}"
         )
-    check_promise(privacy, plan.noised_coordinates)
+    check_promise(privacy, plan.train.noised_coordinates)
 
 
 def key_for(secret: bytes, *content: bytes | memoryview) -> bytes:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import operator
 from dataclasses import dataclass, field
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.schema import Length, Range
@@ -35,7 +35,7 @@ class VersionRef:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StatisticsQuery:
-    """A request for statistics of the devices' examples. It needs no model.
+    """The purpose of a round in which devices describe their examples. It needs no model.
 
     Attributes:
         features: the number of features that an example must have. 0 asks only for that number.
@@ -44,6 +44,7 @@ class StatisticsQuery:
         low, high: the first and the last edge of each histogram.
     """
 
+    kind: Literal["statistics"] = "statistics"
     features: Annotated[int, Range(0, MAX_FEATURES)] = 0
     class_names: Annotated[tuple[Annotated[str, Length(1, 100)], ...], Length(0, MAX_LABELS)] = ()
     bins: Annotated[int, Range(0, MAX_BINS)] = 0

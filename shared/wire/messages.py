@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
-from typing import Annotated, Any, Final
+from typing import Annotated, Any, Final, Literal, TypeAlias
 
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.model.metric import Metric
@@ -345,71 +345,57 @@ class Quorum:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Plan:
-    """The coordinator's signed, retained description of a round. Other messages refer to it by its header hash.
+class ModelPurpose:
+    """The part of a purpose that names the model which devices need.
 
     Attributes:
-        round: grows by one with every plan.
-        model_version, model_sha256: what devices start from; zeros in a statistics round.
+        model_version, model_sha256: what devices start from.
         since: the version from which on rounds alone have changed the model; whatever a device kept of training before
             it is void.
-        dimension: trainable values in the model.
         metric: what the model is measured by.
-        training: how devices train.
-        training_for: how devices with certain labels train; the first entry that fits a device counts.
-        tiers: gateways between a device and the coordinator, at most.
-        opened: when devices may begin; one whose clock may be slow takes up to five minutes ahead for begun.
-        deadline: when leaf gateways close.
-        expires: when the coordinator closes; gateways above the leaves close in between.
-        nonce: random; makes each round's selection its own.
-        secure: how updates are masked; present in secure mode, and only there.
-        privacy: the differential privacy that devices, gateways and coordinator uphold; None for none.
-        sketch: the slots of each tensor's count sketch. If present, updates also have a checksum, and lanes may be too
-            narrow for ``cohort_cap`` updates. Empty sends every value.
-        robust: the rule that replaces the mean, at the gateways of a plain round and at the coordinator.
-        policy: version of the pinned policy that it was made under.
         analytics: what else devices measure, to be summed with their updates; None for nothing.
-        evaluation: whether devices only measure the model. Their updates then have one zero for each tensor.
-        statistics: what devices report about their data in a statistics round, which is an evaluation round without a
-            model. Its updates have one zero.
     """
 
-    round: Positive
-    model_version: Count
+    model_version: Positive
     model_sha256: Bytes32
     since: Count = 0
-    dimension: Annotated[int, Range(1, limits.MAX_PARAMETERS)]
     metric: Metric = Metric.ACCURACY
-    quantization: Quantization
-    training: Training = Training()
-    training_for: Annotated[tuple[TrainingFor, ...], Length(0, 32)] = ()
-    eligibility: Eligibility = Eligibility()
-    quorum: Quorum = Quorum()
-    mode: Mode = Mode.PLAIN
-    weighting: Weighting = Weighting.EXAMPLES
-    tiers: Annotated[int, Range(1, 8)] = 1
-    opened: Millis
-    deadline: Millis
-    expires: Millis
-    nonce: Bytes16
-    secure: SecureAggregation | None = None
-    privacy: Privacy | None = None
-    sketch: Annotated[tuple[Positive, ...], Length(0, limits.MAX_TENSORS)] = ()
-    robust: Robust = field(default=Robust.NONE, metadata=SPARSE)
-    policy: Count = 0
     analytics: AnalyticsQuery | None = None
-    evaluation: bool = False
-    statistics: StatisticsQuery | None = field(default=None, metadata=SPARSE)
-
-    @property
-    def coordinates(self) -> int:
-        """The number of values in a training update: the slots of its sketch, or else the model's parameters."""
-        return sum(self.sketch) or self.dimension
 
     @property
     def counts(self) -> CountQuery | None:
         """The predictions that devices count, or None."""
         return None if self.analytics is None else self.analytics.counts
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainPurpose(ModelPurpose):
+    """The purpose of a round in which devices train a model, and send their deltas.
+
+    Attributes:
+        dimension: trainable values in the model.
+        training: how devices train.
+        training_for: how devices with certain labels train; the first entry that fits a device counts.
+        privacy: the differential privacy that devices, gateways and coordinator uphold; None for none.
+        sketch: the slots of each tensor's count sketch. If present, updates also have a checksum, and lanes may be too
+            narrow for ``cohort_cap`` updates. Empty sends every value.
+        robust: the rule that replaces the mean, at the gateways of a plain round and at the coordinator.
+    """
+
+    kind: Literal["train"] = "train"
+    dimension: Annotated[int, Range(1, limits.MAX_PARAMETERS)]
+    quantization: Quantization
+    training: Training = Training()
+    training_for: Annotated[tuple[TrainingFor, ...], Length(0, 32)] = ()
+    weighting: Weighting = Weighting.EXAMPLES
+    privacy: Privacy | None = None
+    sketch: Annotated[tuple[Positive, ...], Length(0, limits.MAX_TENSORS)] = ()
+    robust: Robust = field(default=Robust.NONE, metadata=SPARSE)
+
+    @property
+    def coordinates(self) -> int:
+        """The number of values in a training update: the slots of its sketch, or else the model's parameters."""
+        return sum(self.sketch) or self.dimension
 
     @property
     def noised_coordinates(self) -> int:
@@ -426,6 +412,100 @@ class Plan:
         found = next((each for each in self.training_for if each.labels.items() <= labels.items()), None)
         return self.training if found is None else found.apply(self.training)
 
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class EvaluatePurpose(ModelPurpose):
+    """The purpose of a round in which devices measure a model on their held-out examples."""
+
+    kind: Literal["evaluate"] = "evaluate"
+
+
+DataQuery: TypeAlias = StatisticsQuery
+"""The purposes that need no model. Devices answer them with words, which are summed."""
+Purpose: TypeAlias = TrainPurpose | EvaluatePurpose | DataQuery
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """The coordinator's signed, retained description of a round. Other messages refer to it by its header hash.
+
+    Attributes:
+        round: grows by one with every plan.
+        purpose: what devices do.
+        tiers: gateways between a device and the coordinator, at most.
+        opened: when devices may begin; one whose clock may be slow takes up to five minutes ahead for begun.
+        deadline: when leaf gateways close.
+        expires: when the coordinator closes; gateways above the leaves close in between.
+        nonce: random; makes each round's selection its own.
+        secure: how updates are masked; present in secure mode, and only there.
+        policy: version of the pinned policy that it was made under.
+        wait: the seconds for which a quorum waits for stragglers in a round without training.
+    """
+
+    round: Positive
+    purpose: Purpose
+    eligibility: Eligibility = Eligibility()
+    quorum: Quorum = Quorum()
+    mode: Mode = Mode.PLAIN
+    tiers: Annotated[int, Range(1, 8)] = 1
+    opened: Millis
+    deadline: Millis
+    expires: Millis
+    nonce: Bytes16
+    secure: SecureAggregation | None = None
+    policy: Count = 0
+    wait: Annotated[float, Range(0.0, 30 * 86400.0)] = field(default=0.0, metadata=SPARSE)
+
+    @property
+    def trains(self) -> bool:
+        """Whether this is a training round."""
+        return isinstance(self.purpose, TrainPurpose)
+
+    @property
+    def train(self) -> TrainPurpose:
+        """The purpose, for code that runs only in training rounds."""
+        assert isinstance(self.purpose, TrainPurpose)
+        return self.purpose
+
+    def with_train(self, **changes: Any) -> Plan:
+        """Return the plan of a training round with these fields of its purpose changed."""
+        return replace(self, purpose=replace(self.train, **changes))
+
+    @property
+    def model(self) -> ModelPurpose | None:
+        """The purpose if it needs a model, and otherwise None."""
+        return self.purpose if isinstance(self.purpose, ModelPurpose) else None
+
+    @property
+    def model_version(self) -> int:
+        """The version that devices need, or 0 if they need none."""
+        return self.model.model_version if self.model else 0
+
+    @property
+    def analytics(self) -> AnalyticsQuery | None:
+        """What devices measure about the model and its data, or None."""
+        return self.model.analytics if self.model else None
+
+    @property
+    def counts(self) -> CountQuery | None:
+        """The predictions that devices count, or None."""
+        return self.model.counts if self.model else None
+
+    @property
+    def privacy(self) -> Privacy | None:
+        """The differential privacy of a training round, or None."""
+        return self.train.privacy if self.trains else None
+
+    @property
+    def robust(self) -> Robust:
+        """The rule that replaces the mean of the deltas."""
+        return self.train.robust if self.trains else Robust.NONE
+
+    @property
+    def seconds(self) -> float:
+        """The time that devices have for their work, or 0 for no limit."""
+        return self.train.training.seconds if self.trains else self.wait
+
     @property
     def fewest_per_site(self) -> int:
         """Fewest updates of a site that can count: a masked sum over fewer is never revealed."""
@@ -439,6 +519,8 @@ class Outcome(StrEnum):
     """A new version was made of it."""
     EVALUATED = "evaluated"
     """Devices measured the model without training; no version."""
+    ANSWERED = "answered"
+    """Devices answered a query about their data; no version."""
     ABORTED = "aborted"
     """An operator, or too few contributors, ended it; no version."""
 

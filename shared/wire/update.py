@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.wire.envelope import Digest, MessageKind, SignedHeader
 from fleetfed.shared.wire.limits import MAX_USAGE
+from fleetfed.shared.wire.messages import Plan
 
 _EXTENSION: Final = struct.Struct("<BBBII32s32s")
 EXTENSION_SIZE: Final = _EXTENSION.size
@@ -112,3 +113,8 @@ class UpdateExtension:
             boxes=tuple(header.extension[start : start + BOX_SIZE] for start in starts),
             usage=Usage(*_USAGE.unpack(header.extension[-rest:])) if rest else None,
         )
+
+
+def model_hash(plan: Plan) -> bytes:
+    """Return `UpdateExtension.model_sha256` for a plan. The field has a fixed size, so no model is 32 zeros."""
+    return plan.model.model_sha256 if plan.model else bytes(32)

@@ -7,6 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from fleetfed_testing.plans import changed_plan
 from fleetfed_testing.round_events import (
     FLEET,
     HASH,
@@ -125,7 +126,7 @@ def test_the_quorums_fraction_is_enough(make: Make, fraction: float, devices: in
 
 
 def test_a_quorum_waits_until_slow_devices_have_had_the_plans_training_time(make: Make) -> None:
-    plan = replace(FLEET.plan(1, quorum=0.5)[0], training=Training(seconds=2.0))
+    plan = changed_plan(FLEET.plan(1, quorum=0.5)[0], training=Training(seconds=2.0))
     slow, fast = make("a", "b", plan=plan), make("a", "b", plan=plan)
     for machine in (slow, fast):
         machine.handle(update("a"), T0)
@@ -137,7 +138,7 @@ def test_a_quorum_waits_until_slow_devices_have_had_the_plans_training_time(make
 
 
 def test_without_a_quorum_overdue_devices_are_given_up_and_sleeping_ones_are_not(make: Make) -> None:
-    plan = replace(PLAN, training=Training(seconds=2.0), quorum=replace(PLAN.quorum, fraction=0.8, overdue=0.5))
+    plan = changed_plan(PLAN, training=Training(seconds=2.0), quorum=replace(PLAN.quorum, fraction=0.8, overdue=0.5))
     machine = make("a", "b", "c", "d", plan=plan)
     machine.handle(update("a"), T0)
     assert machine.next_deadline() == plan.deadline, "most of the site is missing"
@@ -149,7 +150,7 @@ def test_without_a_quorum_overdue_devices_are_given_up_and_sleeping_ones_are_not
 
 
 def test_a_device_in_a_long_transfer_is_not_overdue_until_it_is_lost(make: Make) -> None:
-    plan = replace(PLAN, training=Training(seconds=2.0), quorum=replace(PLAN.quorum, fraction=0.8, overdue=0.5))
+    plan = changed_plan(PLAN, training=Training(seconds=2.0), quorum=replace(PLAN.quorum, fraction=0.8, overdue=0.5))
     machine = make("a", "b", plan=plan)
     machine.handle(update("a"), T0)
     machine.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="b", state=MemberState.READY, transferring=True), T0)
@@ -159,7 +160,7 @@ def test_a_device_in_a_long_transfer_is_not_overdue_until_it_is_lost(make: Make)
 
 
 def masked_plan(seconds: float, **secure: Any) -> Plan:
-    return replace(FLEET.plan(1, quorum=0.8, secure=FLEET.secure(**secure))[0], training=Training(seconds=seconds))
+    return changed_plan(FLEET.plan(1, quorum=0.8, secure=FLEET.secure(**secure))[0], training=Training(seconds=seconds))
 
 
 @pytest.mark.parametrize("seconds", [0.0, 2.0])
@@ -207,7 +208,7 @@ def test_without_a_training_time_a_quorum_waits_twice_as_long_as_its_devices_too
 
 @pytest.mark.parametrize(("seconds", "given"), [(2.0, 2_400), (0.0, 2_000)])
 def test_a_quorum_waits_for_devices_whose_timers_start_them_later(make: Make, seconds: float, given: int) -> None:
-    plan = replace(FLEET.plan(1, quorum=0.5)[0], training=Training(seconds=seconds))
+    plan = changed_plan(FLEET.plan(1, quorum=0.5)[0], training=Training(seconds=seconds))
     machine = make("a", "b", plan=plan, awake=T0 + 10_000)
     machine.handle(update("a"), T0 + 1_000)
     assert machine.next_deadline() == T0 + 10_000 + given
@@ -217,7 +218,7 @@ def test_a_quorum_waits_for_devices_whose_timers_start_them_later(make: Make, se
 @pytest.mark.parametrize("quorum", [0.5, 1.0], ids=["quorum", "overdue"])
 def test_a_round_waits_for_devices_that_reconnect_after_a_broker_outage(make: Make, quorum: float) -> None:
     plan = FLEET.plan(1)[0]
-    plan = replace(plan, training=Training(seconds=1.0), quorum=replace(plan.quorum, fraction=quorum, overdue=0.5))
+    plan = changed_plan(plan, training=Training(seconds=1.0), quorum=replace(plan.quorum, fraction=quorum, overdue=0.5))
     machine = make("a", "b", "c", "d", plan=plan)
     machine.handle(update("a"), T0 + 500)
     machine.handle(update("b"), T0 + 500)
@@ -508,6 +509,6 @@ def test_in_a_private_round_no_reason_tells_of_a_devices_data(make: Make, reason
     private = Privacy(
         mechanism=Mechanism.COORDINATOR, clip=1.0, noise_multiplier=1.0, max_participations=1, epsilon=1.0, delta=1e-6
     )
-    machine = make("a", "b", plan=replace(PLAN, privacy=private))
+    machine = make("a", "b", plan=changed_plan(PLAN, privacy=private))
     machine.handle(declined("a", reason), T0)
     assert machine.outcomes()["a"] == (DeviceOutcome.DECLINED, "" if reason in DATA_REASONS else reason)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from fleetfed_testing.plans import changed_plan
 from fleetfed_testing.round_events import (
     FLEET,
     commit,
@@ -129,7 +130,7 @@ def test_only_other_work_lets_a_round_wait_for_absent_devices_again(training: Tr
     while attendance.awaits("silent"):
         attendance.record_round(answered={"b", "c"}, silent={"silent"}, missed={"silent"})
     event = plan_event(2)
-    machine.handle(replace(event, plan=replace(event.plan, training=training)), T0)
+    machine.handle(replace(event, plan=changed_plan(event.plan, training=training)), T0)
     assert machine.round is not None
     assert ("silent" in machine.round.awaited) is awaited
 

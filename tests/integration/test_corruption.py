@@ -19,9 +19,9 @@ from fleetfed_testing.waiting import eventually
 
 from fleetfed.cloud_coordinator.authority.enrollment.enroller import Enroller
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import MANIFEST, refs_of
 from fleetfed.cloud_coordinator.coordinator.recovery.backup import restore_backup, write_backup
 from fleetfed.cloud_coordinator.coordinator.recovery.objects import assemble
-from fleetfed.cloud_coordinator.coordinator.retained import MANIFEST, refs_of
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime, run_coordinator
 from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
 from fleetfed.device import config as device_config
@@ -132,11 +132,11 @@ def start_coordinator(config: Path) -> None:
         try:
             assert sum(each.rounds for each in coordinator.privacy.account().segments) == 3
         except StorageError:
-            coordinator.store.close()
+            coordinator.context.store.close()
             raise
-        manifest = own_message(coordinator.store.document(MANIFEST) or b"", Manifest)[0]
-        assert all(coordinator.blobs.get(ref.digest) for ref in refs_of(manifest))
-        assert assemble(manifest, coordinator.blobs).file == coordinator.blobs.get(
+        manifest = own_message(coordinator.context.store.document(MANIFEST) or b"", Manifest)[0]
+        assert all(coordinator.context.blobs.get(ref.digest) for ref in refs_of(manifest))
+        assert assemble(manifest, coordinator.context.blobs).file == coordinator.context.blobs.get(
             coordinator.versions.recent[0].file or b""
         )
         runtime.stop()

@@ -13,7 +13,7 @@ import numpy.random  # noqa: F401 - it binds a function of `secrets` as it is im
 import sqlalchemy
 
 from fleetfed.cloud_coordinator.coordinator import runtime as coordinator_runtime
-from fleetfed.cloud_coordinator.coordinator.secure import updates
+from fleetfed.cloud_coordinator.coordinator.modes import secure as updates
 from fleetfed.cloud_coordinator.coordinator.storage import store
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions

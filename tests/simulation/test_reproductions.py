@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 
-from fleetfed.cloud_coordinator.coordinator.rounds import Rounds
+from fleetfed.cloud_coordinator.coordinator.round.stages import Rounds
 from fleetfed.device.agent.runtime import DeviceRuntime
 from fleetfed.gateway.executor import InstructionExecutor
 from fleetfed.gateway.saved_round import RoundState

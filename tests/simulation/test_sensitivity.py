@@ -13,8 +13,8 @@ from unittest import mock
 import pytest
 import sqlalchemy as sa
 
-from fleetfed.cloud_coordinator.coordinator import plain_updates
-from fleetfed.cloud_coordinator.coordinator.round_state import SiteRules
+from fleetfed.cloud_coordinator.coordinator.machine.round_state import SiteRules
+from fleetfed.cloud_coordinator.coordinator.modes import plain as plain_updates
 from fleetfed.cloud_coordinator.coordinator.storage import tables
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.device.storage.store import DeviceStore

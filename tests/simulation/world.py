@@ -391,7 +391,7 @@ class World:
             if each.alive
         }
         versions = (
-            [each.sha256 for each in self.coordinator.coordinator.store.versions(limit=100)]
+            [each.sha256 for each in self.coordinator.coordinator.context.store.versions(limit=100)]
             if self.coordinator.alive
             else []
         )

@@ -53,12 +53,15 @@ MEMBERS = {
 
 BLOB = make_publishable(b"a model file" * 40, chunk=32).ref
 PLAN = Digest(bytes(range(32)))
+_TRAIN = m.TrainPurpose(
+    model_version=3,
+    model_sha256=b"s" * 32,
+    dimension=120,
+    quantization=m.Quantization(bits=4, lane_bits=16, clips=(0.25, 0.5), weight_cap=600),
+)
 _ROUND: dict[str, Any] = {
+    "purpose": _TRAIN,
     "round": 4,
-    "model_version": 3,
-    "model_sha256": b"s" * 32,
-    "dimension": 120,
-    "quantization": m.Quantization(bits=4, lane_bits=16, clips=(0.25, 0.5), weight_cap=600),
     "opened": NOW,
     "deadline": NOW + 60_000,
     "expires": NOW + 120_000,
@@ -159,6 +162,8 @@ SECURE_MODE: dict[str, tuple[MessageKind, Role, Any]] = {
             **_ROUND,
             mode=m.Mode.SECURE,
             secure=masking.SecureAggregation(seal_key=b"k" * 32, minimum_cohort=3, minimum_owners=2),
+            policy=7,
+        ).with_train(
             privacy=Privacy(
                 mechanism=Mechanism.GATEWAYS,
                 clip=100.0,
@@ -168,7 +173,6 @@ SECURE_MODE: dict[str, tuple[MessageKind, Role, Any]] = {
                 epsilon=7.25,
                 delta=2.0**-20,
             ),
-            policy=7,
         ),
     ),
     "update_secure": (MessageKind.UPDATE, Role.DEVICE, b"masked words"),

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 from fleetfed.cloud_coordinator.coordinator.config import CostConfig
 from fleetfed.cloud_coordinator.coordinator.control import report
-from fleetfed.cloud_coordinator.coordinator.costs import priced
+from fleetfed.cloud_coordinator.coordinator.observers.costs import priced
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared import schema

@@ -18,6 +18,7 @@ from fleetfed.cloud_coordinator.coordinator.control.status import StatusReporter
 from fleetfed.cloud_coordinator.coordinator.control.tasks import TaskCommands
 from fleetfed.cloud_coordinator.coordinator.control.uploads import Uploads
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
+from fleetfed.cloud_coordinator.coordinator.shared_state import RunningTask
 from fleetfed.shared.control.replies import TaskList, TaskRow
 from fleetfed.shared.wire.tasks import DEFAULT
 
@@ -26,29 +27,22 @@ def command_handler(coordinator: Coordinator, restart: Callable[[], None] = lamb
     """Return the handler of a coordinator's commands. It calls ``restart`` after a task was added or removed."""
     return CommandHandler(
         dispatcher=_dispatcher(coordinator, restart),
+        context=coordinator.context,
+        shared=coordinator.shared,
         fleet=coordinator.fleet,
-        store=coordinator.store,
-        verifier=coordinator.verifier,
-        profile=coordinator.config.broker.profile,
-        clock=coordinator.clock,
-        outbox=coordinator.outbox,
-        status=coordinator.default.status,
-        signer=coordinator.signer,
-        task=coordinator.task,
-        on_change=coordinator.update_tasks,
     )
 
 
 def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispatcher:
-    default = coordinator.default
-    config, store, clock = coordinator.config, coordinator.store, coordinator.clock
+    shared = coordinator.shared
+    config, store, clock = coordinator.context.config, coordinator.context.store, coordinator.context.clock
     machine, fleet, versions = coordinator.machine, coordinator.fleet, coordinator.versions
-    uploads = partial(Uploads, default.config.state)
+    uploads = partial(Uploads, shared.config.state)
     models = ModelCommands(
         config=config,
         machine=machine,
         store=store,
-        blobs=coordinator.blobs,
+        blobs=coordinator.context.blobs,
         versions=versions,
         clock=clock,
         registry=coordinator.registry,
@@ -69,16 +63,16 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
     status = StatusReporter(
         machine=machine,
         fleet=fleet,
-        planner=coordinator.planner,
+        active=coordinator.active,
         archive=coordinator.archive,
-        trust=coordinator.trust,
-        rejected=coordinator.rejected,
+        trust=shared.trust,
+        rejected=coordinator.context.rejected,
         clock=clock,
         publisher=coordinator.status,
         warnings=lambda: (
             *models.warnings(),
-            coordinator.analytics.drift.warning,
-            machine.evaluation_rejected,
+            *(warning for each in coordinator.observers for warning in each.warnings()),
+            machine.measurement_rejected,
             *releases.warnings(),
             coordinator.registry.ownership.warning,
             *coordinator.unconfirmed.warnings(machine.last_round),
@@ -86,13 +80,13 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
     )
     return Dispatcher(
         status=status,
-        audit=coordinator.audit,
+        audit=shared.audit,
         rounds=RoundCommands(
             defaults=config.rounds,
             machine=machine,
             store=store,
             versions=versions,
-            planner=coordinator.planner,
+            planner=coordinator.rounds.planner,
             status=status,
             clock=clock,
             executor=coordinator.executor,
@@ -109,33 +103,33 @@ def _dispatcher(coordinator: Coordinator, restart: Callable[[], None]) -> Dispat
             clock=clock,
             membership=coordinator.membership,
             status=coordinator.status,
-            tasks=coordinator.tasks,
+            tasks=shared.tasks,
         ),
         keys=KeyCommands(
             largest_retained=config.broker.largest_retained,
-            verifier=default.verifier,
-            trust=default.trust,
+            verifier=shared.verifier,
+            trust=shared.trust,
             clock=clock,
-            membership=default.membership,
-            registry=default.registry,
+            membership=coordinator.membership,
+            registry=coordinator.registry,
         ),
         tasks=TaskCommands(
-            store=default.store,
-            config=default.config,
-            rows=lambda: TaskList(tasks=tuple(map(_task_row, coordinator.tasks))),
+            store=shared.store,
+            config=shared.config,
+            rows=lambda: TaskList(tasks=tuple(map(_task_row, shared.tasks))),
             restart=restart,
             uploads=uploads,
-            policy=lambda: default.verifier.policy,
+            policy=lambda: coordinator.context.verifier.policy,
         ),
     )
 
 
-def _task_row(coordinator: Coordinator) -> TaskRow:
+def _task_row(task: RunningTask) -> TaskRow:
     return TaskRow(
-        name=coordinator.task or DEFAULT,
-        state=coordinator.machine.state.value,
-        round=coordinator.machine.last_round,
-        version=coordinator.versions.latest_number,
-        released=coordinator.registry.released_version,
-        devices=coordinator.machine.fleet.devices,
+        name=task.name or DEFAULT,
+        state=task.machine.state.value,
+        round=task.machine.last_round,
+        version=task.registry.versions.latest_number,
+        released=task.registry.released_version,
+        devices=task.machine.fleet.devices,
     )

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from fleetfed.cloud_coordinator.coordinator.control import report
-from fleetfed.cloud_coordinator.coordinator.presence_events import Membership
-from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
-from fleetfed.cloud_coordinator.coordinator.trust import TrustPublisher
+from fleetfed.cloud_coordinator.coordinator.engine.membership import Membership
+from fleetfed.cloud_coordinator.coordinator.publishing.trust import TrustPublisher
+from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.shared.control.commands import PublishRevocations, PublishTrust
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import RevocationSummary, TrustStatus

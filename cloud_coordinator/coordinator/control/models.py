@@ -16,11 +16,12 @@ from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.control import report
 from fleetfed.cloud_coordinator.coordinator.control.rounds import check_no_round
 from fleetfed.cloud_coordinator.coordinator.control.uploads import Uploads
-from fleetfed.cloud_coordinator.coordinator.events import ModelStored
-from fleetfed.cloud_coordinator.coordinator.executor import InstructionExecutor
-from fleetfed.cloud_coordinator.coordinator.recovery.lag import READING, Lag
-from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
-from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.engine.executor import InstructionExecutor
+from fleetfed.cloud_coordinator.coordinator.engine.status import how_to_continue
+from fleetfed.cloud_coordinator.coordinator.machine.events import ModelStored
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.publishing.lag import READING, Lag
+from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard
@@ -162,7 +163,7 @@ class ModelCommands:
                 self._lost_names = {record.version: lost}
                 _log.warning("%s", lost)
             self.executor.handle(ModelStored(record.version, rollback=record.origin is Origin.ROLLBACK))
-            paused = report.how_to_continue(self.machine)
+            paused = how_to_continue(self.machine)
             return PublishedVersion(
                 **vars(report.version_row(record)),
                 rounds=paused and f"paused; {paused}",

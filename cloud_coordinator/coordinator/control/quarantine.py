@@ -7,15 +7,15 @@ from dataclasses import dataclass
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.control.rounds import check_no_round
-from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
-from fleetfed.cloud_coordinator.coordinator.presence_events import Membership
-from fleetfed.cloud_coordinator.coordinator.quarantine import QuarantinedDevice
-from fleetfed.cloud_coordinator.coordinator.quarantine_list import QuarantineList
-from fleetfed.cloud_coordinator.coordinator.service import Coordinator
-from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
-from fleetfed.cloud_coordinator.coordinator.status import StatusPublisher
+from fleetfed.cloud_coordinator.coordinator.engine.membership import Membership
+from fleetfed.cloud_coordinator.coordinator.engine.status import StatusPublisher
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.members.quarantine import QuarantinedDevice
+from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
+from fleetfed.cloud_coordinator.coordinator.members.withdrawal import withdraw
+from fleetfed.cloud_coordinator.coordinator.shared_state import RunningTask
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
-from fleetfed.cloud_coordinator.coordinator.withdrawal import withdraw
 from fleetfed.shared.control.commands import QuarantineDevice, UnquarantineDevice, WithdrawDevice
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import QuarantineChange, Quarantined, Withdrawals
@@ -38,7 +38,7 @@ class QuarantineCommands:
     clock: Callable[[], int]
     membership: Membership
     status: StatusPublisher
-    tasks: Sequence[Coordinator]
+    tasks: Sequence[RunningTask]
 
     def add(self, command: QuarantineDevice, operator: str) -> Callable[[], Quarantined]:
         """Quarantine a device from the next plan on, even one that has not connected yet."""
@@ -83,11 +83,11 @@ class QuarantineCommands:
         if entry and again and not any(task.store.device(device) for task in self.tasks):
             raise CommandError("already_withdrawn", f"{device} is already {entry.reason}")
         for task in self.tasks:
-            check_no_round(task.machine, "fleet withdraw", (task.task or DEFAULT) if len(self.tasks) > 1 else "")
+            check_no_round(task.machine, "fleet withdraw", (task.name or DEFAULT) if len(self.tasks) > 1 else "")
 
         def apply() -> Withdrawals:
             others = {
-                task.task or DEFAULT: withdraw(task.store, device)
+                task.name or DEFAULT: withdraw(task.store, device)
                 for task in self.tasks
                 if task.store is not self.store
             }

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, replace
 
-from fleetfed.cloud_coordinator.coordinator import unconfirmed_reports
 from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
 from fleetfed.cloud_coordinator.coordinator.control.models import find_version, in_thread
-from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
-from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
-from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, ReleaseRecord, ReleaseStage, Verdict, overdue
+from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, ReleaseRecord, ReleaseStage, Verdict, overdue
+from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
+from fleetfed.cloud_coordinator.coordinator.round import unconfirmed as unconfirmed_reports
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import Origin, RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.metrics import MOST_NOISE

@@ -9,15 +9,16 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.cloud_coordinator.coordinator import events
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.control import report
 from fleetfed.cloud_coordinator.coordinator.control.status import StatusReporter
-from fleetfed.cloud_coordinator.coordinator.events import DesiredState
-from fleetfed.cloud_coordinator.coordinator.executor import InstructionExecutor
+from fleetfed.cloud_coordinator.coordinator.engine.executor import InstructionExecutor
+from fleetfed.cloud_coordinator.coordinator.machine import events
+from fleetfed.cloud_coordinator.coordinator.machine.events import DesiredState
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget, PrivacyBudgetError
-from fleetfed.cloud_coordinator.coordinator.round_planner import RoundPlanner
-from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.round.planner import RoundPlanner
+from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import STATISTICS, StatisticsSum
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
@@ -94,13 +95,15 @@ class RoundCommands:
         """Make the next round an evaluation round."""
         if not self.versions.recent:
             raise CommandError("no_such_version", "there is no model to evaluate. Run `fleetfed model publish` first.")
-        event = events.EvaluationRequested(fraction=command.fraction, labels=command.labels, metrics=command.metrics)
-        return await self._request(event, "evaluation rounds. Set `metrics` for the training, or use a validation set")
+        event = events.MeasurementRequested(
+            fraction=command.fraction, labels=command.labels, subject=events.LatestVersion(metrics=command.metrics)
+        )
+        return await self._request(event)
 
     async def query(self, command: commands.QueryStatistics) -> Callable[[], EvaluationStarted]:
-        """Make the next round a statistics round."""
-        event = events.EvaluationRequested(labels=command.labels, statistics=command.query)
-        return await self._request(event, "statistics. Use public data or the sensor's data sheet instead")
+        """Let the next round answer a query about the devices' data."""
+        event = events.MeasurementRequested(labels=command.labels, subject=command.query)
+        return await self._request(event)
 
     def statistics(self, command: commands.GetStatistics) -> StatisticsPage:
         """Return a part of the result of the latest statistics round."""
@@ -110,12 +113,10 @@ class RoundCommands:
         words = np.frombuffer(found.words, dtype="<u8")
         return StatisticsPage(words=tuple(words[command.skip :][:_MAX_WORDS].tolist()), total=len(words))
 
-    async def _request(self, event: events.EvaluationRequested, uncovered: str) -> Callable[[], EvaluationStarted]:
+    async def _request(self, event: events.MeasurementRequested) -> Callable[[], EvaluationStarted]:
         machine = self.machine
-        if machine.run.config.privacy is not None:
-            raise CommandError("privacy_budget", f"the privacy budget for DP rounds does not cover {uncovered}.")
-        await self._check_plan(event.apply(machine.run.config), evaluation=event)
-        if machine.run.evaluation:
+        await self._check_plan(event.apply(machine.run.config), event)
+        if machine.run.measurement:
             raise CommandError(
                 "round_open", "an evaluation is in progress. Wait for it to finish, or run `fleetfed round abort`."
             )
@@ -147,7 +148,7 @@ class RoundCommands:
             raise CommandError(
                 "too_late", "the round is already closed. To undo its result, run `fleetfed model rollback`."
             )
-        if state is not State.COLLECTING and not self.machine.run.evaluation:
+        if state is not State.COLLECTING and not self.machine.run.measurement:
             raise CommandError("no_round", f"no round is open (the coordinator's state is {state})")
         return lambda: self._apply(events.AbortRequested(command.reason))
 
@@ -157,7 +158,7 @@ class RoundCommands:
         if open_round is not None:
             below = min(below or open_round.number, open_round.number)
         records = self.store.rounds(limit=min(command.limit, report.MAX_ROWS), below=below)
-        return RoundPage(rounds=tuple(map(report.history_row, records)))
+        return RoundPage(rounds=tuple(map(history_row, records)))
 
     def contributors(self, command: commands.ListContributors) -> ContributorPage:
         """Return the devices whose updates count in a round."""
@@ -179,11 +180,11 @@ class RoundCommands:
                 table[name] = value
         return config.build(RoundConfig, table, where="round start")
 
-    async def _check_plan(self, settings: RoundConfig, *, evaluation: events.EvaluationRequested | None = None) -> None:
+    async def _check_plan(self, settings: RoundConfig, request: events.MeasurementRequested | None = None) -> None:
         await PrivacyBudget.prepare(settings)
         try:
-            if self.versions.recent or evaluation:
-                self.planner.check(settings, self.clock(), evaluation=evaluation)
+            if self.versions.recent or request:
+                self.planner.draft(settings, request, number=self.machine.last_round + 1, now=self.clock())
         except RemoteProtocolError as error:
             # Every device would decline such a plan, so the operator gets the error instead.
             raise CommandError(error.reason.value, aborts.why_no_plan(error)) from error

@@ -6,12 +6,13 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from fleetfed.cloud_coordinator.coordinator.control import report
-from fleetfed.cloud_coordinator.coordinator.fleet import KnownFleet
-from fleetfed.cloud_coordinator.coordinator.round_archive import RoundArchive
-from fleetfed.cloud_coordinator.coordinator.round_planner import RoundPlanner
-from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
-from fleetfed.cloud_coordinator.coordinator.status import StatusPublisher
-from fleetfed.cloud_coordinator.coordinator.trust import TrustPublisher
+from fleetfed.cloud_coordinator.coordinator.engine.status import StatusPublisher
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.publishing.trust import TrustPublisher
+from fleetfed.cloud_coordinator.coordinator.round.active import ActiveRound
+from fleetfed.cloud_coordinator.coordinator.round.archive import RoundArchive
+from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
 from fleetfed.shared.control import awaited
 from fleetfed.shared.control.replies import Empty, RoundStatus, RunSummary
 from fleetfed.shared.control.tables import to_table
@@ -30,7 +31,7 @@ class StatusReporter:
 
     machine: CoordinatorMachine
     fleet: KnownFleet
-    planner: RoundPlanner
+    active: ActiveRound
     archive: RoundArchive
     trust: TrustPublisher
     rejected: Counters
@@ -51,7 +52,7 @@ class StatusReporter:
             expected=status.expected,
             deadline=status.deadline,
             next_round=status.next_round,
-            evaluating=bool(run.evaluation),
+            evaluating=bool(run.measurement),
             gateways_ready=len(ready.gateways),
             devices_ready=ready.devices,
             devices_needed=self.machine.needed,
@@ -61,10 +62,10 @@ class StatusReporter:
             absent=awaited.absent(status),
             trust=report.trust_status(self.trust.store.status(now)),
             warnings=tuple(filter(None, self.warnings())),
-            policy_gaps=tuple(self.planner.policy_gaps(run.config)),
+            policy_gaps=tuple(self.active.modes.policy_gaps(run.config, self.active.updates)),
             settings=to_table(run.config),
             privacy=self.archive.promise() or Empty(),
-            history=tuple(map(report.history_row, self.archive.history)),
+            history=tuple(map(history_row, self.archive.history)),
         )
 
     def _summary(self, status: Status) -> RunSummary:

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.control.models import in_thread
 from fleetfed.cloud_coordinator.coordinator.control.uploads import Uploads
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import open_blobs
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.cloud_coordinator.coordinator.storage.task_names import TASKS, added_tasks, task_names
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import make_evaluator
 from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel, Versions, read_model
 from fleetfed.shared.control.commands import AddTask, RemoveTask
@@ -24,32 +24,14 @@ from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.tasks import DEFAULT, check_names
 
-TASKS: Final = "tasks"
-"""Name of the default task's stored document with the names of the tasks that operators added."""
-
-
-def task_names(store: CoordinatorStore, configured: Collection[str]) -> tuple[str, ...]:
-    """Return the named tasks: those in ``coordinator.toml``, and those that operators added.
-
-    Raises:
-        ConfigError: There are too many.
-    """
-    names = tuple(sorted({*configured, *_added(store)}))
-    check_names(names)
-    return names
-
-
-def _added(store: CoordinatorStore) -> set[str]:
-    return set((store.document(TASKS) or b"").decode().split())
-
 
 @dataclass(kw_only=True)
 class TaskCommands:
     """The ``task.*`` commands.
 
     Attributes:
-        store: The default task's database.
-        config: The default task's settings.
+        store: The main database.
+        config: The top level of the configuration.
         rows: Returns the state of the running tasks.
         restart: Restarts the coordinator with the stored tasks, after the response is sent.
         uploads: Returns an operator's uploads.
@@ -88,7 +70,7 @@ class TaskCommands:
                 f"the removed task {command.name} still has its version {kept.version}. To resume it, omit the model. "
                 f"You can then replace that version with `fleetfed model publish FILE --task {command.name}`.",
             )
-        return lambda: self._store(_added(self.store) | {command.name})
+        return lambda: self._store(added_tasks(self.store) | {command.name})
 
     def remove(self, command: RemoveTask) -> Callable[[], Empty]:
         """Stop serving a task. Its database and its files stay."""
@@ -97,9 +79,9 @@ class TaskCommands:
         if command.name in self.config.tasks:
             remedy = f"Remove [tasks.{command.name}] there, and restart the coordinator."
             raise CommandError("task_configured", f"the task {command.name} is defined in coordinator.toml. {remedy}")
-        if command.name not in _added(self.store):
+        if command.name not in added_tasks(self.store):
             raise CommandError("no_such_task", f"no task {command.name} was added. See `fleetfed task list`.")
-        return lambda: self._store(_added(self.store) - {command.name})
+        return lambda: self._store(added_tasks(self.store) - {command.name})
 
     def _check_model(self, config: CoordinatorConfig, source: SourceModel) -> None:
         """Make a task's first version in a temporary directory, so that a rejected model leaves nothing behind."""

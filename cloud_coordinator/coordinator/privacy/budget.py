@@ -14,7 +14,8 @@ from typing import Final
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.privacy import accounting
 from fleetfed.cloud_coordinator.coordinator.privacy.accounting import Account, Segment
-from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig, privacy_of, quantization_of
+from fleetfed.cloud_coordinator.coordinator.privacy.grid import privacy_of, quantization_of
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
 from fleetfed.shared.aggregate.meta import PRIVATE_WORDS
@@ -93,28 +94,28 @@ class PrivacyBudget:
         # The noise would be larger than the statistics of layers, which would also use up the norm of a delta. Of
         # an analytics query, the budget covers only the counts.
         analytics = None if plan.counts is None else AnalyticsQuery(counts=plan.counts)
-        plan = replace(plan, training=replace(plan.training, live_statistics=False), analytics=analytics)
+        plan = plan.with_train(training=replace(plan.train.training, live_statistics=False), analytics=analytics)
         plan = self._with_noise(plan, config)
         if budget := rounds.update_budget(card.parameters):
             # The lanes still hold a full cohort, because an overflow would reveal a fact about the sum without noise.
-            lane_bits = plan.quantization.lane_bits
+            lane_bits = plan.train.quantization.lane_bits
             sketch = choose_slots(card, budget=budget, lane_bits=lane_bits, meta_words=PRIVATE_WORDS, live=False)
-            plan = self._with_noise(replace(plan, sketch=sketch), config)
+            plan = self._with_noise(plan.with_train(sketch=sketch), config)
         assert plan.privacy is not None
         self._check(plan, plan.privacy, config.epsilon)
         return plan
 
     def _with_noise(self, plan: Plan, config: PrivacyConfig) -> Plan:
-        privacy = self._privacy_of(config, plan.noised_coordinates)
+        privacy = self._privacy_of(config, plan.train.noised_coordinates)
         quantization = quantization_of(
             config,
             privacy,
-            dimension=plan.noised_coordinates,
-            tensors=len(plan.quantization.clips),
+            dimension=plan.train.noised_coordinates,
+            tensors=len(plan.train.quantization.clips),
             cohort_cap=plan.quorum.cohort_cap,
             counts=plan.counts is not None,
         )
-        return replace(plan, privacy=privacy, quantization=quantization)
+        return plan.with_train(privacy=privacy, quantization=quantization)
 
     def _check(self, plan: Plan, privacy: Privacy, limit: float) -> None:
         now = self.account()
@@ -145,7 +146,7 @@ class PrivacyBudget:
             dimension: The number of model parameters, or 0 if there is no model.
         """
         if plan is not None and plan.privacy is not None:
-            privacy, dimension = plan.privacy, plan.noised_coordinates
+            privacy, dimension = plan.privacy, plan.train.noised_coordinates
         elif config is not None and dimension:
             privacy = self._privacy_of(config, dimension)
         else:
@@ -163,4 +164,4 @@ class PrivacyBudget:
             self._save(Account(segments=(*account.segments, accounting.costing(epsilon, delta))))
 
     def _segment(self, plan: Plan, privacy: Privacy) -> Segment:
-        return Segment.of(privacy, plan.noised_coordinates, signer=self._signer)
+        return Segment.of(privacy, plan.train.noised_coordinates, signer=self._signer)

@@ -7,8 +7,8 @@ from dataclasses import replace
 import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.config import ClipConfig
-from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
-from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, UsableSum
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
+from fleetfed.cloud_coordinator.coordinator.training.step import SumReader, UsableSum
 from fleetfed.shared.aggregate.accumulator import PartialSum, check_partial
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.model.card import ModelCard
@@ -20,7 +20,7 @@ from fleetfed.shared.wire.messages import Plan
 from fleetfed.shared.wire.privacy import Privacy
 
 
-class PrivateSums(ExactSums):
+class PrivateSums(SumReader):
     """The sums of DP rounds, which are used only after all noise is added.
 
     Args:

@@ -27,16 +27,16 @@ from pathlib import Path
 from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
-from fleetfed.cloud_coordinator.coordinator.control.tasks import task_names
-from fleetfed.cloud_coordinator.coordinator.events import DesiredState, RunRequest
-from fleetfed.cloud_coordinator.coordinator.releases import RELEASES, ReleaseLog
-from fleetfed.cloud_coordinator.coordinator.retained import PLAN
+from fleetfed.cloud_coordinator.coordinator.machine.events import DesiredState, RunRequest
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN
+from fleetfed.cloud_coordinator.coordinator.release.log import RELEASES, ReleaseLog
+from fleetfed.cloud_coordinator.coordinator.settings.database_url import database_file, sqlite_url
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import ObjectStore, open_blobs
 from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
 from fleetfed.cloud_coordinator.coordinator.storage.shared_log import TRUST, fetch_files, open_audit_log
 from fleetfed.cloud_coordinator.coordinator.storage.store import RUN, CoordinatorStore, has_tables
 from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST
-from fleetfed.cloud_coordinator.coordinator.storage.url import database_file, sqlite_url
+from fleetfed.cloud_coordinator.coordinator.storage.task_names import task_names
 from fleetfed.shared import schema
 from fleetfed.shared.audit.log import LOG, RESTORE, AuditEntry, signed_part
 from fleetfed.shared.clock import format_time
@@ -194,7 +194,7 @@ def _make_restorable(store: CoordinatorStore, now: int) -> int:
         if run is not None and run.desired_state is DesiredState.ROUNDS:
             problem = f"the backup of {format_time(now)} was restored; `fleetfed round start` continues"
             store.put_document(
-                RUN, codec.encode(replace(run, desired_state=DesiredState.PAUSE, problem=problem, evaluation=None))
+                RUN, codec.encode(replace(run, desired_state=DesiredState.PAUSE, problem=problem, measurement=None))
             )
     return last.number if last else 0
 

@@ -14,30 +14,26 @@ import asyncio
 import contextlib
 import itertools
 import logging
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, TypedDict, TypeVar
 
-from fleetfed.cloud_coordinator.coordinator.outbox import Outbox
-from fleetfed.cloud_coordinator.coordinator.presence_events import Membership
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.engine.membership import Membership
+from fleetfed.cloud_coordinator.coordinator.engine.status import StatusPublisher
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.publishing.lag import READING, Lag
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import Publisher, refs_of
 from fleetfed.cloud_coordinator.coordinator.recovery.fast_forward import Adoption
-from fleetfed.cloud_coordinator.coordinator.recovery.lag import READING, Lag
 from fleetfed.cloud_coordinator.coordinator.recovery.objects import assemble
-from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
-from fleetfed.cloud_coordinator.coordinator.retained import Publisher, refs_of
-from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
-from fleetfed.cloud_coordinator.coordinator.status import StatusPublisher
-from fleetfed.cloud_coordinator.coordinator.trust import TrustPublisher
+from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
+from fleetfed.cloud_coordinator.coordinator.shared_state import SharedState
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
-from fleetfed.shared.monitoring.counters import Counters
 from fleetfed.shared.mqtt.errors import BrokerRejectedError, SessionLostError
 from fleetfed.shared.mqtt.task_session import TaskSession
 from fleetfed.shared.node.member_limits import MemberLimits
-from fleetfed.shared.system.blobstore import BlobStore
-from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.blobs import is_chunk, part_count
-from fleetfed.shared.wire.envelope import KeyId, MessageKind, parse_header
+from fleetfed.shared.wire.envelope import MessageKind, parse_header
 from fleetfed.shared.wire.messages import BlobRef, Held, Manifest, Need, Plan, Revocations, RoundEnd, Status
 from fleetfed.shared.wire.topics import (
     BlobTopic,
@@ -45,7 +41,6 @@ from fleetfed.shared.wire.topics import (
     BroadcastTopic,
     MemberKind,
     MemberTopic,
-    SiteTopics,
     Verb,
     parse,
 )
@@ -77,27 +72,19 @@ class CatchUp:
     No round opens until it has read the broker's messages.
 
     Attributes:
-        is_default: Whether it is the default task's, which alone takes trust metadata and revocations.
         has_read: Whether the broker's retained messages were read, so that they may be replaced.
         report: What was caught up so far, one sentence per step.
     """
 
-    topics: SiteTopics
+    context: Context
     lag: Lag
     adoption: Adoption
     machine: CoordinatorMachine
     membership: Membership
     registry: ModelRegistry
     publisher: Publisher
-    trust: TrustPublisher
+    shared: SharedState
     status: StatusPublisher
-    blobs: BlobStore
-    outbox: Outbox
-    verifier: Verifier
-    key_id: KeyId
-    is_default: bool = True
-    rejected: Counters
-    clock: Callable[[], int]
 
     def __post_init__(self) -> None:
         self.has_read = False
@@ -115,15 +102,15 @@ class CatchUp:
     @property
     def subscriptions(self) -> list[str]:
         """The topic filters to subscribe to before all others."""
-        return [*map(self.topics.broadcast, _RETAINED)]
+        return [*map(self.context.outbox.topics.broadcast, _RETAINED)]
 
     def is_for(self, topic: str) -> bool:
         """Return whether a message on this topic is for `message`."""
-        return topic.startswith(f"{self.topics.root}/b/") or topic.endswith(f"/up/{Verb.HELD}")
+        return topic.startswith(f"{self.context.outbox.topics.root}/b/") or topic.endswith(f"/up/{Verb.HELD}")
 
     async def run(self, session: TaskSession, connected: asyncio.Event) -> None:
         """Read the broker's messages, publish the coordinator's, and from then on fetch every model that is ahead."""
-        last = self.topics.broadcast(Broadcast.NODE)
+        last = self.context.outbox.topics.broadcast(Broadcast.NODE)
         await connected.wait()
         # MQTT does not signal the end of retained messages. This presence is retained and arrives after the others.
         with contextlib.suppress(TimeoutError, SessionLostError, BrokerRejectedError):
@@ -133,7 +120,7 @@ class CatchUp:
         self.has_read = True
         self._continue()
         with contextlib.suppress(SessionLostError):
-            await session.unsubscribe([*map(self.topics.broadcast, _RETAINED), last])
+            await session.unsubscribe([*map(self.context.outbox.topics.broadcast, _RETAINED), last])
         while True:
             while self._ahead is None:
                 self._changed.clear()
@@ -142,7 +129,7 @@ class CatchUp:
             if not await self._fetch(session, manifest):
                 continue
             try:
-                source = await asyncio.to_thread(assemble, manifest, self.blobs)
+                source = await asyncio.to_thread(assemble, manifest, self.context.blobs)
                 self.report.append(await self.adoption.adopt(source, version=manifest.version, signed=signed))
             except RemoteProtocolError as error:
                 raise ConfigError(f"version {manifest.version} of the fleet's model cannot be used: {error}") from error
@@ -155,7 +142,7 @@ class CatchUp:
         if self._ahead is None:
             self.lag.behind = ""
         # A new process does not know which retained messages the broker has.
-        self.trust.publish()
+        self.shared.publish()
         self.publisher.everything()
         self.status.publish()
         self.membership.update()
@@ -170,7 +157,7 @@ class CatchUp:
             if isinstance(where, MemberTopic):
                 source = where.member
                 if source != self._source or self._wanted is None:
-                    self._limits.check(where, b"", self.clock())
+                    self._limits.check(where, b"", self.context.clock())
                 held = codec.decode(Held, payload, limit=limits.MAX_PACKET)
                 where, payload = parse(held.topic), held.payload
             match where:
@@ -183,28 +170,28 @@ class CatchUp:
                     self._changed.set()
         except RemoteProtocolError as error:
             if source != _BROKER:
-                self.rejected.add(error.reason)
+                self.context.rejected.add(error.reason)
             _log.info("catch-up: ignored %s: %s", topic, error)
 
     async def _compare(self, what: Broadcast, payload: bytes, source: str) -> None:
         """Catch up with a message if it is newer than the database."""
         match what:
-            case Broadcast.TRUST | Broadcast.REVOKED if not self.is_default:
+            case Broadcast.TRUST | Broadcast.REVOKED if self.context.task:
                 pass
             case Broadcast.STATUS if source == _BROKER:
                 anchor = self._own(payload, Status, MessageKind.STATUS).audit.encode()
                 try:
-                    self.status.write_audit(anchor=anchor)
+                    self.shared.write_audit(anchor=anchor)
                 except RemoteProtocolError as error:
-                    self.rejected.add(error.reason)
+                    self.context.rejected.add(error.reason)
                     _log.warning("catch-up: rejected the audit log's anchor in the retained status: %s", error)
-            case Broadcast.TRUST if self.trust.catch_up(payload):
+            case Broadcast.TRUST if self.shared.trust.catch_up(payload):
                 self._note("took the fleet's newer trust metadata")
             case Broadcast.REVOKED:
-                verifier, now = self.verifier, self.clock()
+                verifier, now = self.context.verifier, self.context.clock()
                 revocations, _, by = verifier.open(payload, Revocations, kind=MessageKind.REVOCATIONS, now=now)
                 if not verifier.has_list or revocations.version > verifier.revocations.version:
-                    with self.outbox.transaction():
+                    with self.context.outbox.transaction():
                         self.membership.revoke(payload, revocations, by=by)
                     self._note(f"took the fleet's newer revocation list {revocations.version}")
             case Broadcast.PLAN if (header := parse_header(payload).fields).round > self.machine.last_round:
@@ -226,8 +213,8 @@ class CatchUp:
 
     def _own(self, message: bytes, cls: type[T], kind: MessageKind) -> T:
         """Verify that this coordinator's key signed a message: another one may have been stolen and replaced since."""
-        body, header, _ = self.verifier.open(message, cls, kind=kind, now=self.clock())
-        if header.fields.sender != self.key_id:
+        body, header, _ = self.context.verifier.open(message, cls, kind=kind, now=self.context.clock())
+        if header.fields.sender != self.context.signer.certificate.key_id:
             raise RemoteProtocolError(
                 RejectReason.WRONG_SENDER, "the message was signed with a different coordinator key"
             )
@@ -247,7 +234,7 @@ class CatchUp:
 
     async def _fetch(self, session: TaskSession, manifest: Manifest) -> bool:
         """Store all objects of a manifest; return False if a newer manifest arrived meanwhile."""
-        blobs = self.blobs
+        blobs = self.context.blobs
         for ref in (ref for ref in refs_of(manifest) if not blobs.has(ref.digest)):
             chunks = []
             for index in range(part_count(ref)):
@@ -266,14 +253,14 @@ class CatchUp:
 
     async def _ask(self, session: TaskSession, ref: BlobRef, index: int) -> None:
         """Ask the current source for one chunk; return when it or a newer manifest is here, or after a while."""
-        topic, source = self.topics.blob(ref.digest, index), self._source
+        topic, source = self.context.outbox.topics.blob(ref.digest, index), self._source
         self._changed.clear()
         with contextlib.suppress(SessionLostError, BrokerRejectedError):
             if source == _BROKER:
                 await session.subscribe([topic])
             else:
                 need = codec.encode(Need(digest=ref.digest, missing=(index,)))
-                self.outbox.send_to(MemberKind.GATEWAY, source, Verb.FETCH, need)
+                self.context.outbox.send_to(MemberKind.GATEWAY, source, Verb.FETCH, need)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self._patience):
                 await self._changed.wait()

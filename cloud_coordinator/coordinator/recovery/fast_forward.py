@@ -9,26 +9,22 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable
 from dataclasses import asdict, dataclass, replace
 from typing import Final
 
-from fleetfed.cloud_coordinator.coordinator import events
-from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
-from fleetfed.cloud_coordinator.coordinator.executor import InstructionExecutor
-from fleetfed.cloud_coordinator.coordinator.outbox import Outbox
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.engine.executor import InstructionExecutor
+from fleetfed.cloud_coordinator.coordinator.machine import events
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
 from fleetfed.cloud_coordinator.coordinator.privacy import accounting
 from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudget
-from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
-from fleetfed.cloud_coordinator.coordinator.retained import PLAN, Publisher
-from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
-from fleetfed.cloud_coordinator.coordinator.status import StatusPublisher
-from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN, Publisher
+from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
+from fleetfed.cloud_coordinator.coordinator.shared_state import SharedState
 from fleetfed.cloud_coordinator.coordinator.storage.tables import LOST, PRIVACY, RoundRecord
 from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard
 from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel
 from fleetfed.shared.audit.log import CATCH_UP, AuditEntry
-from fleetfed.shared.trust.signer import Signer
 from fleetfed.shared.wire.envelope import MessageKind, decode_message, parse_header
 from fleetfed.shared.wire.messages import Manifest, Outcome, Plan, RoundEnd
 
@@ -45,7 +41,7 @@ PAUSED: Final = (
 class Adoption:
     """The changes by which a restored database adopts the fleet's state."""
 
-    config: CoordinatorConfig
+    context: Context
     machine: CoordinatorMachine
     executor: InstructionExecutor
     registry: ModelRegistry
@@ -53,17 +49,13 @@ class Adoption:
     guard: DivergenceGuard
     privacy: PrivacyBudget
     history: deque[RoundRecord]
-    status: StatusPublisher
-    store: CoordinatorStore
-    outbox: Outbox
-    signer: Signer
+    shared: SharedState
     task: str = ""
-    clock: Callable[[], int]
 
     async def pause(self) -> None:
         """Abort the open round, and open no other until an operator asks for rounds."""
-        await self.executor.idle()
-        with self.outbox.transaction():
+        await self.executor.background.idle()
+        with self.context.outbox.transaction():
             if self.machine.round is not None:
                 self.executor.handle(events.AbortRequested("the fleet is ahead of this coordinator's database"))
             self.executor.handle(events.PauseRequested(PAUSED))
@@ -80,17 +72,17 @@ class Adoption:
         machine, budget, latest = self.machine, self.privacy, self.registry.versions.latest
         header = parse_header(signed) if signed else None
         plan = decode_message(Plan, signed)[0] if header and header.fields.kind is MessageKind.PLAN else None
-        await budget.prepare(machine.run.config, self.config.rounds)
+        await budget.prepare(machine.run.config, self.context.config.rounds)
         await self.pause()
-        first, now = machine.last_round + 1, self.clock()
+        first, now = machine.last_round + 1, self.context.clock()
         if first > last:
             return ""
         reason = f"rounds {first} to {last} ran after the backup, so their records are lost"
-        with self.outbox.transaction():
+        with self.context.outbox.transaction():
             spent = budget.charge_unknown(
                 range(first, last + 1),
                 plan=plan,
-                config=machine.run.config.privacy or self.config.rounds.privacy,
+                config=machine.run.config.privacy or self.context.config.rounds.privacy,
                 dimension=self.registry.versions.card(latest).parameters if latest else 0,
             )
             record = RoundRecord(
@@ -108,9 +100,9 @@ class Adoption:
             )
             if plan is not None or not signed:
                 end = RoundEnd(round=last, plan=record.plan_hash, outcome=Outcome.ABORTED, reason=reason)
-                signed = self.signer.sign(MessageKind.ROUND_END, end, now=now, round=last).encode()
-            self.store.open_round(record)
-            self.store.put_document(PLAN, signed)
+                signed = self.context.signer.sign(MessageKind.ROUND_END, end, now=now, round=last).encode()
+            self.context.store.open_round(record)
+            self.context.store.put_document(PLAN, signed)
             self.history.append(record)
             self.executor.handle(events.RoundsSkipped(last))
             charged = f"; they are charged in full, and epsilon is now {spent.epsilon:.4g}" if spent else ""
@@ -130,7 +122,7 @@ class Adoption:
             ConfigError: The model cannot be evaluated or published.
         """
         manifest, latest = decode_message(Manifest, signed)[0] if signed else None, self.registry.versions.latest
-        before, now = latest.version if latest else 0, self.clock()
+        before, now = latest.version if latest else 0, self.context.clock()
         record = await asyncio.to_thread(self.registry.versions.of_fleet, source, max(version, before), now)
         releases = self.registry.releases
         if manifest is not None:
@@ -146,7 +138,7 @@ class Adoption:
         elif manifest.releases != releases.named:
             for release in reversed(manifest.releases):
                 releases = releases.add(release, None, now=release.decided, reason="released after the backup")
-        with self.outbox.transaction():
+        with self.context.outbox.transaction():
             if manifest is not None:
                 # It becomes the previous manifest, so its chunks stay on the broker for one more version.
                 self.publisher.store_manifest(signed)
@@ -162,7 +154,7 @@ class Adoption:
             return self._record(text, from_version=before, fleet_version=version, version=record.version)
 
     def _record(self, text: str, **about: int) -> str:
-        self.status.write_audit(
+        self.shared.write_audit(
             AuditEntry(who="fleetfed", what=CATCH_UP, about={**about, **({"task": self.task} if self.task else {})})
         )
         _log.warning("catch-up: %s", text)

@@ -7,8 +7,8 @@ import logging
 from contextlib import suppress
 from dataclasses import replace
 
-from fleetfed.cloud_coordinator.coordinator.registry import ModelRegistry
-from fleetfed.cloud_coordinator.coordinator.retained import MANIFEST, refs_of
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import MANIFEST, refs_of
+from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
 from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
 from fleetfed.cloud_coordinator.coordinator.training.versions import REACH, SourceModel
 from fleetfed.shared.errors import ConfigError, CorruptStateError, RejectReason, RemoteProtocolError
@@ -44,7 +44,7 @@ def repair(registry: ModelRegistry) -> None:
     Raises:
         CorruptStateError: The latest model, or a release, cannot be rebuilt.
     """
-    store, blobs, versions = registry.store, registry.blobs, registry.versions
+    store, blobs, versions = registry.context.store, registry.context.blobs, registry.versions
     corrupt, stored = blobs.discard_corrupt(), store.document(MANIFEST)
     if stored is None:
         return
@@ -68,7 +68,7 @@ def repair(registry: ModelRegistry) -> None:
 
 def _publish_whole(registry: ModelRegistry) -> None:
     """Compress the latest version and the releases again. A patch cannot be made again, so the manifest omits it."""
-    store, blobs, versions = registry.store, registry.blobs, registry.versions
+    store, blobs, versions = registry.context.store, registry.context.blobs, registry.versions
     for release in registry.releases.named:
         if record := store.version(release.version):
             with suppress(ConfigError):
@@ -79,5 +79,5 @@ def _publish_whole(registry: ModelRegistry) -> None:
             raise CorruptStateError("a released model cannot be rebuilt", blobs.path(ref.digest))
     versions.recent[0] = replace(versions.recent[0], full_ref=whole.file, card_ref=whole.card)
     store.update_version(versions.recent[0])
-    registry.store_manifest(registry.clock())
+    registry.store_manifest(registry.context.clock())
     _log.warning("version %d is published again as a full file, because one of its objects was lost", whole.version)

@@ -11,10 +11,10 @@ from typing import Final
 import sqlalchemy as sa
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
-from fleetfed.cloud_coordinator.coordinator.control.tasks import TASKS
 from fleetfed.cloud_coordinator.coordinator.storage import statements, tables
 from fleetfed.cloud_coordinator.coordinator.storage.bucket import Bucket
 from fleetfed.cloud_coordinator.coordinator.storage.store import SCHEMA_KEY
+from fleetfed.cloud_coordinator.coordinator.storage.task_names import TASKS
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import StoredOptimizer
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import make_evaluator
 from fleetfed.shared.errors import ConfigError, StorageError

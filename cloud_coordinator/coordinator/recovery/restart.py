@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from fleetfed.cloud_coordinator.coordinator.active_round import ActiveRound
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
-from fleetfed.cloud_coordinator.coordinator.control import report
-from fleetfed.cloud_coordinator.coordinator.events import DesiredState, RunRequest
-from fleetfed.cloud_coordinator.coordinator.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.machine.events import DesiredState, RunRequest
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.round.active import ActiveRound
+from fleetfed.cloud_coordinator.coordinator.storage.history import HISTORY
 from fleetfed.cloud_coordinator.coordinator.storage.store import RUN, CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
 from fleetfed.shared.model.metric import Score
@@ -27,18 +27,18 @@ def restore_machine(
         StorageError: The stored state is corrupt.
     """
     run = store.decoded_document(RUN, RunRequest, what="run request") or RunRequest(config=defaults)
-    if run.desired_state is DesiredState.NOTHING and not run.evaluation:
-        # Only an evaluation round has stored these settings; no operator has chosen them.
+    if run.desired_state is DesiredState.NOTHING and not run.measurement:
+        # Only a measurement has stored these settings; no operator has chosen them.
         run = RunRequest(config=defaults)
-    rounds = store.rounds(limit=report.HISTORY)
+    rounds = store.rounds(limit=HISTORY)
     last = rounds[0] if rounds else None
     store.drop_seals(but=0 if last is None or last.outcome else last.number)
     round_ = None
     if last is not None and not last.outcome:
-        asked = run.evaluation if last.is_evaluation else None
+        asked = None if last.trains else run.measurement
         round_ = active.restore(last, asked.apply(run.config) if asked else run.config)
     made = next((each for each in rounds if each.number >= run.first_round and each.version), None)
-    trained = (each for each in rounds if not each.is_evaluation)
+    trained = (each for each in rounds if each.trains)
     return CoordinatorMachine(
         run=run,
         has_model=latest is not None,

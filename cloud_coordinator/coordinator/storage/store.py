@@ -25,7 +25,8 @@ from sqlalchemy.exc import ArgumentError, NoSuchModuleError, StatementError
 from sqlalchemy.pool import NullPool
 
 from fleetfed.cloud_coordinator.coordinator.config import TASK_SCHEMA
-from fleetfed.cloud_coordinator.coordinator.gateway_messages import UpdateHeader
+from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import UpdateHeader
+from fleetfed.cloud_coordinator.coordinator.settings.database_url import database_file
 from fleetfed.cloud_coordinator.coordinator.storage import statements, tables
 from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     DeviceRecord,
@@ -34,7 +35,6 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import (
     RoundRecord,
     VersionRecord,
 )
-from fleetfed.cloud_coordinator.coordinator.storage.url import database_file
 from fleetfed.shared.errors import ConfigError, CorruptStateError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.system.fatal import database_error

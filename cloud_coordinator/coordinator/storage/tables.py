@@ -5,10 +5,11 @@ A column has the name and the type of the record's field.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgpack
 from sqlalchemy import (
@@ -25,24 +26,47 @@ from sqlalchemy import (
     TypeDecorator,
 )
 
-from fleetfed.cloud_coordinator.coordinator.gateway_messages import UpdateHeader
-from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
+from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import UpdateHeader
 from fleetfed.shared import schema
 from fleetfed.shared.control.replies import PrivacyStatement
 from fleetfed.shared.errors import CorruptStateError, RejectReason, RemoteProtocolError
-from fleetfed.shared.wire import codec
+from fleetfed.shared.schema import Length, Range
+from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.envelope import Digest, MessageId
 from fleetfed.shared.wire.messages import BlobRef
 from fleetfed.shared.wire.update import Usage
 
+_Positive = Annotated[float, Range(sys.float_info.min, sys.float_info.max)]
+
 PRIVACY: Final = "privacy"
 """Key of the privacy statement (`accounting.statement`) in a round's report."""
-EVALUATES: Final = "evaluates"
-"""Key of the version that an evaluation round measures, in its report."""
+PURPOSE: Final = "purpose"
+"""Key of the kind of a round's purpose, in its report."""
 STATISTICS: Final = "statistics"
 """Name of the document that holds the `StatisticsSum`."""
 LOST: Final = "lost"
 """Outcome of a round that a restored database knows only by its number; it also stands for unknown rounds before it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ClipState:
+    """The next plan's clips and bit width, which all devices share, and the state needed to adapt them.
+
+    A common scale makes sums exact, but the clip must fit. If it is too small, updates are truncated. If it is too
+    large, a low-bit grid rounds everything to zero. So the clips follow the last round's updates.
+
+    Attributes:
+        bits: The bit width of the next plan.
+        clips: The clip of each tensor, as float32.
+        multipliers: The multiplier of each tensor.
+        work: The typical work in the last round (`MetaSum.work`). Before the first round it is a low guess, so that a
+            device with much data is not an outlier there either.
+    """
+
+    bits: Annotated[int, Range(2, 16)]
+    clips: Annotated[tuple[_Positive, ...], Length(1, limits.MAX_TENSORS)]
+    multipliers: Annotated[tuple[_Positive, ...], Length(1, limits.MAX_TENSORS)]
+    work: Annotated[float, Range(0.0, 1e30)] = 100.0
 
 
 class Origin(StrEnum):
@@ -157,9 +181,9 @@ class RoundRecord:
     report: dict[str, Any] = field(default_factory=dict)
 
     @property
-    def is_evaluation(self) -> bool:
-        """Whether devices only measure the model in this round."""
-        return EVALUATES in self.report
+    def trains(self) -> bool:
+        """Whether this is a training round. A `LOST` round counts as one."""
+        return bool(self.report.get(PURPOSE, "train") == "train")
 
     @property
     def privacy(self) -> PrivacyStatement | None:

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from statistics import median_low
-from typing import Annotated, Final
+from typing import Final
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.cloud_coordinator.coordinator.config import ClipConfig
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.votes import follow
 from fleetfed.shared.aggregate.meta import MetaSum
-from fleetfed.shared.schema import Length, Range
-from fleetfed.shared.wire import limits
 
-_Positive = Annotated[float, Range(sys.float_info.min, sys.float_info.max)]
 _SMALL_MODEL: Final = 1 << 16
 _FLOOR: Final = 2.0**-40
 _CEILING: Final = 2.0**20
@@ -32,27 +29,6 @@ _OF_STATISTICS: Final = 8.0
 """A clip in units of the rms: statistics are few, with shorter tails than a large tensor's deltas."""
 _MOST_OF_STATISTICS: Final = 64.0
 """Largest factor by which such a clip may change in one round: only a few rounds learn statistics."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ClipState:
-    """The next plan's clips and bit width, which all devices share, and the state needed to adapt them.
-
-    A common scale makes sums exact, but the clip must fit. If it is too small, updates are truncated. If it is too
-    large, a low-bit grid rounds everything to zero. So the clips follow the last round's updates.
-
-    Attributes:
-        bits: The bit width of the next plan.
-        clips: The clip of each tensor, as float32.
-        multipliers: The multiplier of each tensor.
-        work: The typical work in the last round (`MetaSum.work`). Before the first round it is a low guess, so that a
-            device with much data is not an outlier there either.
-    """
-
-    bits: Annotated[int, Range(2, 16)]
-    clips: Annotated[tuple[_Positive, ...], Length(1, limits.MAX_TENSORS)]
-    multipliers: Annotated[tuple[_Positive, ...], Length(1, limits.MAX_TENSORS)]
-    work: Annotated[float, Range(0.0, 1e30)] = 100.0
 
 
 def default_bits(parameters: int, *, sketched: bool) -> int:

@@ -6,31 +6,31 @@ import math
 import statistics
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
-from fleetfed.cloud_coordinator.coordinator.drift import profile_analytics
-from fleetfed.cloud_coordinator.coordinator.storage.tables import History
-from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState, History
+from fleetfed.cloud_coordinator.coordinator.training.drift import profile_analytics
 from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
 from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
 from fleetfed.shared.aggregate.analytics import COMPARISON_WORDS
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.meta import meta_words
-from fleetfed.shared.aggregate.scheme import NO_TENSORS
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE, ModelCard
 from fleetfed.shared.model.class_weights import class_weights
-from fleetfed.shared.wire.analytics import AnalyticsQuery, StatisticsQuery
+from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import (
     TRAINING_MARGIN,
     Eligibility,
+    EvaluatePurpose,
     Mode,
     Plan,
+    Purpose,
     Quantization,
     Quorum,
     Robust,
-    Training,
+    TrainPurpose,
     Weighting,
 )
 
@@ -42,8 +42,8 @@ _STATISTICS_BITS: Final = 12
 """Fewest bits of an update with moving statistics in it."""
 
 
-def evaluation_time(config: RoundConfig) -> float:
-    """Return the seconds that a quorum waits for stragglers in an evaluation round, so that their data count too."""
+def _measuring_time(config: RoundConfig) -> float:
+    """Return the seconds that a quorum waits for stragglers in a round without training, so their data count too."""
     return config.training.seconds or min(_SHORTEST_TRAINING, config.deadline / TRAINING_MARGIN)
 
 
@@ -63,7 +63,7 @@ class PlanBase(Protocol):
         """The clips of the next plan."""
 
 
-def make_plan(
+def training_purpose(
     config: RoundConfig,
     *,
     base: PlanBase,
@@ -73,10 +73,8 @@ def make_plan(
     last_sum: int = 0,
     seconds: float = 0.0,
     analytics: AnalyticsQuery | None = None,
-    evaluation: bool = False,
-    **frame: Any,
-) -> Plan:
-    """Return the plan of a round; the modes of rounds that are not plain add their part to it.
+) -> TrainPurpose:
+    """Return what devices do in a training round.
 
     Args:
         config: The configuration of rounds.
@@ -86,19 +84,14 @@ def make_plan(
         devices: The number of devices that are ready or asleep, or 0 if unknown.
         last_sum: The number of updates in the largest sum of the previous round.
         seconds: The devices' time budget for training, or 0 to use the configured one.
-        analytics, evaluation: As in `Plan`.
-        frame: The round's ``number``, the time ``now`` in unix milliseconds, and ``tiers``, ``nonce``, ``policy`` and
-            ``quarantine`` as in `Plan`.
+        analytics: What else devices measure. The counts for the configured metrics are added.
 
     Raises:
         ConfigError: An update cannot be as small as the settings ask for, the model cannot be trained like this, or it
             lacks a metric or can never reach the target.
         ValueError: No lane is wide enough for the sum of this many contributions at this bit width.
     """
-    if card.signatures == INFERENCE:
-        raise ConfigError(
-            f"the model file for {card.name} supports only inference. To train, publish the original model."
-        )
+    _check_signatures(card)
     training = config.training.for_round(history.rounds + 1, card.optimizer)
     if training.clip_norm and card.signatures and not card.clips:
         raise ConfigError(
@@ -106,19 +99,18 @@ def make_plan(
             "`fleetfed model build --clip`, or set training.clip_norm = 0."
         )
     class_weights(config.training.class_weight, card)
-    if (counts := RunMetrics(config, card).query()) is not None:
-        analytics = replace(analytics or AnalyticsQuery(), counts=counts)
+    analytics = _with_counts(analytics, config, card)
     live = config.training.live_statistics and history.rounds < config.statistics_rounds
     quantization = _quantization(config, base, card, live=live)
     sketch: tuple[int, ...] = ()
     # A DP round gets its sketch together with its lanes, in `PrivacyBudget.make_private`.
-    if (budget := config.update_budget(card.parameters)) and not evaluation and config.privacy is None:
+    if (budget := config.update_budget(card.parameters)) and config.privacy is None:
         lane_bits = choose_lane_bits(quantization.bits, _largest_sum(config, devices, last_sum), guard_bits=0)
         quantization = replace(quantization, lane_bits=max(lane_bits, _NARROWEST_LANE))
         # A round reserves the words of queries that it does not ask, so that a query never changes the model.
         words = meta_words(len(card.tensors), profile_analytics(card) if config.drift else None) + COMPARISON_WORDS
         sketch = choose_slots(card, budget=budget, lane_bits=quantization.lane_bits, meta_words=words, live=live)
-    return Plan(
+    return TrainPurpose(
         model_version=base.version,
         model_sha256=base.sha256,
         since=history.since,
@@ -130,67 +122,87 @@ def make_plan(
         sketch=sketch,
         robust=config.robust,
         analytics=analytics,
-        evaluation=evaluation,
-        **_frame(config, devices=devices, **frame),
+        weighting=config.weighting,
     )
 
 
-def statistics_plan(config: RoundConfig, query: StatisticsQuery, **frame: Any) -> Plan:
-    """Return the plan of a statistics round; `make_plan` describes the arguments.
+def evaluation_purpose(
+    config: RoundConfig, *, base: PlanBase, card: ModelCard, history: History, analytics: AnalyticsQuery | None
+) -> EvaluatePurpose:
+    """Return what devices do in an evaluation round. The arguments are those of `training_purpose`.
 
     Raises:
-        ConfigError: The rounds use differential privacy.
+        ConfigError: The model cannot be evaluated, or lacks a metric.
     """
-    if config.privacy is not None:
-        raise ConfigError("the privacy budget for DP rounds does not cover statistics")
-    return Plan(
-        model_version=0,
-        model_sha256=bytes(32),
-        dimension=sum(NO_TENSORS),
-        quantization=Quantization(bits=2, lane_bits=32, clips=(1.0,), weight_cap=1),
-        training=Training(seconds=evaluation_time(config)),
-        evaluation=True,
-        statistics=query,
-        **_frame(config, **frame),
+    _check_signatures(card)
+    return EvaluatePurpose(
+        model_version=base.version,
+        model_sha256=base.sha256,
+        since=history.since,
+        metric=card.metric,
+        analytics=_with_counts(analytics, config, card),
     )
 
 
-def _frame(
+def _check_signatures(card: ModelCard) -> None:
+    if card.signatures == INFERENCE:
+        raise ConfigError(
+            f"the model file for {card.name} supports only inference. To train, publish the original model."
+        )
+
+
+def _with_counts(analytics: AnalyticsQuery | None, config: RoundConfig, card: ModelCard) -> AnalyticsQuery | None:
+    counts = RunMetrics(config, card).query()
+    return analytics if counts is None else replace(analytics or AnalyticsQuery(), counts=counts)
+
+
+def make_plan(
     config: RoundConfig,
+    purpose: Purpose,
     *,
     number: int,
     tiers: int,
     now: int,
     nonce: bytes,
-    devices: int,
+    devices: int = 0,
     policy: int = 0,
     quarantine: bytes = b"",
-) -> dict[str, Any]:
-    """Return the fields of a plan that do not depend on the model: who takes part, and when."""
+) -> Plan:
+    """Return a plain plan: who takes part in a round with this purpose, and when. `modes` adds masks and noise.
+
+    Args:
+        config: The configuration of the round.
+        number: The number of the round.
+        now: The current time, in unix milliseconds.
+        devices: The number of devices that are ready or asleep, or 0 if unknown.
+        purpose, tiers, nonce, policy: As in `Plan`.
+        quarantine: As in `Eligibility`.
+    """
     selected = config.fraction * devices
-    return {
-        "round": number,
-        "eligibility": Eligibility(
+    return Plan(
+        round=number,
+        eligibility=Eligibility(
             fraction=config.fraction,
             labels=config.labels,
             minimum_examples=config.minimum_examples,
             quarantine=quarantine,
         ),
-        "quorum": Quorum(
+        quorum=Quorum(
             fraction=config.quorum_fraction,
             overdue=config.quorum_overdue if config.quorum_fraction < 1 else 1.0,
             minimum=config.quorum_minimum,
             share=min(1.0, config.quorum_minimum / selected) if selected and config.quorum_minimum > 1 else 0.0,
             cohort_cap=config.cohort_cap,
         ),
-        "weighting": config.weighting,
-        "tiers": tiers,
-        "opened": now,
-        "deadline": now + round(config.deadline * 1000),
-        "expires": now + round(config.expires * 1000),
-        "nonce": nonce,
-        "policy": policy,
-    }
+        purpose=purpose,
+        wait=0.0 if isinstance(purpose, TrainPurpose) else _measuring_time(config),
+        tiers=tiers,
+        opened=now,
+        deadline=now + round(config.deadline * 1000),
+        expires=now + round(config.expires * 1000),
+        nonce=nonce,
+        policy=policy,
+    )
 
 
 def default_training_time(config: RoundConfig, times: Sequence[int]) -> float:
@@ -201,7 +213,7 @@ def default_training_time(config: RoundConfig, times: Sequence[int]) -> float:
 
 
 def _largest_sum(config: RoundConfig, devices: int, last_sum: int) -> int:
-    """Return the most updates that one sum is likely to have; `make_plan` describes the arguments.
+    """Return the most updates that one sum is likely to have; `training_purpose` describes the arguments.
 
     It ignores how the devices are divided into sites, so that the division does not change the model.
     """

@@ -4,20 +4,11 @@ from __future__ import annotations
 
 import bisect
 import math
-from typing import Final
 
 from fleetfed.shared.aggregate.lanes import WORD_BITS
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.secure.masking import body_size
-
-_LEAST_BUDGET: Final = 40_000
-_BITS_PER_PARAMETER: Final = 0.5
-
-
-def default_budget(parameters: int) -> int:
-    """Return the default size limit of a masked update, in bytes."""
-    return max(_LEAST_BUDGET, math.ceil(_BITS_PER_PARAMETER * parameters / 8))
 
 
 def choose_slots(card: ModelCard, *, budget: int, lane_bits: int, meta_words: int, live: bool) -> tuple[int, ...]:

@@ -11,6 +11,7 @@ with the patch applied, which is what every device will hold.
 from __future__ import annotations
 
 import math
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -20,11 +21,8 @@ import msgpack
 import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.config import ClipConfig, CoordinatorConfig, OptimizerConfig
-from fleetfed.cloud_coordinator.coordinator.training.clips import (
-    ClipState,
-    default_bits,
-    next_clips,
-)
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
+from fleetfed.cloud_coordinator.coordinator.training.clips import default_bits, next_clips
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import CustomOptimizer, StoredOptimizer, Strategy
 from fleetfed.cloud_coordinator.coordinator.training.optimizers import ServerOptimizer, Vector
 from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, check_partial
@@ -32,7 +30,7 @@ from fleetfed.shared.aggregate.counts import count_words
 from fleetfed.shared.aggregate.lanes import Values
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.quantize import Grid, mean_delta
-from fleetfed.shared.aggregate.scheme import NO_TENSORS, Scheme, derive_scheme
+from fleetfed.shared.aggregate.scheme import Scheme, derive_ring, derive_scheme
 from fleetfed.shared.errors import FleetFedError, StorageError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.patch import PatchResult, Weights, make_patch
@@ -96,25 +94,18 @@ class UsableSum:
     meta: MetaSum
 
 
-class ExactSums:
-    """The sums of rounds without differential privacy, which are used as they are.
+class SumReader(ABC):
+    """The only way from a round's sum to its values."""
 
-    Args:
-        votes: The meta words of each masked sum, or empty if every update was checked.
-    """
-
-    def __init__(self, votes: Sequence[MetaSum] = ()) -> None:
-        self._votes = votes
-
+    @abstractmethod
     def read(self, total: PartialSum, plan: Plan) -> UsableSum:
         """Return the usable form of a round's sum.
 
         Raises:
             RemoteProtocolError: The sum is impossible.
         """
-        del plan
-        return UsableSum(meta=check_partial(total), values=total.values())
 
+    @abstractmethod
     def next_clips(self, clips: ClipState, meta: MetaSum, plan: Plan, config: ClipConfig, card: ModelCard) -> ClipState:
         """Return the clips of the next plan.
 
@@ -125,11 +116,32 @@ class ExactSums:
             config: The configuration of the adaptive clips.
             card: The card of the model.
         """
-        config = replace(config, bits=config.bits or default_bits(plan.dimension, sketched=bool(plan.sketch)))
+
+
+class ExactSums(SumReader):
+    """The sums of rounds without differential privacy, which are used as they are.
+
+    Args:
+        votes: The meta words of each masked sum, or empty if every update was checked.
+    """
+
+    def __init__(self, votes: Sequence[MetaSum] = ()) -> None:
+        self._votes = votes
+
+    def read(self, total: PartialSum, plan: Plan) -> UsableSum:
+        """Check the sum, and unpack it."""
+        del plan
+        return UsableSum(meta=check_partial(total), values=total.values())
+
+    def next_clips(self, clips: ClipState, meta: MetaSum, plan: Plan, config: ClipConfig, card: ModelCard) -> ClipState:
+        """Adapt the clips to the reported sizes of the deltas."""
+        config = replace(
+            config, bits=config.bits or default_bits(plan.train.dimension, sketched=bool(plan.train.sketch))
+        )
         # The plan's clips may be smaller than its version's (`shrink_clips`).
-        clips = replace(clips, clips=plan.quantization.clips)
+        clips = replace(clips, clips=plan.train.quantization.clips)
         return next_clips(
-            clips, meta, config, card.statistics, frozen=not plan.training.live_statistics, votes=self._votes
+            clips, meta, config, card.statistics, frozen=not plan.train.training.live_statistics, votes=self._votes
         )
 
 
@@ -177,8 +189,8 @@ def scheme_for(plan: Plan, card: ModelCard) -> Scheme:
 
 
 def ring_of(plan: Plan, card: ModelCard | None) -> Ring:
-    """Return the ring of a plan's round for the model of ``card``, which is None in a statistics round."""
-    return (derive_scheme(plan, NO_TENSORS) if card is None else scheme_for(plan, card)).ring
+    """Return the ring of a plan's round for the model of ``card``, which only a training round needs."""
+    return derive_ring(plan, tuple(slot.size for slot in card.tensors) if card else ())
 
 
 def take_step(
@@ -191,7 +203,7 @@ def take_step(
     clips: ClipState,
     config: CoordinatorConfig,
     robust: MeanRule | None = None,
-    sums: ExactSums = _EXACT,
+    sums: SumReader = _EXACT,
     strategy: Strategy | None = None,
     largest: float = 0.0,
 ) -> Step:
@@ -217,7 +229,7 @@ def take_step(
     scheme = scheme_for(plan, card)
     # The words of the counts are left out, so that asking for metrics does not change the model.
     words = scheme.ring.layout.n_words - (0 if plan.privacy else count_words(plan.counts))
-    budget = body_size(words) if plan.coordinates < plan.dimension else 0
+    budget = body_size(words) if plan.train.coordinates < plan.train.dimension else 0
     try:
         usable = sums.read(total, plan)
         meta = usable.meta
@@ -225,7 +237,7 @@ def take_step(
             vector = scheme.lift(mean_delta(usable.values, scheme.grid, weight=meta.weight))
         else:
             vector = scheme.lift(robust.mean(scheme.grid))
-        name, optimizer = _optimizer(config.optimizer, plan.dimension, strategy)
+        name, optimizer = _optimizer(config.optimizer, plan.train.dimension, strategy)
         # A changed optimizer starts without state, because the moments belong to the old one.
         if state.name == name:
             optimizer.restore(state.optimizer)
@@ -239,7 +251,7 @@ def take_step(
             clip=config.patch.clip,
             level=config.patch.level or None,
             kinds=card.kinds,
-            frozen=not plan.training.live_statistics,
+            frozen=not plan.train.training.live_statistics,
         )
         patched, scale = patch(base, step, card.table, residual=state.residual), 1.0
         # The bound applies to the patched file, so rounding may need another pass.

@@ -16,7 +16,7 @@ from fleetfed.cloud_coordinator.coordinator.training.clips import first_clips
 from fleetfed.cloud_coordinator.coordinator.training.custom_optimizer import StoredOptimizer
 from fleetfed.cloud_coordinator.coordinator.training.evaluate import AnyEvaluator, validate
 from fleetfed.cloud_coordinator.coordinator.training.probe import check_runs
-from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, ServerState, take_step
+from fleetfed.cloud_coordinator.coordinator.training.step import ExactSums, ServerState, SumReader, take_step
 from fleetfed.shared.aggregate.accumulator import PartialSum
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.robust import RobustMean
@@ -313,7 +313,7 @@ class Versions:
     # --- Made by a round ----------------------------------------------------------------------------------------------
 
     def of_round(
-        self, total: PartialSum, *, plan: Plan, robust: RobustMean | None = None, sums: ExactSums = _EXACT
+        self, total: PartialSum, *, plan: Plan, robust: RobustMean | None = None, sums: SumReader = _EXACT
     ) -> RoundVersion:
         """Compute a round's step from the latest version, evaluate it, and store its objects.
 

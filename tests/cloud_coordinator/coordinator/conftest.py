@@ -10,8 +10,8 @@ import pytest
 from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
+from tests.cloud_coordinator.coordinator.modes.rounds import secure_settings
 from tests.cloud_coordinator.coordinator.plain_round import Open
-from tests.cloud_coordinator.coordinator.secure.rounds import secure_settings
 
 
 @pytest.fixture

@@ -58,10 +58,10 @@ class Open:
     ) -> None:
         """The message is rejected with this reason, to its sender too unless it is forged, and nothing has changed."""
         before = facts(self.world)
-        count = self.world.coordinator.rejected.snapshot().get(reason, 0)
+        count = self.world.coordinator.context.rejected.snapshot().get(reason, 0)
         await self.world.deliver(gateway.name, verb, message)
         assert facts(self.world) == before
-        assert self.world.coordinator.rejected.snapshot()[reason] > count
+        assert self.world.coordinator.context.rejected.snapshot()[reason] > count
         receipts = [each for each in self.world.receipts(gateway.name) if each.header == message.header.hash]
         assert [(each.reason, each.message_id) for each in receipts[-1:]] == ([] if forged else [(reason, message.id)])
 

@@ -12,7 +12,7 @@ from fleetfed_testing.replies import reply
 from fleetfed_testing.small_models import write_model
 
 from fleetfed.cloud_coordinator.coordinator.control.status import StatusReporter
-from fleetfed.cloud_coordinator.coordinator.retained import refs_of
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import refs_of
 from fleetfed.cloud_coordinator.coordinator.training import versions
 from fleetfed.shared.control.replies import RoundStatus
 from fleetfed.shared.mqtt.profiles import Profile

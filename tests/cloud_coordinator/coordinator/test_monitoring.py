@@ -14,8 +14,8 @@ from prometheus_client import generate_latest
 
 from fleetfed.cloud_coordinator.coordinator import monitoring
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, RoundConfig
-from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
 from fleetfed.cloud_coordinator.coordinator.runtime import Runtime
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.monitoring import catalog
 from fleetfed.shared.monitoring.catalog import of_role
@@ -189,7 +189,7 @@ async def test_everything_in_the_catalog_is_shown(worlds: Callable[..., World]) 
     await world.deliver("north", Verb.REVEAL, gateway.reveal(plan, ring, commit, commit_hash))
     world.coordinator.counters.count_reveal(failed=True)
     world.coordinator.counters.aborts["late", MODES[0]] += 1
-    world.coordinator.rejected.add("late")
+    world.coordinator.context.rejected.add("late")
     seen = set(parsed(generate_latest(look(world)).decode()).kinds)
     of_process = {name for name in of_role(catalog.MetricSource.COORDINATOR) if name.startswith("process_")}
     of_numbers = {"fleetfed_model_error"}

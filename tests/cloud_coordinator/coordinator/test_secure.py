@@ -9,7 +9,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 
 from fleetfed.shared.control.states import State
 from fleetfed.shared.wire.messages import Mode, Robust
-from tests.cloud_coordinator.coordinator.secure.rounds import DEVICES, last_round, secure_settings, send_constant
+from tests.cloud_coordinator.coordinator.modes.rounds import DEVICES, last_round, secure_settings, send_constant
 
 
 async def test_masked_sums_give_the_version_that_plain_ones_give_bit_for_bit(worlds: Any) -> None:

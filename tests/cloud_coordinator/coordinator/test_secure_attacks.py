@@ -190,7 +190,7 @@ async def test_a_revocation_that_comes_after_the_update_acts_at_the_commit(opene
     round_ = await opened()
     headers = round_.headers(*NORTH)
     serial = round_.world.fleet.identities["n4"].certificate.serial
-    round_.world.coordinator.verifier.revoke(Revocations(version=1, serials=(serial,)))
+    round_.world.coordinator.context.verifier.revoke(Revocations(version=1, serials=(serial,)))
     commit = await round_.propose(round_.north, headers)
     assert (members(commit), reasons(commit)) == (9, {"revoked": 1})
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from fleetfed_testing.open_round import NORTH, reasons
 
-from fleetfed.cloud_coordinator.coordinator.control.report import history_table
+from fleetfed.cloud_coordinator.coordinator.storage.history import history_table
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire import messages
 from fleetfed.shared.wire.envelope import BODY_LIMITS, Digest, MessageKind

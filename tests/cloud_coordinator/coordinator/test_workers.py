@@ -23,7 +23,7 @@ from fleetfed.cloud_coordinator.coordinator.workers import WorkerConfig, Workers
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.system import extras
 from fleetfed.shared.wire.envelope import parse_header
-from tests.cloud_coordinator.coordinator.secure.rounds import DEVICES, secure_settings
+from tests.cloud_coordinator.coordinator.modes.rounds import DEVICES, secure_settings
 
 LARGE = 10.0
 """Seconds of work that make a round large."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fleetfed.cloud_coordinator.coordinator.gateway_messages import (
+from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import (
     MessageReference,
     ProposalVerified,
     RevealVerified,

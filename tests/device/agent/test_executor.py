@@ -60,7 +60,7 @@ def test_the_owners_floor_applies_to_plans_statistics_and_the_ledger(site: Site)
     floor += '[policy.privacy]\nmax_epsilon = 6.0\nmechanisms = ["coordinator"]'
     site.thread(text=f'[data]\npath = "data.npz"\n{floor}')
     site.publish_model()
-    site.next_plan(evaluation=True, statistics=StatisticsQuery())
+    site.next_plan(purpose=StatisticsQuery())
     site.gateway.wait(lambda: site.gateway.declines)
     # Each of these plans is within the owner's epsilon, but two together are not.
     noisy = noisy_plan()

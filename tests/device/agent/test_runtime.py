@@ -55,9 +55,11 @@ def test_a_round_and_the_patch_after_it(site: Site) -> None:
     assert extension.plan == plan_hash
     assert extension.model_sha256 == digest(MODEL.data)
     sizes = tuple(slot.size for slot in CARD.tensors)
-    q = plan.quantization
+    q = plan.train.quantization
     ring = Ring.of(sizes, bits=q.bits, lane_bits=q.lane_bits, weight_cap=q.weight_cap)
-    values, meta = decode_body(body, dimension=plan.dimension, limit=levels(q.bits), meta_words=extension.meta_words)
+    values, meta = decode_body(
+        body, dimension=plan.train.dimension, limit=levels(q.bits), meta_words=extension.meta_words
+    )
     accumulator = Accumulator(ring, capacity=10)
     accumulator.accumulate(values, meta)
     summed = accumulator.report().meta()
@@ -100,7 +102,7 @@ def test_a_masked_round_and_a_restart_in_it(site: Site) -> None:
     contribution = ring.meta.decode(meta)
     assert (contribution.count, contribution.weight) == (1, 85)
     assert np.count_nonzero(values) > 100
-    assert np.abs(values).max() <= levels(plan.quantization.bits)
+    assert np.abs(values).max() <= levels(plan.train.quantization.bits)
     status = site.wait_status(lambda s: s["rounds"][0]["outcome"] == "accepted")
     assert status["rejected"] == {}
 

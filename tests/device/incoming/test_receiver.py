@@ -6,6 +6,7 @@ import dataclasses
 from typing import Any
 
 import pytest
+from fleetfed_testing.plans import flat_plan
 from fleetfed_testing.signed_fleet import SignedFleet
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -38,7 +39,7 @@ COORDINATOR = FLEET.signer("coordinator", Role.COORDINATOR, "_")
 GATEWAY = FLEET.signer("g-1", Role.GATEWAY)
 ROOT = "ff1/demo/north"
 
-PLAN = Plan(
+PLAN = flat_plan(
     round=1,
     model_version=1,
     model_sha256=bytes(32),

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 from fleetfed_testing import training_jobs
+from fleetfed_testing.plans import flat_plan
 from fleetfed_testing.small_models import small_model
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -51,7 +52,7 @@ def plan_of(mechanism: Mechanism, **given: Any) -> Plan:
     noise = ring_noise(privacy)
     assert noise is not None
     secure = SecureAggregation(seal_key=bytes(32), minimum_cohort=5) if mechanism is Mechanism.DEVICES else None
-    return Plan(
+    return flat_plan(
         round=1,
         model_version=1,
         model_sha256=bytes(32),

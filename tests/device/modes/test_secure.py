@@ -113,7 +113,7 @@ def test_the_default_policy_holds_against_a_stolen_coordinator_key() -> None:
     for hostile in (
         replace(good, mode=Mode.PLAIN, secure=None),
         replace(good, secure=replace(good.secure, minimum_cohort=4)),
-        replace(good, training=replace(good.training, keep_state=True)),
+        good.with_train(training=replace(good.train.training, keep_state=True)),
     ):
         assert judged(hostile, Policy()).reason is RejectReason.BELOW_POLICY
 
@@ -234,7 +234,7 @@ def test_the_update_opens_to_exactly_the_plain_values() -> None:
     assert isinstance(plain.body, bytes)
     wanted, wanted_meta = decode_body(
         plain.body,
-        dimension=asked.dimension,
+        dimension=asked.train.dimension,
         limit=7,
         meta_words=plain.meta_words,
     )

@@ -233,7 +233,7 @@ def test_policy_comes_before_labels_and_labels_before_the_ledger() -> None:
 def test_a_noisy_round_is_debited_before_its_update_is_made(ready: Driver) -> None:
     ready.plan(privacy=noisy())
     debit, store = ready.train()
-    cost = participation_cost(noisy(), plan(1).dimension)
+    cost = participation_cost(noisy(), plan(1).train.dimension)
     spent = PrivacySpending(participations=1, rounds={"": 1}, last_plan=hash_of(1), most=3, cost=cost)
     assert debit == events.Debit(spent)
     assert isinstance(store, events.SignUpdate)

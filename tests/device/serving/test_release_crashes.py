@@ -24,7 +24,7 @@ import pytest
 from fleetfed_testing.device_site import digest
 from fleetfed_testing.small_models import manifest_of
 
-from fleetfed.cloud_coordinator.coordinator.releases import ReleaseLog, ReleaseStage
+from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, ReleaseStage
 from fleetfed.device.config import ReleaseConfig
 from fleetfed.device.incoming.sync import ChunkArrived, ManifestArrived, ModelSync
 from fleetfed.device.serving.applications import choose

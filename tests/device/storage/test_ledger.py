@@ -61,7 +61,7 @@ def test_what_is_spent_is_there_after_a_restart_and_per_fleet(tmp_path: Path) ->
     take_part(store, 4, "other")
     store.close()
     again = DeviceStore(tmp_path)
-    once = participation_cost(noisy(100), plan(3).dimension)
+    once = participation_cost(noisy(100), plan(3).train.dimension)
     assert again.spending("demo") == PrivacySpending(
         participations=2, rounds={"": 5}, last_plan=hash_of(5), most=100, cost=add_costs(once, once)
     )
@@ -231,7 +231,7 @@ def test_what_all_plans_cost_together_stays_within_the_policy(
             delta=1e-6,
         )
         asked = plan(round_, privacy=privacy)
-        then = [*costs, participation_cost(privacy, asked.dimension)]
+        then = [*costs, participation_cost(privacy, asked.train.dimension)]
         rejected = rejection(spending, asked, floor)
         if rejected is None:
             costs = then

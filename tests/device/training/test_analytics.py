@@ -57,6 +57,7 @@ def test_an_update_is_made_whatever_becomes_of_its_measurements(newer: str, held
     analytics = AnalyticsQuery(classes=10, channels=1, compare=(VersionRef(version=1, sha256=bytes(32)),) * 2)
     work = replace(job(analytics=analytics), compared=(Path(newer), Path("0.5")))
     made = make_update(Measuring("no examples", held_out=held_out), work, lambda: False).training
+    assert made is not None
     assert made.profile == ()
     found = made.comparison and (made.comparison.examples, made.comparison.newer, made.comparison.worse)
     assert found == ((100, 0.25, 1) if compared else None)

@@ -7,11 +7,11 @@ from typing import Any
 
 import numpy as np
 import pytest
-from fleetfed_testing.training_jobs import CARD, Fixed, job, plan, trained
+from fleetfed_testing.training_jobs import CARD, Fixed, evaluation, job, plan, trained
 
+from fleetfed.device.purposes.statistics import Describe
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.trainer import Evaluated, Signals, Trained, TrainingDeclinedError, TrainingTask
-from fleetfed.device.training.work import Describe
 from fleetfed.device.update import TrainingJob, make_update
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.data.config import DataConfig
@@ -21,7 +21,7 @@ from fleetfed.shared.wire.messages import DeclineReason, Mode, Weighting
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 
 SIZES = tuple(each.size for each in CARD.tensors)
-PLAIN: dict[str, Any] = {"quantization": replace(plan().quantization, weight_cap=1)}
+PLAIN: dict[str, Any] = {"quantization": replace(plan().train.quantization, weight_cap=1)}
 SECURE = PLAIN | {"mode": Mode.SECURE, "secure": SecureAggregation(seal_key=bytes(32), minimum_cohort=5)}
 
 
@@ -35,7 +35,6 @@ class WithoutHoldout(Fixed):
 @pytest.mark.parametrize(
     ("asked", "result", "said"),
     [
-        ({"evaluation": True}, trained(), "an evaluation needs"),
         ({"analytics": AnalyticsQuery(counts=CountQuery(classes=10))}, trained(), "metrics need"),
         ({"analytics": AnalyticsQuery(channels=4)}, trained(), "drift detection needs"),
         ({}, trained(0.0), "changed no weight"),
@@ -51,7 +50,9 @@ def test_a_device_without_an_answer_declines_a_secure_round(asked: dict[str, Any
 @pytest.mark.parametrize(("steps", "planned"), [(1, 100), (10, 100_000)])
 def test_a_straggler_with_enough_work_contributes(steps: int, planned: int) -> None:
     trainer = Fixed(replace(trained(), steps=steps, planned=planned))
-    assert make_update(trainer, job(**SECURE), lambda: False).training.steps == steps
+    made = make_update(trainer, job(**SECURE), lambda: False).training
+    assert made is not None
+    assert made.steps == steps
 
 
 def with_clips(*clips: float) -> dict[str, Any]:
@@ -142,6 +143,12 @@ def test_a_masked_sum_shows_held_out_scores_only_if_every_device_has_some(others
 def test_a_device_without_the_features_declines_statistics(row: list[float]) -> None:
     trainer = WithoutHoldout(None)
     trainer.data = TrainingData(DataConfig(), arrays=np.array([row] * 4))
-    assert Describe(StatisticsQuery())(trainer, Signals()).statistics
+    assert Describe(StatisticsQuery())(trainer, Signals())
     with pytest.raises(TrainingDeclinedError, match="cannot_answer"):
         Describe(StatisticsQuery(features=2))(trainer, Signals())
+
+
+def test_a_device_without_held_out_examples_declines_only_a_secure_evaluation() -> None:
+    with pytest.raises(TrainingDeclinedError, match="cannot_answer: an evaluation needs"):
+        evaluation(**SECURE).make_update(WithoutHoldout(None), lambda: False)
+    assert evaluation().make_update(WithoutHoldout(None), lambda: False).dimension == 0

@@ -261,8 +261,8 @@ def test_tasks_train_in_turn_and_a_training_time_starts_with_the_turn(tmp_path: 
     def train(process: TrainerProcess, cancelled: Callable[[], bool] = lambda: False) -> None:
         plan = plan_for(CARD, manifest_of(*small_model(), version=1, sha256=bytes(32))[0])
         work = Train(
-            plan=plan, training=plan.training, card=CARD, model=tmp_path, rng=np.random.default_rng(0), compared=(),
-            until=time.monotonic(), slack=1000.0,
+            plan=plan, training=plan.train.training, card=CARD, model=tmp_path, rng=np.random.default_rng(0),
+            compared=(), until=time.monotonic(), slack=1000.0,
         )  # fmt: skip
         process.run(work, Signals(cancelled))
 

@@ -32,7 +32,7 @@ def test_partial_work_is_made_up_for_mostly_by_weight(steps: int, planned: int, 
 
 @pytest.mark.parametrize(("seen", "weight"), [(100, 50), (200, 25), (10_000, 4)])
 def test_a_long_update_loses_only_as_much_weight_as_its_work_explains(seen: int, weight: int) -> None:
-    quantization = dataclasses.replace(plan().quantization, usual_work=100.0)
+    quantization = dataclasses.replace(plan().train.quantization, usual_work=100.0)
     result = dataclasses.replace(trained(examples=50), seen=seen)
     result.delta[:] = 2.2 * quantization.clips[0]
     assert weigh(result, plan(quantization=quantization), Training(), CARD).weight == weight
@@ -40,7 +40,7 @@ def test_a_long_update_loses_only_as_much_weight_as_its_work_explains(seen: int,
 
 @pytest.mark.parametrize(("compared", "rms", "weight"), [(True, 0.45, 22), (False, 0.45, 50), (False, 2.2, 11)])
 def test_a_large_update_keeps_more_weight_if_it_cannot_be_an_outlier(compared: bool, rms: float, weight: int) -> None:
-    quantization = dataclasses.replace(plan().quantization, usual_work=100.0, compared=compared)
+    quantization = dataclasses.replace(plan().train.quantization, usual_work=100.0, compared=compared)
     result = dataclasses.replace(trained(examples=50), seen=10_000)
     result.delta[:] = rms * quantization.clips[0]
     assert weigh(result, plan(quantization=quantization), Training(), CARD).weight == weight

@@ -7,17 +7,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from fleetfed_testing.training_jobs import CARD, Fixed, job, trained
+from fleetfed_testing.training_jobs import CARD, Fixed, evaluation, trained
 
 from fleetfed.device.training.trainer import Evaluated, Signals, TrainingDeclinedError
 from fleetfed.device.training.work import Measure
-from fleetfed.device.update import make_update
 from fleetfed.shared.wire.messages import DeclineReason
 
 
 def test_a_trainer_that_cannot_evaluate_declines_and_says_what_it_lacks() -> None:
     with pytest.raises(TrainingDeclinedError, match="Fixed has no evaluate"):
-        make_update(Fixed(trained()), job(evaluation=True), lambda: False)
+        evaluation().make_update(Fixed(trained()), lambda: False)
 
 
 def test_an_evaluation_that_is_not_finite_is_declined() -> None:
@@ -26,7 +25,7 @@ def test_an_evaluation_that_is_not_finite_is_declined() -> None:
             return Evaluated(examples=5, score=0.5, loss=math.inf)
 
     with pytest.raises(TrainingDeclinedError) as caught:
-        make_update(Diverged(trained()), job(evaluation=True), lambda: False)
+        evaluation().make_update(Diverged(trained()), lambda: False)
     assert caught.value.reason is DeclineReason.DIVERGED
 
 

@@ -152,7 +152,7 @@ async def test_what_a_device_receives_does_not_grow_with_the_quarantine(gateway:
 async def test_the_statistics_of_an_odd_sensor_make_no_outlier(gateway: GatewayHarness) -> None:
     matrix = honest(9)
     matrix[3, 60:] = np.where(matrix[3, 60:] > 0, -127, 127)
-    quantization = replace(gateway.fleet.plan()[0].quantization, statistics=(1,))
+    quantization = replace(gateway.fleet.plan()[0].train.quantization, statistics=(1,))
     _, hash, _ = await site(gateway, matrix, quantization=quantization)
     assert not gateway.proposals()[-1][1].outliers
     assert np.array_equal(await revealed(gateway, hash), matrix.sum(axis=0, dtype=np.int64))

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
-from fleetfed.cloud_coordinator.coordinator.secure.updates import secure_aggregation_of
+from fleetfed.cloud_coordinator.coordinator.modes.select import masking_of
 from fleetfed.models import zoo
 from fleetfed.sdk.local import topology
 from fleetfed.sdk.local.privacy import Level, choose, level_of
@@ -31,7 +31,7 @@ def test_the_policy_enforces_what_the_rounds_use_and_pins_the_model() -> None:
     private = choose(Level.SECURE, tree, fraction=1.0)
     policy = private.policy(Path(zoo.__file__).with_name("digits.tflite"))
     rounds = config.build(RoundConfig, dict(private.rounds(tree)), where="demo")
-    assert policy_gaps(policy, secure_aggregation_of(rounds, seal_key=b""), None) == []
+    assert policy_gaps(policy, masking_of(rounds, seal_key=b""), None) == []
     assert (len(policy.cards), policy.allows_card(bytes(32))) == (1, False)
 
 

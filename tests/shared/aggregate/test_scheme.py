@@ -8,10 +8,11 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fleetfed.shared.aggregate.scheme import derive_scheme
+from fleetfed.shared.aggregate.scheme import derive_ring, derive_scheme
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.wire import codec
-from fleetfed.shared.wire.messages import Mode, Plan, Quorum
+from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire.analytics import StatisticsQuery
+from fleetfed.shared.wire.messages import EvaluatePurpose, Mode, Plan, Quorum
 from tests.shared.aggregate.plans import SIZES, plan
 
 SKETCH = (3, 5, 10)
@@ -35,7 +36,7 @@ def test_a_sketch_keeps_each_tensors_rms_and_its_lift_is_unbiased() -> None:
     assert np.mean(lifted, axis=0) == pytest.approx(delta, abs=0.3)
 
 
-QUANTIZATION = plan().quantization
+QUANTIZATION = plan().train.quantization
 
 
 @pytest.mark.parametrize(
@@ -46,7 +47,6 @@ QUANTIZATION = plan().quantization
         ({"quantization": replace(QUANTIZATION, statistics=(3,))}, "statistics"),
         ({"quantization": replace(QUANTIZATION, statistics=(0, 1, 2))}, "statistics"),
         ({"mode": Mode.SECURE}, "secure mode must use masking"),
-        ({"evaluation": True, "sketch": SKETCH}, "an evaluation cannot be combined"),
         ({"sketch": (3, 5)}, "sketches for 2 tensors"),
         ({"sketch": (3, 6, 10)}, "between 1 and 5 slots"),
         ({"quorum": Quorum(cohort_cap=100_000)}, "exceeds the ring's capacity"),
@@ -58,5 +58,8 @@ def test_a_plan_that_contradicts_itself_or_the_model_has_no_scheme(changes: dict
     assert caught.value.reason is RejectReason.WRONG_SHAPE
 
 
-def test_an_evaluation_sends_one_value_per_tensor() -> None:
-    assert derive_scheme(plan(evaluation=True), SIZES).grid.dimension == len(SIZES)
+@pytest.mark.parametrize("purpose", [EvaluatePurpose(model_version=1, model_sha256=bytes(32)), StatisticsQuery()])
+def test_a_round_without_training_has_only_meta_words(purpose: EvaluatePurpose | StatisticsQuery) -> None:
+    ring = derive_ring(plan(purpose=purpose), SIZES)
+    assert (ring.layout.dimension, ring.layout.n_words) == (0, ring.meta.words)
+    assert ring.capacity >= limits.MAX_COHORT

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing.plans import flat_plan
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -70,7 +71,7 @@ def plan_of(private: Privacy, *, cohort: int = 50, **given: Any) -> Plan:
         "weighting": Weighting.UNIFORM,
         "privacy": private,
     }
-    return Plan(
+    return flat_plan(
         round=1,
         model_version=1,
         model_sha256=bytes(32),

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from fleetfed_testing import training_jobs
+from fleetfed_testing.plans import changed_plan, flat_plan
 
 from fleetfed.cloud_coordinator.authority.keys.policy import with_settings
 from fleetfed.device.config import PolicyConfig
@@ -69,7 +70,7 @@ PRIVACY = Privacy(
     epsilon=8.0,
     delta=1e-6,
 )
-PLAN = Plan(
+PLAN = flat_plan(
     round=1,
     model_version=1,
     model_sha256=bytes(32),
@@ -87,7 +88,7 @@ PLAN = Plan(
 
 
 def with_(part: str, **changes: Any) -> Plan:
-    return replace(PLAN, **{part: replace(getattr(PLAN, part), **changes)})
+    return changed_plan(PLAN, **{part: replace(getattr(PLAN, part), **changes)})
 
 
 def test_a_plan_that_just_keeps_the_policy_is_good() -> None:
@@ -95,7 +96,7 @@ def test_a_plan_that_just_keeps_the_policy_is_good() -> None:
 
 
 def test_the_unrestricted_policy_forbids_nothing() -> None:
-    check_plan(replace(PLAN, mode=Mode.PLAIN, secure=None, privacy=None, policy=0), UNRESTRICTED)
+    check_plan(changed_plan(PLAN, mode=Mode.PLAIN, secure=None, privacy=None, policy=0), UNRESTRICTED)
     check_plan(PLAN, UNRESTRICTED)
 
 
@@ -110,7 +111,7 @@ def test_the_unrestricted_policy_forbids_nothing() -> None:
         (with_("quantization", weight_cap=101), "with weight_cap=101,"),
         (with_("secure", minimum_cohort=9), "with minimum_cohort=9,"),
         (with_("secure", minimum_owners=2), "with minimum_owners=2,"),
-        (replace(PLAN, privacy=None), "no differential privacy"),
+        (changed_plan(PLAN, privacy=None), "no differential privacy"),
         (with_("privacy", mechanism=Mechanism.COORDINATOR), "mechanism coordinator"),
         (with_("privacy", noise_multiplier=1.9), "with privacy.noise_multiplier=1.9,"),
         (with_("privacy", max_participations=51), "with privacy.max_participations=51,"),
@@ -132,7 +133,7 @@ def test_a_plan_below_any_rule_is_rejected(plan: Plan, said: str) -> None:
         with_("quantization", lane_bits=9),
         with_("quantization", bits=9),
         with_("secure", minimum_cohort=9),
-        replace(PLAN, privacy=None),
+        changed_plan(PLAN, privacy=None),
         with_("privacy", mechanism=Mechanism.COORDINATOR),
         with_("privacy", delta=1e-5),
     ],
@@ -194,10 +195,10 @@ SAME = training_jobs.plan()
     ids=lambda changes: next(iter(changes)),
 )
 def test_the_same_work_for_all_forbids_plans_that_single_devices_out(changes: dict[str, Any]) -> None:
-    check_plan(replace(SAME, analytics=AnalyticsQuery(classes=3)), replace(UNRESTRICTED, same_work=True))
-    check_plan(replace(SAME, **changes), UNRESTRICTED)
+    check_plan(changed_plan(SAME, analytics=AnalyticsQuery(classes=3)), replace(UNRESTRICTED, same_work=True))
+    check_plan(changed_plan(SAME, **changes), UNRESTRICTED)
     with pytest.raises(RemoteProtocolError, match="with same_work=false, but then the coordinator can isolate"):
-        check_plan(replace(SAME, **changes), replace(UNRESTRICTED, same_work=True))
+        check_plan(changed_plan(SAME, **changes), replace(UNRESTRICTED, same_work=True))
 
 
 @pytest.mark.parametrize(
@@ -290,7 +291,7 @@ def test_the_default_policy_bounds_the_weight_of_a_device() -> None:
     ],
 )
 def test_the_default_policy_allows_training_at_its_bounds(training: Training) -> None:
-    check_plan(replace(PLAN, training=training), Policy())
+    check_plan(changed_plan(PLAN, training=training), Policy())
 
 
 COUNTS = AnalyticsQuery(counts=CountQuery(classes=3))
@@ -299,11 +300,11 @@ COUNTS = AnalyticsQuery(counts=CountQuery(classes=3))
 @pytest.mark.parametrize(
     "plan",
     [
-        replace(PLAN, privacy=None, statistics=StatisticsQuery()),
-        replace(PLAN, privacy=None, analytics=AnalyticsQuery(classes=3)),
-        replace(PLAN, privacy=None, analytics=AnalyticsQuery(channels=1)),
-        replace(PLAN, privacy=None, analytics=COUNTS),
-        replace(PLAN, analytics=COUNTS),
+        replace(PLAN, purpose=StatisticsQuery()),
+        changed_plan(PLAN, privacy=None, analytics=AnalyticsQuery(classes=3)),
+        changed_plan(PLAN, privacy=None, analytics=AnalyticsQuery(channels=1)),
+        changed_plan(PLAN, privacy=None, analytics=COUNTS),
+        changed_plan(PLAN, analytics=COUNTS),
     ],
     ids=["statistics", "class shares", "input means", "counts", "counts with noise that no floor guarantees"],
 )
@@ -317,14 +318,14 @@ def test_exact_statistics_need_the_permission_of_fleet_and_owner(plan: Plan) -> 
 
 
 def test_counts_need_no_permission_under_a_floor_or_without_classes() -> None:
-    check_plan(replace(PLAN, analytics=COUNTS), Policy(privacy=PrivacyFloor()))
-    check_plan(replace(PLAN, analytics=AnalyticsQuery(counts=CountQuery(log_loss=True))), Policy())
+    check_plan(changed_plan(PLAN, analytics=COUNTS), Policy(privacy=PrivacyFloor()))
+    check_plan(changed_plan(PLAN, analytics=AnalyticsQuery(counts=CountQuery(log_loss=True))), Policy())
 
 
 def test_counts_need_permission_if_the_floor_trusts_the_coordinator_with_their_noise() -> None:
     policy = Policy(privacy=PrivacyFloor(mechanisms=tuple(Mechanism)))
-    trusting = replace(with_("privacy", mechanism=Mechanism.COORDINATOR), analytics=COUNTS)
+    trusting = changed_plan(with_("privacy", mechanism=Mechanism.COORDINATOR), analytics=COUNTS)
     with pytest.raises(RemoteProtocolError, match="exact_statistics=true"):
         check_plan(trusting, policy)
     check_plan(trusting, replace(policy, exact_statistics=True))
-    check_plan(replace(PLAN, analytics=COUNTS), policy)
+    check_plan(changed_plan(PLAN, analytics=COUNTS), policy)

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from fleetfed_testing.plans import changed_plan
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.trust_repository import DAY, NOW, Owners, key
 
@@ -98,7 +99,7 @@ def test_an_authority_that_metadata_does_not_name_certifies_nobody(tmp_path: Pat
 
 def plan(**changes: Any) -> Plan:
     changes.setdefault("policy", 1)
-    return replace(SignedFleet().plan()[0], **changes)
+    return changed_plan(SignedFleet().plan()[0], **changes)
 
 
 def test_a_broker_that_withholds_is_noticed_when_the_timestamp_expires(tmp_path: Path) -> None:

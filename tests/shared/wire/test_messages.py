@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from fleetfed_testing.plans import changed_plan
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.shared.wire.messages import MemberState, Optimizer, Presence, Training, TrainingFor, Weighting
@@ -15,17 +16,19 @@ PLAN = SignedFleet().plan()[0]
 
 @pytest.mark.parametrize(("examples", "weight"), [(0, 1), (40, 40), (101, 100)])
 def test_a_weight_is_between_1_and_the_cap(examples: int, weight: int) -> None:
-    assert PLAN.weight_of(examples) == weight
-    assert replace(PLAN, weighting=Weighting.UNIFORM).weight_of(examples) == PLAN.quantization.weight_cap
+    assert PLAN.train.weight_of(examples) == weight
+    assert (
+        changed_plan(PLAN, weighting=Weighting.UNIFORM).train.weight_of(examples) == PLAN.train.quantization.weight_cap
+    )
 
 
 def test_the_first_override_whose_labels_all_match_applies_even_with_a_zero() -> None:
     usual = Training(epochs=3, max_steps=50)
     overrides = (TrainingFor(labels={"a": "1", "b": "1"}, max_steps=0), TrainingFor(labels={"a": "1"}, epochs=1))
-    plan = replace(PLAN, training=usual, training_for=overrides)
-    assert plan.training_of({"a": "1", "b": "1", "c": "1"}) == replace(usual, max_steps=0)
-    assert plan.training_of({"a": "1", "b": "2"}) == replace(usual, epochs=1)
-    assert plan.training_of({"b": "1"}) == usual
+    plan = changed_plan(PLAN, training=usual, training_for=overrides)
+    assert plan.train.training_of({"a": "1", "b": "1", "c": "1"}) == replace(usual, max_steps=0)
+    assert plan.train.training_of({"a": "1", "b": "2"}) == replace(usual, epochs=1)
+    assert plan.train.training_of({"b": "1"}) == usual
 
 
 def test_only_adamw_decays_weights_by_default() -> None:

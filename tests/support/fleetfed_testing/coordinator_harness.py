@@ -13,8 +13,9 @@ from typing import Any, TypeVar
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, ModelConfig, RoundConfig
 from fleetfed.cloud_coordinator.coordinator.control.factory import command_handler
 from fleetfed.cloud_coordinator.coordinator.control.uploads import Uploads
-from fleetfed.cloud_coordinator.coordinator.outbox import Outgoing
+from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
 from fleetfed.cloud_coordinator.coordinator.service import Coordinator
+from fleetfed.cloud_coordinator.coordinator.shared_state import SharedState
 from fleetfed.cloud_coordinator.coordinator.storage.objectstore import ObjectStore
 from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
@@ -133,7 +134,9 @@ class World:
         try:
             self.coordinator = Coordinator(
                 self.config,
-                identity=self.identity,
+                SharedState(
+                    self.config, identity=self.identity, store=self.store, clock=self.clock, send=self.sent.take
+                ),
                 store=self.store,
                 blobs=blobs,
                 clock=self.clock,
@@ -143,7 +146,7 @@ class World:
             )
             self.inbox = self.coordinator.make_receiver(command_handler(self.coordinator).request)
             self.coordinator.start()
-            self.coordinator.trust.publish()
+            self.coordinator.shared.publish()
             self.coordinator.publisher.everything()
             self.coordinator.status.publish()
             self._open = True
@@ -155,7 +158,7 @@ class World:
         """Stop as a crash does: nothing more is written."""
         if self._open:
             self._open = False
-            await self.coordinator.executor.idle()
+            await self.coordinator.background.idle()
             self.store.close()
 
     async def restart(self) -> None:
@@ -165,7 +168,7 @@ class World:
 
     def site_of(self, header: SignedHeader) -> str:
         """The site of whoever signed a header."""
-        return self.coordinator.verifier.certificate(header.certificate, now=self.clock.now).site
+        return self.coordinator.context.verifier.certificate(header.certificate, now=self.clock.now).site
 
     # --- What gateways do ---------------------------------------------------------------------------------------------
 
@@ -209,8 +212,8 @@ class World:
 
     async def settle(self) -> None:
         """The work in progress ends, unless the workers are busy; whatever failed is raised."""
-        await (asyncio.sleep(0) if self._busy else self.coordinator.executor.idle())
-        failed = self.coordinator.executor.failed
+        await (asyncio.sleep(0) if self._busy else self.coordinator.background.idle())
+        failed = self.coordinator.background.failed
         if failed is not None and failed.done():
             failed.result()
 

@@ -16,6 +16,7 @@ from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire.blobs import Publishable, make_publishable
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import Manifest, PatchRef, Plan, Quantization, Receipt
+from fleetfed_testing.plans import flat_plan
 
 CARD = make_publishable(b"card")
 FILE = make_publishable(b"".join(i.to_bytes(2, "big") for i in range(500)), chunk=200)
@@ -51,7 +52,7 @@ def plan(round_: int = 1, version: int = 1, **changes: Any) -> Plan:
         "expires": 90_000,
         "nonce": bytes(16),
     }
-    return Plan(**{**whole, **changes})
+    return flat_plan(**{**whole, **changes})
 
 
 def hash_of(round_: int) -> Digest:

@@ -10,7 +10,7 @@ import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig, RoundConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History, VersionRecord
-from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan
+from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan, training_purpose
 from fleetfed.cloud_coordinator.coordinator.training.step import ring_of
 from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel, Versions
 from fleetfed.device import update
@@ -71,7 +71,12 @@ def learn(
         model.write_bytes(blobs.get(base.file))
         history = History(since=1, rounds=number)
         plan = make_plan(
-            settings, number=number + 1, base=base, card=card, history=history, tiers=1, now=0, nonce=bytes(16)
+            settings,
+            training_purpose(settings, base=base, card=card, history=history),
+            number=number + 1,
+            tiers=1,
+            now=0,
+            nonce=bytes(16),
         )
         ring = ring_of(plan, card)
         total = Accumulator(ring, capacity=len(fleet))
@@ -85,7 +90,9 @@ def learn(
             prepared = update.make_update(trainer, job, lambda: False)
             assert isinstance(prepared.body, bytes)
             limit, words = ring.own_limit, prepared.meta_words
-            total.accumulate(*decode_body(prepared.body, dimension=plan.coordinates, limit=limit, meta_words=words))
+            total.accumulate(
+                *decode_body(prepared.body, dimension=plan.train.coordinates, limit=limit, meta_words=words)
+            )
         versions.add(base)
         base = versions.of_round(total.report(), plan=plan).record
         found.append(judge(base, blobs, card, fleet))

@@ -52,10 +52,10 @@ class Open:
     ) -> None:
         """The message is rejected with this reason, to its sender too, and nothing has changed."""
         before = facts(self.world)
-        count = self.world.coordinator.rejected.snapshot().get(reason, 0)
+        count = self.world.coordinator.context.rejected.snapshot().get(reason, 0)
         await self.world.deliver(gateway.name, verb, message)
         assert facts(self.world) == before
-        assert self.world.coordinator.rejected.snapshot()[reason] > count
+        assert self.world.coordinator.context.rejected.snapshot()[reason] > count
         receipt = self.world.receipts(gateway.name)[-1]
         assert (receipt.reason, receipt.message_id, receipt.header) == (reason, message.id, message.header.hash)
 

@@ -24,6 +24,7 @@ from fleetfed.shared.aggregate.accumulator import Ring
 from fleetfed.shared.aggregate.body import encode_body
 from fleetfed.shared.aggregate.lanes import Values, Words, levels
 from fleetfed.shared.aggregate.meta import Contribution
+from fleetfed.shared.aggregate.scheme import widths
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.secure import masking as masked
 from fleetfed.shared.secure.box import Recipient, SealSecret
@@ -59,7 +60,8 @@ from fleetfed.shared.wire.messages import (
 )
 from fleetfed.shared.wire.results import Results, RoundResult
 from fleetfed.shared.wire.revocations import extension_of
-from fleetfed.shared.wire.update import BOX_SIZE, SECURE, UpdateExtension
+from fleetfed.shared.wire.update import BOX_SIZE, SECURE, UpdateExtension, model_hash
+from fleetfed_testing.plans import changed_plan, flat_plan
 from fleetfed_testing.small_models import manifest_of, small_model
 from fleetfed_testing.trust_repository import Owners
 
@@ -203,7 +205,7 @@ class SignedFleet:
         """A plan that opens now, closes in a minute and expires in two."""
         version = changes.pop("model_version", 1)
         quorum = Quorum(fraction=changes.pop("quorum", 1.0), minimum=1, cohort_cap=changes.pop("cohort", self.cohort))
-        plan = Plan(
+        plan = flat_plan(
             round=round,
             model_version=version,
             model_sha256=self.model(version)[0].sha256,
@@ -220,7 +222,7 @@ class SignedFleet:
             expires=self.time() + changes.pop("expires", 120_000),
             nonce=round.to_bytes(16, "big"),
         )
-        plan = replace(plan, **changes)
+        plan = changed_plan(plan, **changes)
         return plan, self.coordinator.sign(MessageKind.PLAN, plan, now=self.time(), round=round)
 
     def end(self, round: int, plan: bytes, **changes: Any) -> bytes:
@@ -328,12 +330,12 @@ class SignedFleet:
     def extension(self, plan: Plan, hash: Digest, /, **changes: Any) -> UpdateExtension:
         """An update's extension, without boxes."""
         extension = UpdateExtension(
-            bits=plan.quantization.bits,
-            lane_bits=plan.quantization.lane_bits,
-            dimension=plan.dimension,
+            bits=widths(plan)[0],
+            lane_bits=widths(plan)[1],
+            dimension=plan.train.dimension if plan.trains else 0,
             meta_words=self.ring.meta.words,
             plan=hash,
-            model_sha256=plan.model_sha256,
+            model_sha256=model_hash(plan),
         )
         return replace(extension, **changes)
 

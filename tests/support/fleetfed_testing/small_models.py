@@ -15,6 +15,7 @@ from fleetfed.shared.model.card import Input, ModelCard, Output, file_fields
 from fleetfed.shared.model.table import TensorSlot
 from fleetfed.shared.wire.blobs import Publishable, make_publishable, wrap
 from fleetfed.shared.wire.messages import Manifest, Mode, PatchRef, Plan, Quantization, Release, Training
+from fleetfed_testing.plans import flat_plan
 
 
 def small_model(
@@ -98,7 +99,7 @@ def plan_for(
         "nonce": os.urandom(16),
         "mode": Mode.SECURE if changes.get("secure") else Mode.PLAIN,
     }
-    return Plan(**{**settings, **changes})
+    return flat_plan(**{**settings, **changes})
 
 
 def with_output(card: ModelCard, **changes: Any) -> ModelCard:

@@ -8,11 +8,13 @@ from typing import Any
 import numpy as np
 
 from fleetfed.device.modes.plan import SignedPlan
+from fleetfed.device.purposes.jobs import EvaluationJob
 from fleetfed.device.training.trainer import Trained, TrainingTask
 from fleetfed.device.update import TrainingJob
 from fleetfed.models import zoo
 from fleetfed.shared.wire.envelope import Digest
-from fleetfed.shared.wire.messages import Plan, Quantization, Training
+from fleetfed.shared.wire.messages import EvaluatePurpose, Plan, Quantization, Training
+from fleetfed_testing.plans import flat_plan
 
 CARD = zoo.load("digits", seed=1).card
 
@@ -30,7 +32,7 @@ def plan(**changes: Any) -> Plan:
         "expires": 1,
         "nonce": bytes(16),
     }
-    return Plan(**{**whole, **changes})
+    return flat_plan(**{**whole, **changes})
 
 
 class Fixed:
@@ -60,3 +62,8 @@ def signed(asked: Plan) -> SignedPlan:
 
 def job(**changes: Any) -> TrainingJob:
     return TrainingJob(plan=signed(plan(**changes)), card=CARD, model=Path("unused"), seed=[1])
+
+
+def evaluation(**changes: Any) -> EvaluationJob:
+    purpose = EvaluatePurpose(model_version=1, model_sha256=bytes(32))
+    return EvaluationJob(plan=signed(plan(purpose=purpose, **changes)), card=CARD, model=Path("unused"), seed=[1])

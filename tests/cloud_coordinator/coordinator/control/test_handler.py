@@ -58,7 +58,7 @@ async def test_an_old_or_eternal_command_is_rejected(world: World) -> None:
     world.clock.now += 10
     # So an operator whose clock is behind learns the time, and can ask again.
     assert (await world.ask_again(old)).error == "clock"
-    assert world.coordinator.rejected.snapshot() == {"expired": 1}
+    assert world.coordinator.context.rejected.snapshot() == {"expired": 1}
     assert state(world) is State.IDLE
 
 
@@ -68,5 +68,5 @@ async def test_only_operators_command(world: World) -> None:
         MessageKind.REQUEST, Request(command=Command.ROUND_START), now=world.clock.now, lifetime=60_000
     )
     await world.inbox.message(world.topics.up(MemberKind.OPERATOR, "north", Verb.REQUEST), message.encode())
-    assert world.coordinator.rejected.snapshot() == {"wrong_role": 1}
+    assert world.coordinator.context.rejected.snapshot() == {"wrong_role": 1}
     assert state(world) is State.IDLE

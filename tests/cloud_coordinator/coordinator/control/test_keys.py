@@ -30,7 +30,7 @@ async def test_a_revocation_list_is_published_and_survives(world: World) -> None
     )
     assert (await world.ask(Command.KEYS_REVOKE, revocations=by_operator.encode())).error == "not_the_authoritys"
     await world.restart()
-    assert world.coordinator.verifier.revocations.version == 5
+    assert world.coordinator.context.verifier.revocations.version == 5
 
 
 async def test_rounds_for_all_devices_go_on_without_one_that_is_revoked_also_after_a_restart(
@@ -84,7 +84,7 @@ async def test_an_enrollers_list_adds_its_own_devices_and_nothing_else(world: Wo
     assert await put(service, 2, 77, own + SERIALS) == "not_its_devices"
     assert await put(service, 1, 77, own) == "older_list"
     assert await put(service, 2**63 - 1, 77, own) == "too_far"
-    assert world.coordinator.verifier.revocations == Revocations(version=1, serials=(77,))
+    assert world.coordinator.context.verifier.revocations == Revocations(version=1, serials=(77,))
     assert await put(service, 2, 77, own) == ""
     assert await put(service, 2, 77, own) == ""
-    assert world.coordinator.verifier.revocations.serials == (77, own)
+    assert world.coordinator.context.verifier.revocations.serials == (77, own)

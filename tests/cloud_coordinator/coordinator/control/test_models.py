@@ -164,29 +164,29 @@ async def test_a_full_disk_rejects_a_model_and_stops_nothing(tmp_path: Path) -> 
 async def test_a_model_from_elsewhere_needs_the_owners_word(world: World, tmp_path: Path) -> None:
     other = write_model(tmp_path / "other", seed=2)
     named = hashlib.sha256(other.read_bytes()).digest()
-    world.coordinator.verifier.policy = replace(UNRESTRICTED, version=1, largest_step=0.01)
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=1, largest_step=0.01)
     before = facts(world)
     answer = await world.publish(other)
     assert (answer.error, "keys policy allow-model" in answer.detail) == ("large_step", True)
     assert facts(world) == before
-    world.coordinator.verifier.policy = replace(UNRESTRICTED, version=2, largest_step=0.01, models=(named,))
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=2, largest_step=0.01, models=(named,))
     assert (await world.publish(other)).result["version"] == 2
     # Back to the first is as far, so the rollback spans as many versions as devices demand for that.
     back = (await world.ask(Command.MODEL_ROLLBACK, version=1)).result
     first, second = (world.store.version(number) for number in (1, 2))
     assert first is not None
     assert second is not None
-    files = [world.coordinator.blobs.get(each.file or b"") for each in (first, second)]
+    files = [world.coordinator.context.blobs.get(each.file or b"") for each in (first, second)]
     moved = step_rms(files[0], files[1], world.coordinator.versions.card(first).table)
     assert back["version"] == 2 + math.ceil(moved / 0.01) > 4
-    with world.coordinator.outbox.transaction():
+    with world.coordinator.context.outbox.transaction():
         world.store.forget_files(keep=2)
     assert [each.file is None for each in map(world.store.version, (1, 2)) if each] == [True, False]
 
 
 async def test_a_detour_over_another_architecture_does_not_lead_to_any_weights(world: World, tmp_path: Path) -> None:
     allowed, planted = (write_model(tmp_path / str(seed), name="other", seed=seed) for seed in (2, 3))
-    world.coordinator.verifier.policy = with_model(Policy(), allowed)
+    world.coordinator.context.verifier.policy = with_model(Policy(), allowed)
     assert (await world.publish(planted)).error == "large_step"
     assert (await world.publish(allowed)).result["version"] == 2
     await world.ask(Command.RELEASE_PROMOTE, version=2)

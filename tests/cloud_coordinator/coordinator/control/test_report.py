@@ -5,7 +5,7 @@ from __future__ import annotations
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
-from fleetfed.cloud_coordinator.coordinator.control.report import history_row
+from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
 from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
 from fleetfed.shared.control.states import State
 from fleetfed.shared.wire.messages import Command

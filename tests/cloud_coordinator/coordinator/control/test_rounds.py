@@ -30,7 +30,7 @@ async def test_a_start_changes_settings_for_its_own_rounds(world: World, north: 
     arguments: dict[str, Any] = {"fraction": 0.5, "training": {"epochs": 4}, "deadline": 5.0, "expires": 6.0}
     assert (await world.ask(Command.ROUND_START, **arguments)).error == ""
     plan, _, _ = world.plan()
-    assert (plan.eligibility.fraction, plan.training.epochs) == (0.5, 4)
+    assert (plan.eligibility.fraction, plan.train.training.epochs) == (0.5, 4)
     assert (plan.deadline - plan.opened, plan.expires - plan.opened) == (5_000, 6_000)
     await world.restart()
     assert world.coordinator.machine.run.config.training.epochs == 4
@@ -91,7 +91,9 @@ async def test_rounds_that_are_over_are_listed_from_any_round_back(world: World,
 
 
 async def test_a_start_below_the_policy_is_rejected_to_the_operator(world: World, north: ScriptedGateway) -> None:
-    world.coordinator.verifier.policy = replace(UNRESTRICTED, version=7, modes=(Mode.SECURE,), minimum_cohort=20)
+    world.coordinator.context.verifier.policy = replace(
+        UNRESTRICTED, version=7, modes=(Mode.SECURE,), minimum_cohort=20
+    )
     for mode, words in ((Mode.PLAIN, "mode plain is not allowed"), (Mode.SECURE, "minimum_cohort is 5")):
         before = facts(world)
         answer = await world.ask(Command.ROUND_START, mode=mode)
@@ -110,7 +112,7 @@ async def test_a_policy_that_is_raised_while_rounds_run_pauses_them_and_says_why
     world: World, north: ScriptedGateway
 ) -> None:
     await world.ask(Command.ROUND_START)
-    world.coordinator.verifier.policy = replace(UNRESTRICTED, version=8, modes=(Mode.SECURE,))
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=8, modes=(Mode.SECURE,))
     await world.run_round(north)
     assert state(world) is State.PAUSED
     assert world.store.rounds(limit=1)[0].number == 1
@@ -119,7 +121,7 @@ async def test_a_policy_that_is_raised_while_rounds_run_pauses_them_and_says_why
     assert status["state"] == "paused"
     assert "mode plain is not allowed" in status["waiting_for"]
     assert status["round"] == 1
-    world.coordinator.verifier.policy = replace(UNRESTRICTED, version=9)
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=9)
     await world.join(north)
     assert (await world.ask(Command.ROUND_RESUME)).error == ""
     assert state(world) is State.COLLECTING

@@ -10,8 +10,8 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
-from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
 from fleetfed.cloud_coordinator.coordinator.privacy.noising import PrivateSums
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.messages import Weighting
 
@@ -31,6 +31,7 @@ async def world_of(
 
 
 def noise_key(world: World) -> bytes:
-    sums = world.coordinator.active.sums()
+    closed = world.coordinator.active.closed()
+    sums = closed.updates.reader(closed.sum)
     assert isinstance(sums, PrivateSums)
     return sums.key

@@ -10,7 +10,7 @@ import pytest
 from fleetfed_testing.coordinator_harness import plain_rounds
 
 from fleetfed.cloud_coordinator.coordinator.privacy import accounting
-from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
 from fleetfed.shared.wire.messages import Command, Weighting
 from tests.cloud_coordinator.coordinator.privacy.rounds import world_of
 

@@ -7,8 +7,8 @@ import math
 import pytest
 
 from fleetfed.cloud_coordinator.coordinator.privacy import planner
-from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
 from fleetfed.cloud_coordinator.coordinator.privacy.planner import PlannedFleet
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire.privacy import Mechanism
 

@@ -12,7 +12,7 @@ from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.small_models import small_model
 
-from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.messages import Command, Mode, Weighting
@@ -29,7 +29,7 @@ def moved(world: World, version: int) -> np.ndarray:
         record = world.store.version(number)
         assert record is not None
         assert record.file is not None
-        weights.append(read_weights(world.coordinator.blobs.get(record.file), table))
+        weights.append(read_weights(world.coordinator.context.blobs.get(record.file), table))
     step: np.ndarray = weights[1] - weights[0]
     return step
 

@@ -116,4 +116,4 @@ async def test_a_release_can_be_rolled_back_after_a_restore_on_another_machine(s
     restore_backup(second.config, tmp_path / "fleet.tar", now=T0)
     second.open()
     assert not (await second.ask(Command.RELEASE_ROLLBACK)).error
-    assert second.coordinator.blobs.has(second.manifest().releases[0].file.digest)
+    assert second.coordinator.context.blobs.has(second.manifest().releases[0].file.digest)

@@ -36,7 +36,7 @@ async def test_a_revocation_since_the_backup_stays_active(start: Start) -> None:
     signed = world.fleet.signer("authority", Role.AUTHORITY, "_").sign(MessageKind.REVOCATIONS, listed, now=T0)
     await returns(world, Broadcast.REVOKED, signed.encode())
     await world.restart()
-    assert world.coordinator.verifier.revocations == listed
+    assert world.coordinator.context.verifier.revocations == listed
 
 
 async def test_an_invalid_anchor_in_the_retained_status_is_counted_and_logged(
@@ -44,9 +44,9 @@ async def test_an_invalid_anchor_in_the_retained_status_is_counted_and_logged(
 ) -> None:
     world = start("only")
     coordinator = world.coordinator
-    status = coordinator.signer.sign(
-        MessageKind.STATUS, replace(coordinator.status.current(), audit="junk"), now=coordinator.clock()
+    status = coordinator.context.signer.sign(
+        MessageKind.STATUS, replace(coordinator.status.current(), audit="junk"), now=coordinator.context.clock()
     )
     await coordinator.make_catch_up().message(world.topics.broadcast(Broadcast.STATUS), status.encode())
-    assert coordinator.rejected.snapshot() == {"bad_signature": 1}
+    assert coordinator.context.rejected.snapshot() == {"bad_signature": 1}
     assert "rejected the audit log's anchor" in caplog.text

@@ -11,9 +11,9 @@ from fleetfed_testing.coordinator_harness import World, plain_rounds
 from fleetfed_testing.signed_fleet import T0
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
-from fleetfed.cloud_coordinator.coordinator.privacy.config import PrivacyConfig
 from fleetfed.cloud_coordinator.coordinator.recovery.backup import write_backup
 from fleetfed.cloud_coordinator.coordinator.recovery.objects import assemble
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
 from fleetfed.shared.wire.messages import Command, Weighting
 from fleetfed.shared.wire.topics import Broadcast
 from tests.cloud_coordinator.coordinator.recovery.restored import Start, returns, train
@@ -36,7 +36,7 @@ async def test_lost_rounds_are_charged_in_full(start: Start, knows_settings: boo
     restored = start("restored", rounds=private() if knows_settings else None, autostart=False)
     shutil.copytree(fleet.config.state / "blobs", restored.config.state / "blobs", dirs_exist_ok=True)
     await returns(restored, Broadcast.PLAN, retained(fleet, Broadcast.PLAN))
-    source, signed = assemble(fleet.manifest(), restored.coordinator.blobs), retained(fleet, Broadcast.MODEL)
+    source, signed = assemble(fleet.manifest(), restored.coordinator.context.blobs), retained(fleet, Broadcast.MODEL)
     await restored.coordinator.adoption.adopt(source, version=5, signed=signed)
     spent, charged = (each.coordinator.privacy.account().epsilon(1e-5) for each in (fleet, restored))
     assert 0 < spent <= charged < 1.01 * spent
@@ -58,8 +58,10 @@ async def test_a_backup_during_a_dp_round_omits_the_secret_of_its_noise(start: S
 async def test_a_new_database_that_catches_up_releases_nothing_new(start: Start, has_manifest: bool) -> None:
     fleet, new = start("fleet", rounds=plain_rounds(weight_cap=50, rounds=2)), start("new", autostart=False)
     await train(fleet, 2)
-    new.coordinator.blobs.put(*map(fleet.coordinator.blobs.get, fleet.store.references()))
+    new.coordinator.context.blobs.put(*map(fleet.coordinator.context.blobs.get, fleet.store.references()))
     signed = retained(fleet, Broadcast.MODEL) if has_manifest else b""
-    await new.coordinator.adoption.adopt(assemble(fleet.manifest(), new.coordinator.blobs), version=3, signed=signed)
+    await new.coordinator.adoption.adopt(
+        assemble(fleet.manifest(), new.coordinator.context.blobs), version=3, signed=signed
+    )
     assert new.manifest().releases == (fleet.manifest().releases if has_manifest else ())
     assert (await new.ask(Command.RELEASE_ROLLBACK)).error == "nothing_before"

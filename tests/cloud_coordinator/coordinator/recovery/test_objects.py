@@ -24,7 +24,7 @@ async def trained(start: Start) -> World:
 
 
 async def test_a_corrupt_model_file_is_rebuilt_from_the_published_objects(trained: World) -> None:
-    blobs, name = trained.coordinator.blobs, trained.store.versions(limit=1)[0].file
+    blobs, name = trained.coordinator.context.blobs, trained.store.versions(limit=1)[0].file
     assert name is not None
     file = blobs.get(name)
     blobs.path(name).write_bytes(file[:-1])
@@ -34,18 +34,18 @@ async def test_a_corrupt_model_file_is_rebuilt_from_the_published_objects(traine
 
 async def test_without_its_patch_a_version_is_published_in_full(trained: World) -> None:
     before = trained.manifest()
-    trained.coordinator.blobs.remove(before.patches[-1].blob.digest)
+    trained.coordinator.context.blobs.remove(before.patches[-1].blob.digest)
     await trained.restart()
     after = trained.manifest()
     assert (after.version, after.full_version, after.sha256) == (2, 2, before.sha256)
-    assert assemble(after, trained.coordinator.blobs).file
+    assert assemble(after, trained.coordinator.context.blobs).file
 
 
 async def test_a_model_that_is_lost_in_both_forms_stops_the_start(trained: World) -> None:
     name = trained.store.versions(limit=1)[0].file
     assert name is not None
     for each in (name, trained.manifest().full.digest):
-        trained.coordinator.blobs.remove(each)
+        trained.coordinator.context.blobs.remove(each)
     with pytest.raises(CorruptStateError, match="cannot be rebuilt"):
         await trained.restart()
 
@@ -53,4 +53,4 @@ async def test_a_model_that_is_lost_in_both_forms_stops_the_start(trained: World
 async def test_parts_that_make_another_file_are_rejected(trained: World) -> None:
     manifest = trained.manifest()
     with pytest.raises(RemoteProtocolError, match="wrong SHA-256"):
-        assemble(replace(manifest, sha256=bytes(32)), trained.coordinator.blobs)
+        assemble(replace(manifest, sha256=bytes(32)), trained.coordinator.context.blobs)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from fleetfed.cloud_coordinator.coordinator.gateway_messages import UpdateHeader
+from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import UpdateHeader
 from fleetfed.cloud_coordinator.coordinator.storage.tables import (
+    ClipState,
     ExchangeRecord,
     Origin,
     RoundRecord,
     VersionRecord,
 )
-from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.envelope import Digest, MessageId
 

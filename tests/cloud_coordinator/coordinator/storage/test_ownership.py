@@ -25,7 +25,7 @@ async def trained(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterat
     url = "" if request.param == "directory" else f"file://{tmp_path}/bucket"
     world = World(tmp_path, autostart=False, storage=StorageConfig(blobs=url))
     world.identity.save(world.config.identity)
-    with closing(CoordinatorStore(f"sqlite:///{tmp_path}/older.db", world.coordinator.blobs)) as older:
+    with closing(CoordinatorStore(f"sqlite:///{tmp_path}/older.db", world.coordinator.context.blobs)) as older:
         older.replace_content(world.config.database_url)
     write_backup(world.config, tmp_path / "older.tar", now=0)
     await train(world, "north", 2)

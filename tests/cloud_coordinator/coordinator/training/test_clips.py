@@ -9,7 +9,8 @@ import numpy as np
 import pytest
 
 from fleetfed.cloud_coordinator.coordinator.config import ClipConfig
-from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState, first_clips, next_clips
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
+from fleetfed.cloud_coordinator.coordinator.training.clips import first_clips, next_clips
 from fleetfed.shared.aggregate.meta import Contribution, MetaLayout, MetaSum
 from fleetfed.shared.aggregate.quantize import Grid, quantize
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError

@@ -157,7 +157,7 @@ async def test_devices_count_for_compiled_metrics_only_if_the_policy_allows_it(t
     (card,) = (tmp_path / "model").glob("*.card")
     card.write_bytes(replace(ModelCard.decode(card.read_bytes()), metrics=(Metric.RECALL,)).encode())
     world.open()
-    world.coordinator.verifier.policy = replace(UNRESTRICTED, exact_statistics=allowed)
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, exact_statistics=allowed)
     await world.join(ScriptedGateway(world.fleet, "north", ["a", "b", "c"]))
     assert ("exact_statistics=true" in (await world.ask(Command.ROUND_CHECK, metrics=["recall"])).detail) != allowed
     await world.ask(Command.ROUND_START)

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 from fleetfed_testing.coordinator_harness import plain_rounds
+from fleetfed_testing.plans import changed_plan
 from fleetfed_testing.small_models import small_model
 
 from fleetfed.cloud_coordinator.coordinator.config import TrainingConfig
-from fleetfed.cloud_coordinator.coordinator.storage.tables import History, Origin, VersionRecord
-from fleetfed.cloud_coordinator.coordinator.training.clips import ClipState
-from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState, History, Origin, VersionRecord
+from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan, training_purpose
 from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import INFERENCE, SIGNATURES, TensorKind
@@ -38,41 +38,47 @@ BASE = VersionRecord(
 def plan_of(rounds: int = 0, *, card: Any = CARD, devices: int = 0, last_sum: int = 0, **settings: Any) -> Plan:
     return make_plan(
         plain_rounds(**settings),
+        training_purpose(
+            plain_rounds(**settings),
+            base=BASE,
+            card=card,
+            history=History(since=5, rounds=rounds),
+            devices=devices,
+            last_sum=last_sum,
+        ),
         number=1,
-        base=BASE,
-        card=card,
-        history=History(since=5, rounds=rounds),
         tiers=1,
         devices=devices,
-        last_sum=last_sum,
         now=1,
         nonce=bytes(16),
     )
 
 
 def test_statistics_are_learned_in_a_models_first_rounds_and_then_frozen() -> None:
-    assert [plan_of(rounds).training.live_statistics for rounds in range(4)] == [True, True, False, False]
-    assert [plan_of(rounds, statistics_rounds=1).training.live_statistics for rounds in range(2)] == [True, False]
-    assert not plan_of(training=TrainingConfig(live_statistics=False)).training.live_statistics
+    assert [plan_of(rounds).train.training.live_statistics for rounds in range(4)] == [True, True, False, False]
+    assert [plan_of(rounds, statistics_rounds=1).train.training.live_statistics for rounds in range(2)] == [True, False]
+    assert not plan_of(training=TrainingConfig(live_statistics=False)).train.training.live_statistics
 
 
 def test_a_plan_says_which_tensors_are_statistics_and_since_when_the_model_is_trained() -> None:
     plan = plan_of(card=replace(CARD, kinds=(TensorKind.TRAINED, TensorKind.VARIANCE)))
-    assert plan.quantization.statistics == (1,)
-    assert plan.since == 5
+    assert plan.train.quantization.statistics == (1,)
+    assert plan.train.since == 5
 
 
 def test_a_plan_says_whether_the_round_detects_outliers() -> None:
-    assert plan_of().quantization.compared
-    assert plan_of(mode=Mode.SECURE, robust=Robust.MEDIAN).quantization.compared
-    assert not plan_of(mode=Mode.SECURE).quantization.compared
+    assert plan_of().train.quantization.compared
+    assert plan_of(mode=Mode.SECURE, robust=Robust.MEDIAN).train.quantization.compared
+    assert not plan_of(mode=Mode.SECURE).train.quantization.compared
 
 
 def test_clipping_is_rejected_where_the_models_file_cannot_clip() -> None:
     clipping = TrainingConfig(clip_norm=1.0)
     with pytest.raises(ConfigError, match=r"without gradient clipping\. Rebuild .* with `fleetfed model build --clip`"):
         plan_of(card=replace(CARD, signatures=SIGNATURES), training=clipping)
-    assert plan_of(card=replace(CARD, signatures=SIGNATURES, clips=True), training=clipping).training.clip_norm == 1
+    assert (
+        plan_of(card=replace(CARD, signatures=SIGNATURES, clips=True), training=clipping).train.training.clip_norm == 1
+    )
 
 
 @pytest.mark.parametrize(
@@ -89,8 +95,8 @@ def test_clipping_is_rejected_where_the_models_file_cannot_clip() -> None:
 )
 def test_the_lanes_of_a_sketch_hold_the_largest_likely_sum(settings: dict[str, Any], lane_bits: int) -> None:
     plan = plan_of(mode=Mode.SECURE, **settings)
-    assert (plan.quantization.lane_bits, plan.coordinates) == (lane_bits, CARD.parameters)
-    assert plan.sketch
+    assert (plan.train.quantization.lane_bits, plan.train.coordinates) == (lane_bits, CARD.parameters)
+    assert plan.train.sketch
 
 
 @pytest.mark.parametrize(
@@ -99,13 +105,13 @@ def test_the_lanes_of_a_sketch_hold_the_largest_likely_sum(settings: dict[str, A
 )
 def test_without_a_sketch_the_lanes_hold_a_full_cohort(settings: dict[str, Any]) -> None:
     plan = plan_of(devices=3, **settings)
-    assert (plan.sketch, plan.quantization.lane_bits) == ((), 16)
+    assert (plan.train.sketch, plan.train.quantization.lane_bits) == ((), 16)
 
 
 @pytest.mark.parametrize("statistics", [(2,), (0, 1)])
 def test_a_plan_of_other_statistics_than_a_model_can_have_is_rejected(statistics: tuple[int, ...]) -> None:
     plan = plan_of()
-    wrong = replace(plan, quantization=replace(plan.quantization, statistics=statistics))
+    wrong = changed_plan(plan, quantization=replace(plan.train.quantization, statistics=statistics))
     with pytest.raises(RemoteProtocolError, match="are invalid for a model"):
         derive_scheme(wrong, tuple(slot.size for slot in CARD.tensors))
 
@@ -117,8 +123,8 @@ def test_a_file_that_only_infers_is_not_trained() -> None:
 
 def test_updates_are_finer_while_they_carry_statistics() -> None:
     card = replace(CARD, kinds=(TensorKind.TRAINED, TensorKind.VARIANCE))
-    assert [plan_of(rounds, card=card).quantization.bits for rounds in range(3)] == [12, 12, 4]
-    assert plan_of(0).quantization.bits == 4
+    assert [plan_of(rounds, card=card).train.quantization.bits for rounds in range(3)] == [12, 12, 4]
+    assert plan_of(0).train.quantization.bits == 4
 
 
 def test_every_site_is_asked_for_its_share_of_the_fleets_minimum() -> None:

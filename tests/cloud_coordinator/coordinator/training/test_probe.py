@@ -51,7 +51,7 @@ async def test_no_manifest_names_a_card_that_the_policy_does_not_allow(tmp_path:
     world = World(tmp_path, autostart=False)
     await world.publish(write_model(tmp_path, name="second"))
     await world.ask(Command.RELEASE_PROMOTE, version=2)
-    world.coordinator.verifier.policy = replace(
+    world.coordinator.context.verifier.policy = replace(
         UNRESTRICTED, other_cards=OtherCards.NONE, cards=(world.manifest().card.digest,)
     )
     for rejected in (
@@ -61,11 +61,11 @@ async def test_no_manifest_names_a_card_that_the_policy_does_not_allow(tmp_path:
         assert "keys policy allow-model" in rejected.detail
     coordinator = world.coordinator
     assert (
-        coordinator.registry.releases.keep_allowed(coordinator.verifier.policy.allows_card).needed
+        coordinator.registry.releases.keep_allowed(coordinator.context.verifier.policy.allows_card).needed
         == coordinator.registry.releases.named
     )
     await world.ask(Command.RELEASE_ROLLBACK)
-    coordinator.verifier.check_manifest(world.manifest())
-    coordinator.verifier.policy = replace(UNRESTRICTED, other_cards=OtherCards.NONE, cards=(bytes(32),))
+    coordinator.context.verifier.check_manifest(world.manifest())
+    coordinator.context.verifier.policy = replace(UNRESTRICTED, other_cards=OtherCards.NONE, cards=(bytes(32),))
     assert (await world.ask(Command.ROUND_START)).error == "below_policy"
     await world.close()

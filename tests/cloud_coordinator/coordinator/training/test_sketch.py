@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots, default_budget
+from fleetfed.cloud_coordinator.coordinator.config import default_budget
+from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
 from fleetfed.models import zoo
 from fleetfed.shared.aggregate.lanes import LaneLayout
 from fleetfed.shared.errors import ConfigError

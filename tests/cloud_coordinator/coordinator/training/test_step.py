@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from fleetfed_testing.plans import changed_plan
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed_testing.signed_fleet import SignedFleet
 from fleetfed_testing.small_models import small_model
@@ -23,7 +24,7 @@ from fleetfed.cloud_coordinator.coordinator.config import (
 )
 from fleetfed.cloud_coordinator.coordinator.storage.tables import History, Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.clips import first_clips
-from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan
+from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan, training_purpose
 from fleetfed.cloud_coordinator.coordinator.training.step import ServerState, Step, StepError, ring_of, take_step
 from fleetfed.shared.aggregate.accumulator import Accumulator
 from fleetfed.shared.errors import StorageError
@@ -52,10 +53,8 @@ BASE = VersionRecord(
 )
 PLAN = make_plan(
     RoundConfig(weight_cap=50),
+    training_purpose(RoundConfig(weight_cap=50), base=BASE, card=CARD, history=History(since=1, rounds=0)),
     number=1,
-    base=BASE,
-    card=CARD,
-    history=History(since=1, rounds=0),
     tiers=1,
     now=1,
     nonce=bytes(16),
@@ -162,7 +161,7 @@ def test_moving_statistics_take_the_fleets_mean_whatever_the_optimizer(name: Opt
 
 def test_frozen_statistics_do_not_move() -> None:
     card = replace(CARD, kinds=(TensorKind.TRAINED, TensorKind.VARIANCE))
-    plan = replace(PLAN, training=Training(live_statistics=False))
+    plan = changed_plan(PLAN, training=Training(live_statistics=False))
     moved = read_weights(step(config(), plan=plan, card=card).patched.file, CARD.table) - read_weights(FILE, CARD.table)
     assert moved[:-5].any()
     assert not moved[-5:].any()

@@ -18,12 +18,12 @@ async def test_a_step_that_devices_would_reject_is_scaled_down(world: World, nor
     await world.run_round(north)
     step = (await world.ask(Command.MODEL_LIST, limit=1)).result["versions"][0]["metrics"]["step"]
     manifest = world.manifest()
-    world.coordinator.verifier.policy = replace(UNRESTRICTED, version=1, largest_step=step / 100)
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=1, largest_step=step / 100)
     await world.run_round(north, seed=7)
     assert world.manifest().version == manifest.version + 1
     assert step / 200 < world.manifest().metrics["step"] <= step / 100
     assert "largest_step" in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
-    world.coordinator.verifier.policy = replace(UNRESTRICTED, version=2, largest_step=step * 100)
+    world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=2, largest_step=step * 100)
     await world.run_round(north, seed=8)
     assert "largest_step" not in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
 

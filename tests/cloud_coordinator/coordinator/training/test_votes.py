@@ -134,7 +134,7 @@ async def test_the_drift_alarm_is_raised_only_if_most_of_three_sums_say_so(make:
     fleet = make(count, every=100, drift=DriftConfig())
     await fleet.rounds(1)
     await fleet.rounds(3, liars=liars, profile=SHIFTED)
-    assert fleet.world.coordinator.analytics.drift.alarm == (count == 3 and liars == 2)
+    assert fleet.world.coordinator.drift.log.alarm == (count == 3 and liars == 2)
     assert ("no drift alarm was raised" in await fleet.warnings()) == (count < 3)
 
 
@@ -153,9 +153,9 @@ async def test_a_fleet_may_trust_a_single_sum(make: Make) -> None:
 async def test_one_sum_cannot_spoil_the_quantization(make: Make, count: int, claim: dict[str, Any]) -> None:
     fleet = make(count)
     await fleet.rounds(3)
-    before = fleet.world.plan()[0].quantization
+    before = fleet.world.plan()[0].train.quantization
     await fleet.rounds(6, **claim)
-    after = fleet.world.plan()[0].quantization
+    after = fleet.world.plan()[0].train.quantization
     for ratio in (*np.divide(after.clips, before.clips), after.usual_work / before.usual_work):
         assert 1 / 3 < ratio < 3
 
@@ -163,9 +163,9 @@ async def test_one_sum_cannot_spoil_the_quantization(make: Make, count: int, cla
 async def test_updates_keep_their_first_bits_while_two_sums_disagree(make: Make) -> None:
     fleet = make(2)
     await fleet.rounds(2, log2_rms=(8.0, 8.0))
-    assert fleet.world.plan()[0].quantization.bits == 8
+    assert fleet.world.plan()[0].train.quantization.bits == 8
     await fleet.rounds(1)
-    assert fleet.world.plan()[0].quantization.bits == 6
+    assert fleet.world.plan()[0].train.quantization.bits == 6
 
 
 async def test_an_overdue_release_is_reported_and_a_held_out_score_expires(make: Make) -> None:

@@ -1,0 +1,101 @@
+"""Run the coordinator only until it has caught up, for `fleetfed coordinator catch-up`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Coroutine, Mapping
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Self
+
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.runtime import Runtime, SharedByTasks
+from fleetfed.cloud_coordinator.coordinator.training.versions import SourceModel, read_model
+from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.step import MOST_STEPS
+from fleetfed.shared.wire.blobs import publishable_card
+
+_POLL: Final = 0.5
+
+
+class Given(NamedTuple):
+    """What an operator knows about a task.
+
+    Attributes:
+        version, last: The fleet's latest version and last round, or None if unknown.
+        model: The file of that version, or None for the latest one in the database.
+    """
+
+    version: int | None = None
+    last: int | None = None
+    model: Path | None = None
+
+
+class CatchUpOnce(Runtime):
+    """A coordinator that opens no round, and stops when neither the broker nor a gateway has anything newer.
+
+    Args:
+        config: The configuration.
+        given: The operator's values, by task; the default task has the empty name.
+        wait: The maximum run time, in seconds.
+        task, shared: As for `Runtime`.
+    """
+
+    def __init__(
+        self,
+        config: CoordinatorConfig,
+        task: str = "",
+        shared: SharedByTasks | None = None,
+        *,
+        given: Mapping[str, Given],
+        wait: float,
+    ) -> None:
+        super().__init__(config, task, shared)
+        self.coordinator.lag.opens_rounds = False
+        if shared is None and (unknown := given.keys() - {"", *self.task_names}):
+            self._store.close()
+            raise ConfigError(f"the fleet has no task {min(unknown)}. Add a [tasks.NAME] table to coordinator.toml.")
+        self._given, self._wait = given, wait
+        self._version, self._last, self._model = given.get(task, Given())
+
+    def make_task(self, name: str) -> Self:
+        """Return the catch-up of a named task."""
+        return type(self)(self.config.for_task(name), name, self._shared, given=self._given, wait=self._wait)
+
+    async def start(self) -> list[Coroutine[Any, Any, None]]:
+        """Apply the operator's values, and return the tasks of a coordinator that stops automatically."""
+        coordinator, source = self.coordinator, self._source() if self._version else None
+        tasks = await super().start()
+        if self._last and self._last > coordinator.machine.last_round:
+            self.catch_up.report.append(await coordinator.adoption.skip_rounds(self._last))
+        if self._version and source:
+            coordinator.versions.check_card(publishable_card(source.encoded_card).ref, source.card.name)
+            version, latest = self._version, coordinator.versions.latest
+            if self._model is None and latest is not None and coordinator.context.verifier.policy.largest_step:
+                # Devices allow one step for each version number, and must undo every version that was lost.
+                version += min(max(version - latest.version - 1, 0), MOST_STEPS)
+            await coordinator.adoption.pause()
+            self.catch_up.report.append(await coordinator.adoption.adopt(source, version=version))
+        return tasks if coordinator.context.task else [*tasks, self._stop_when_done()]
+
+    def _source(self) -> SourceModel:
+        latest, blobs, model = self.coordinator.versions.latest, self.coordinator.context.blobs, self._model
+        if model is not None and (model.with_suffix(".card").exists() or latest is None):
+            return read_model(model, model.with_suffix(".card"))
+        if latest is None or latest.file is None:
+            raise ConfigError("the database has no model. Specify the fleet's model file with --model.")
+        return read_model(model or blobs.path(latest.file), blobs.path(latest.card))
+
+    async def _stop_when_done(self) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._wait):
+                # A gateway's messages arrive one at a time, so one quiet moment is not enough.
+                quiet = 0
+                while quiet < 2:
+                    await asyncio.sleep(_POLL)
+                    quiet = quiet + 1 if all(each._is_quiet() for each in self.every_task.values()) else 0
+        self.stop()
+
+    def _is_quiet(self) -> bool:
+        heard = self.catch_up.report or self.coordinator.fleet.device_counts
+        return bool(heard) and not (self.coordinator.lag.reason or self._session.is_publishing)

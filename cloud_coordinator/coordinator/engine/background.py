@@ -1,0 +1,41 @@
+"""Run slow work beside the coordinator's event loop, and report its first failure."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from typing import Any
+
+
+class Background:
+    """The steps, messages and exports that are being computed.
+
+    Attributes:
+        failed: Receives the exception of work that fails. It is None before `start`.
+    """
+
+    def __init__(self) -> None:
+        self.failed: asyncio.Future[None] | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def start(self) -> None:
+        """Start to report failures. Call this once, on the event loop."""
+        self.failed = asyncio.get_running_loop().create_future()
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run work that handles its own events in a task, which `idle` waits for."""
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._ended)
+        return task
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        error = None if task.cancelled() else task.exception()
+        if isinstance(error, Exception) and self.failed is not None and not self.failed.done():
+            self.failed.set_exception(error)
+
+    async def idle(self) -> None:
+        """Wait until no step or message is being computed. Interrupted work would be repeated after a restart."""
+        while self._tasks:
+            await asyncio.wait(self._tasks)

@@ -1,0 +1,103 @@
+"""Pass events to the state machine, and execute its instructions.
+
+One event is one database transaction. The machine handles the event, its instructions are executed, and the events that
+follow are handled too. Packets are sent once all of this is durable. An error in between, such as a full disk, ends the
+process. A restart continues from the last transaction.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from typing import assert_never
+
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.engine.background import Background
+from fleetfed.cloud_coordinator.coordinator.engine.gateway_replies import Responder
+from fleetfed.cloud_coordinator.coordinator.engine.status import StatusPublisher
+from fleetfed.cloud_coordinator.coordinator.machine import events
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import Publisher
+from fleetfed.cloud_coordinator.coordinator.round.active import ActiveRound
+from fleetfed.cloud_coordinator.coordinator.round.exchanges import Exchanges
+from fleetfed.cloud_coordinator.coordinator.round.stages import Rounds
+from fleetfed.cloud_coordinator.coordinator.storage.store import RUN
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
+from fleetfed.shared.wire import codec
+
+
+@dataclass(kw_only=True, eq=False)
+class InstructionExecutor:
+    """The only caller of the state machine."""
+
+    context: Context
+    machine: CoordinatorMachine
+    rounds: Rounds
+    exchanges: Exchanges
+    active: ActiveRound
+    fleet: KnownFleet
+    publisher: Publisher
+    responder: Responder
+    status: StatusPublisher
+    background: Background
+
+    def handle(self, event: events.Event) -> None:
+        """Handle an event, and those that follow from it, in one transaction, and send the resulting packets after it.
+
+        Raises:
+            StorageError: The database cannot be written; the coordinator must be restarted.
+        """
+        now = self.context.clock()
+        with self.context.outbox.transaction():
+            queue = deque([event])
+            while queue:
+                for instruction in self.machine.handle(queue.popleft(), now):
+                    queue.extend(self._perform(instruction, now))
+        self.context.wake()
+
+    def _perform(self, instruction: events.Instruction, now: int) -> list[events.Event]:
+        """Execute one instruction, and return the resulting events."""
+        match instruction:
+            case events.OpenRound():
+                return [self.rounds.open(instruction, now)]
+            case events.PublishPlan():
+                self.publisher.plan()
+            case events.PublishEnd():
+                self.publisher.end()
+            case events.StoreCommit():
+                if self.machine.run.config.minimum_owners > 1:
+                    self.fleet.owners |= {member.device: member.owner for member in instruction.proposal.members}
+                return [self.exchanges.commit(instruction, now)]
+            case events.SendCommit(gateway):
+                self.responder.resend_commit(self._exchange(gateway))
+            case events.StorePartialSum(reveal):
+                self.exchanges.add_partial_sum(reveal, now)
+            case events.SendRevealReceipt(gateway):
+                self.responder.resend_receipt(self._exchange(gateway))
+            case events.SendRejection():
+                self.responder.reject(instruction.message, instruction.reason, instruction.detail)
+            case events.StartStep():
+                self.background.spawn(self._finish_round())
+            case events.StoreAbort(reason=reason):
+                return self.rounds.abort(reason, now)
+            case events.PublishModel():
+                self.publisher.model()
+            case events.StoreRun():
+                self.context.store.put_document(RUN, codec.encode(self.machine.run))
+            case events.PublishStatus():
+                self.status.due = now
+            case _:
+                assert_never(instruction)
+        return []
+
+    async def _finish_round(self) -> None:
+        # The task starts only after the current transaction ends, so a restart finds all sums of a version.
+        if not self.context.outbox.broken:
+            await self.rounds.finish(self.handle)
+
+    def _exchange(self, gateway: str) -> ExchangeRecord:
+        assert self.active.updates is not None
+        record = self.context.store.exchange(self.active.updates.plan.round, gateway)
+        assert record is not None
+        return record

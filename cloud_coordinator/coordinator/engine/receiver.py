@@ -1,0 +1,353 @@
+"""Turn received packets into verified events, or into counted rejections with a reason.
+
+No packet makes `CoordinatorReceiver.message` raise. A message that was answered before gets the stored answer again,
+also after its round (`docs/concepts/protocol.md`, "General rules", 3).
+
+Each complete proposal or reveal is handled in its own task, so the packets behind it do not wait. Until that task ends,
+the gateway's repetitions are ignored. The gateway repeats only the header of a long message.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final, TypeVar
+
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.engine.executor import InstructionExecutor
+from fleetfed.cloud_coordinator.coordinator.engine.gateway_replies import Responder
+from fleetfed.cloud_coordinator.coordinator.engine.membership import Membership
+from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import MessageReference, RevealVerified
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.modes.base import RoundUpdates
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import Publisher
+from fleetfed.cloud_coordinator.coordinator.round.active import ActiveRound
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.node.reassembler import (
+    CompleteMessage,
+    IncompleteMessage,
+    MessageReassembler,
+    RejectedMessage,
+    RepeatedMessage,
+)
+from fleetfed.shared.node.site import SiteServer
+from fleetfed.shared.trust.certificates import Certificate
+from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.envelope import Digest, MessageId, MessageKind, SignedHeader, decode_signed, parse_header
+from fleetfed.shared.wire.messages import MemberState, Presence, Reveal
+from fleetfed.shared.wire.topics import CLOUD_SITE, Direction, MemberKind, MemberTopic, Verb, parse
+
+_log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_KINDS: Final = {
+    Verb.PROPOSE: MessageKind.PROPOSE,
+    Verb.REVEAL: MessageKind.REVEAL,
+}
+_THREAD_FROM_BYTES: Final = 256 * limits.KIB
+"""Size of a body in bytes from which it is decoded in a thread."""
+_LONG_LIST: Final = 16 * limits.KIB
+"""Decompressed size in bytes from which a device list waits for its turn: decoding it takes milliseconds."""
+_MOST_LISTS: Final = 1000
+"""Most device lists that wait. Further ones are read at once, which slows down their senders."""
+_BUDGET: Final = 4096 * limits.KIB * limits.KIB
+"""Most bytes of incomplete messages of one kind, and of those being handled; beyond it, gateways send again later."""
+
+
+@dataclass(slots=True)
+class _InProgress:
+    """A proposal or reveal that is being handled.
+
+    Attributes:
+        size: Its size in bytes.
+        presences: The presences that its gateway has sent since. They wait, so that none overtakes the message.
+    """
+
+    task: asyncio.Task[None]
+    size: int
+    presences: list[Presence | None] = field(default_factory=list)
+
+
+@dataclass(kw_only=True, eq=False)
+class CoordinatorReceiver:
+    """The receiver of packets from gateways and operators. It handles one at a time.
+
+    Attributes:
+        control: Answers an operator's request, given the operator's id and the message.
+    """
+
+    context: Context
+    machine: CoordinatorMachine
+    executor: InstructionExecutor
+    active: ActiveRound
+    fleet: KnownFleet
+    membership: Membership
+    responder: Responder
+    publisher: Publisher
+    control: Callable[[str, bytes], Awaitable[None]]
+
+    def __post_init__(self) -> None:
+        self._in_progress: dict[tuple[str, Verb], _InProgress] = {}
+        self._lists: dict[MemberTopic, bytes] = {}
+        self._stopped = False
+        self._reassemblers = {
+            verb: MessageReassembler(
+                kind,
+                self.context.verifier,
+                admit=partial(self._admit, verb),
+                budget=_BUDGET,
+                recall=lambda member, header: True if self._answered(member, header) else None,
+            )
+            for verb, kind in _KINDS.items()
+        }
+        self._server = SiteServer(
+            self.context.verifier,
+            self.context.clock,
+            send_time=self._send_time,
+            on_other_format=partial(_log.warning, "%s"),
+        )
+
+    @property
+    def subscriptions(self) -> list[str]:
+        """The topic filters that the coordinator subscribes to."""
+        topics = self.context.outbox.topics
+        return [
+            topics.all_up(MemberKind.OPERATOR, Verb.REQUEST),
+            topics.everything_up(MemberKind.GATEWAY),
+        ]
+
+    def stop(self) -> None:
+        """Abandon the proposals and reveals that are being handled, and all later ones. Gateways will repeat them."""
+        self._stopped = True
+        for each in self._in_progress.values():
+            each.task.cancel()
+
+    async def message(self, topic: str, payload: bytes, *, live: bool = False) -> None:
+        """Handle one packet; return when its effects are durable, or left to a task of the executor.
+
+        Args:
+            topic: The topic of the packet.
+            payload: The received bytes.
+            live: Whether it was just sent, and not retained by the broker.
+        """
+        try:
+            parsed = parse(topic)
+            ours = isinstance(parsed, MemberTopic) and parsed.direction is Direction.UP
+            if not ours or parsed.site != CLOUD_SITE or parsed.fleet != self.context.outbox.topics.fleet:
+                raise RemoteProtocolError(
+                    RejectReason.MALFORMED, f"received a message on an unexpected topic ({topic})"
+                )
+            assert isinstance(parsed, MemberTopic)
+            self._check_limits(parsed, payload)
+            await self._route(parsed, payload, live=live)
+        except RemoteProtocolError as error:
+            self._count(topic, error)
+        for waiting, rejected in self._server.limits.due(self.context.clock()):
+            await self.message(self.context.outbox.topics.up(waiting.kind, waiting.member, waiting.verb), rejected)
+
+    def _count(self, topic: str, error: RemoteProtocolError) -> None:
+        self.context.rejected.add(error.reason)
+        _log.warning("%s: message rejected: %s", topic, error, extra={"reason": str(error.reason)})
+
+    def _check_limits(self, topic: MemberTopic, payload: bytes) -> None:
+        """Reject a packet that exceeds its sender's rate limits."""
+        try:
+            self._server.limits.check(topic, payload, self.context.clock())
+        except RemoteProtocolError:
+            # The rejected packet may be the gateway's final presence, so rounds must not wait for this gateway.
+            gone = topic.kind is MemberKind.GATEWAY and topic.verb is Verb.STATE
+            if gone and self.fleet.update_presence(topic.member, None):
+                self.membership.update()
+            raise
+
+    async def _route(self, topic: MemberTopic, payload: bytes, *, live: bool) -> None:
+        member = topic.member
+        match topic.kind, topic.verb:
+            case MemberKind.GATEWAY, Verb.STATE:
+                self._presence(member, self._server.presence(topic, payload, live=live))
+            case MemberKind.GATEWAY, (Verb.DEVICE_COUNT | Verb.DEVICES) if not payload:
+                pass
+            case MemberKind.GATEWAY, Verb.DEVICE_COUNT:
+                self._device_count(topic, payload)
+            case MemberKind.GATEWAY, Verb.DEVICES:
+                self._device_list(topic, payload)
+            case MemberKind.GATEWAY, Verb.NEED:
+                need = self._server.need(topic, payload)
+                count = self.publisher.need(need, self.context.clock())
+                _log.info(
+                    "%s requested %d missing chunks, and %d were published again", member, len(need.missing), count
+                )
+            case MemberKind.GATEWAY, (Verb.PROPOSE | Verb.REVEAL):
+                await self._chunk(member, topic.verb, payload)
+            case MemberKind.OPERATOR, Verb.REQUEST:
+                await self.control(member, payload)
+            case _:
+                raise RemoteProtocolError(
+                    RejectReason.MALFORMED,
+                    f"a member of type {topic.kind.name} must not send {topic.verb.name} messages",
+                )
+
+    def _send_time(self, to: MemberTopic, message_id: MessageId, header: Digest) -> None:
+        self.responder.send_receipt(MessageReference(gateway=to.member, message_id=message_id, header=header))
+
+    def _presence(self, gateway: str, presence: Presence | None) -> None:
+        if (proposal := self._in_progress.get((gateway, Verb.PROPOSE))) is not None:
+            proposal.presences.append(presence)
+            return
+        if self.fleet.update_presence(gateway, presence, now=self.context.clock()):
+            self.membership.update()
+        if presence is not None and presence.state is MemberState.READY:
+            self.responder.resend_open_commit(gateway)
+
+    def _device_count(self, topic: MemberTopic, payload: bytes) -> None:
+        try:
+            device_count, certificate = self._server.device_count(topic, payload)
+        except RemoteProtocolError as error:
+            # The broker still delivers, at every start, what a gateway retained before it was revoked.
+            if error.reason is RejectReason.REVOKED and self.fleet.expel(topic.member):
+                self.membership.update()
+            raise
+        if self.fleet.update_device_count(topic.member, device_count, certificate.serial):
+            self.membership.update()
+
+    def _device_list(self, topic: MemberTopic, payload: bytes) -> None:
+        # Sites send their lists at about the same time, and an operator's command must not wait for all of them.
+        if parse_header(payload).fields.raw_size < _LONG_LIST or len(self._lists) >= _MOST_LISTS:
+            self._lists.pop(topic, None)
+            self._read_list(topic, payload)
+            return
+        if not self._lists:
+            self.executor.background.spawn(self._read_lists())
+        self._lists[topic] = payload
+
+    async def _read_lists(self) -> None:
+        while self._lists:
+            topic = next(iter(self._lists))
+            try:
+                self._read_list(topic, self._lists.pop(topic))
+            except RemoteProtocolError as error:
+                self._count(self.context.outbox.topics.up(topic.kind, topic.member, topic.verb), error)
+            if self._lists:
+                # A command takes several turns of the event loop.
+                await asyncio.sleep(0.005)
+
+    def _read_list(self, topic: MemberTopic, payload: bytes) -> None:
+        self.fleet.update_devices(topic.member, self._server.device_list(topic, payload))
+        self.membership.update()
+
+    async def _chunk(self, member: str, verb: Verb, frame: bytes) -> None:
+        reassembler = self._reassemblers[verb]
+        match reassembler.feed(member, frame, self.context.clock()):
+            case RepeatedMessage(header):
+                self._answer_again(member, header)
+            case IncompleteMessage(header, held):
+                named = _named(member, header)
+                self.responder.send_receipt(named, reason=RejectReason.INCOMPLETE, held=held)
+            case RejectedMessage(reason, detail, None):
+                raise RemoteProtocolError(reason, detail)
+            case RejectedMessage(reason, detail, SignedHeader() as header):
+                self.responder.reject(_named(member, header), reason, detail)
+            case CompleteMessage(header, body) if not self._stopped:
+                task = self.executor.background.spawn(self._handle(member, verb, header, body))
+                self._in_progress[member, verb] = _InProgress(task, header.message_size)
+
+    async def _handle(self, member: str, verb: Verb, header: SignedHeader, body: memoryview) -> None:
+        handlers = {Verb.PROPOSE: self._propose, Verb.REVEAL: self._reveal}
+        try:
+            await handlers[verb](member, header, body)
+        except RemoteProtocolError as error:
+            self.responder.reject(_named(member, header), error.reason, error.detail)
+        self._reassemblers[verb].done(member)
+        if (handled := self._in_progress.pop((member, verb), None)) is not None:
+            for presence in handled.presences:
+                self._presence(member, presence)
+
+    def _answered(self, gateway: str, header: SignedHeader) -> ExchangeRecord | None:
+        """Return the exchange with a gateway in which this message was answered before, if there is one."""
+        # A gateway may name any number, even one that is too large for the database.
+        if header.fields.round > self.machine.last_round:
+            return None
+        stored = self.context.store.exchange(header.fields.round, gateway)
+        return stored if stored is not None and header.hash in (stored.proposal_header, stored.reveal_header) else None
+
+    def _answer_again(self, gateway: str, header: SignedHeader) -> None:
+        """Send the stored answer to a message that was answered before."""
+        stored = self._answered(gateway, header)
+        assert stored is not None
+        if header.hash == stored.proposal_header:
+            self.responder.resend_commit(stored)
+        else:
+            self.responder.resend_receipt(stored)
+
+    def _admit(self, verb: Verb, header: SignedHeader, certificate: Certificate, now: int) -> bool:
+        """Check a message by its header, before memory is allocated for its body."""
+        if self._answered(certificate.id, header):
+            return False
+        most = self._max_body(certificate.id, verb, self._open_plan(header))
+        size = max(header.fields.body_size, header.fields.raw_size)
+        if size > most:
+            raise RemoteProtocolError(RejectReason.TOO_LARGE, f"the message is {size} bytes, but the limit is {most}")
+        if sum(each.size for each in self._in_progress.values()) > _BUDGET:
+            raise RemoteProtocolError(RejectReason.OVERLOADED, "too many messages are waiting for the workers")
+        return True
+
+    def _max_body(self, sender: str, verb: Verb, current: RoundUpdates) -> int:
+        """Return the largest allowed body in bytes, as sent and after decompression."""
+        match verb:
+            case Verb.PROPOSE:
+                return limits.max_proposal(current.plan.quorum.cohort_cap)
+            case _:
+                return current.max_reveal(sender)
+
+    def _open_plan(self, header: SignedHeader) -> RoundUpdates:
+        """Return the plan of the open round, and reject a message of any other round."""
+        current, round_ = self.active.updates, self.machine.round
+        number = self.machine.last_round
+        if current is None or round_ is None or header.fields.round < number:
+            raise RemoteProtocolError(
+                RejectReason.LATE, f"round {header.fields.round} is not open (the latest round is {number})"
+            )
+        if header.fields.round != round_.number:
+            raise RemoteProtocolError(
+                RejectReason.WRONG_ROUND, f"the message is for round {header.fields.round}, but round {number} is open"
+            )
+        return current
+
+    async def _propose(self, gateway: str, header: SignedHeader, body: memoryview) -> None:
+        current, message = self._open_plan(header), _named(gateway, header)
+        self.executor.handle(
+            await current.on_proposal(message, header, body, verifier=self.context.verifier, now=self.context.clock())
+        )
+
+    async def _reveal(self, gateway: str, header: SignedHeader, body: memoryview) -> None:
+        reveal = await _decode(Reveal, header, body)
+        current = self._open_plan(header)
+        event = RevealVerified(
+            message=_named(gateway, header),
+            plan=Digest(reveal.plan),
+            commit=Digest(reveal.commit),
+            count=reveal.count,
+            failed=reveal.reason or "",
+        )
+        round_ = self.machine.round
+        assert round_ is not None
+        reason = round_.judge_reveal(event)
+        if reason is not None:
+            raise RemoteProtocolError(reason, "the reveal does not match the commit")
+        self.executor.handle(await current.on_reveal(event, reveal))
+
+
+def _named(gateway: str, header: SignedHeader) -> MessageReference:
+    return MessageReference(gateway=gateway, message_id=header.fields.message_id, header=header.hash)
+
+
+async def _decode(cls: type[T], header: SignedHeader, body: memoryview) -> T:
+    if header.fields.raw_size < _THREAD_FROM_BYTES:
+        return decode_signed(cls, header.fields, body)
+    return await asyncio.to_thread(decode_signed, cls, header.fields, body)

@@ -1,0 +1,72 @@
+"""Remove the counts of examples from what viewers and site operators read.
+
+A device that pauses or drops out changes a total by exactly its own counts, and every reader sees who took part.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any, Final, TypeVar
+
+from fleetfed.cloud_coordinator.coordinator.training.drift import without_values
+from fleetfed.shared.control import replies
+from fleetfed.shared.control.tables import Table
+from fleetfed.shared.model.measurement import Measurement
+from fleetfed.shared.model.metric import PER_CLASS
+
+_T = TypeVar("_T")
+_RATIOS: Final = frozenset(name for metric in PER_CLASS for name in (metric.value, metric.of_holdout))
+"""Scores that are ratios of per-class counts. All digits of a ratio would reveal both counts."""
+_DIGITS: Final = 2
+
+
+def without_counts(reply: _T) -> _T:
+    """Return a reply, or a part of one, without counts of examples and statistics of the devices' data."""
+    changes = _changes(reply)
+    return replace(reply, **changes) if changes else reply  # type: ignore[type-var]
+
+
+def _changes(reply: object) -> dict[str, Any]:
+    match reply:
+        case replies.RoundStatus():
+            warnings = tuple(map(without_values, reply.warnings))
+            return {"history": tuple(map(without_counts, reply.history)), "warnings": warnings}
+        case replies.RoundPage():
+            return {"rounds": tuple(map(without_counts, reply.rounds))}
+        case replies.RoundRow():
+            return {
+                "weight": None,
+                "holdout_examples": None,
+                "comparison": without_counts(reply.comparison),
+                "drift": without_counts(reply.drift),
+                "metrics": _scores(reply.metrics),
+            }
+        case replies.ComparisonRow():
+            return {"examples": None}
+        case replies.DriftRow():
+            return {"changes": tuple(map(without_values, reply.changes))}
+        case replies.VersionPage():
+            return {"versions": tuple(map(without_counts, reply.versions))}
+        case replies.VersionRow():
+            return {"weight": None, "metrics": _scores(reply.metrics)}
+        case replies.ReleaseList():
+            return {"releases": tuple(map(without_counts, reply.releases))}
+        case replies.ReleaseRow():
+            return {"comparison": without_counts(reply.comparison), "score": _score(reply.metric, reply.score)}
+        case replies.MetricReport():
+            return {
+                "validation": without_counts(reply.validation),
+                "holdout": without_counts(reply.holdout),
+                "sites": {name: without_counts(each) for name, each in reply.sites.items()},
+            }
+        case Measurement():
+            return {"values": _scores(reply.values), "per_class": {}, "matrix": ()}
+    return {}
+
+
+def _scores(metrics: Table) -> Table:
+    return {name: _score(name, value) for name, value in metrics.items() if name != "examples"}
+
+
+def _score(name: str, value: Any) -> Any:
+    return round(value, _DIGITS) if name in _RATIOS and value is not None else value

@@ -1,0 +1,148 @@
+"""Publish the coordinator's signed status, which operators and the dashboard watch."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.counters import CoordinatorCounters
+from fleetfed.cloud_coordinator.coordinator.engine.redaction import without_counts
+from fleetfed.cloud_coordinator.coordinator.machine.events import DesiredState
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
+from fleetfed.cloud_coordinator.coordinator.modes.cohorts import ShortSiteFinder
+from fleetfed.cloud_coordinator.coordinator.publishing.lag import Lag
+from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
+from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
+from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
+from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
+from fleetfed.shared.audit.log import AuditLog
+from fleetfed.shared.control import aborts
+from fleetfed.shared.control.states import State
+from fleetfed.shared.control.tables import Table, to_table
+from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.envelope import MessageKind
+from fleetfed.shared.wire.messages import ShortSite, Status
+from fleetfed.shared.wire.topics import Broadcast
+
+_WATCHED: Final = 12
+"""Number of rounds in the published status, which every subscriber gets at every change."""
+_STATUS_EVERY: Final = 500
+"""Milliseconds between two statuses that differ in a round's progress alone."""
+
+
+@dataclass(kw_only=True, eq=False)
+class StatusPublisher:
+    """The coordinator's status and its publication schedule.
+
+    Attributes:
+        due: When to call `publish`, in unix milliseconds. It is None if nothing has changed.
+    """
+
+    context: Context
+    machine: CoordinatorMachine
+    fleet: KnownFleet
+    versions: Versions
+    history: deque[RoundRecord]
+    quarantine: QuarantineList
+    counters: CoordinatorCounters
+    lag: Lag
+    audit: AuditLog
+    due: int | None = field(default=None, init=False)
+    _cohorts: ShortSiteFinder = field(default_factory=ShortSiteFinder, init=False)
+
+    def publish_soon(self) -> None:
+        """Schedule the next status, so that a burst of changes is published once."""
+        if self.due is None:
+            self.due = self.context.clock() + _STATUS_EVERY
+            self.context.wake()
+
+    def publish_next(self) -> None:
+        """Schedule the next status without a delay."""
+        self.due = self.context.clock()
+        self.context.wake()
+
+    def publish(self) -> None:
+        """Publish the signed status as a retained message."""
+        self.due = None
+        signed = self.context.signer.sign(MessageKind.STATUS, self.current(), now=self.context.clock())
+        self.context.outbox.send(
+            Outgoing(topic=self.context.outbox.topics.broadcast(Broadcast.STATUS), payload=signed.encode(), retain=True)
+        )
+
+    def current(self) -> Status:
+        """Return the current status, as it is published."""
+        machine, number = self.machine, self.machine.last_round
+        self.fleet.update_progress(number)
+        progress = self.fleet.progress
+        self.counters.count_rounds(self.history)
+        return Status(
+            state=machine.state.value,
+            round=number,
+            version=self.versions.latest_number,
+            accepted=progress.accepted,
+            expected=progress.expected,
+            deadline=machine.round.expires if machine.round is not None else 0,
+            history=tuple(map(published_row, tuple(self.history)[-_WATCHED:])),
+            waiting_for=(self.problem() or what_is_missing(machine, self.fleet))[:2000],
+            # A gateway's device count may still name members that it waited for when the round closed.
+            missing=self.fleet.missing(number if machine.state is State.COLLECTING else 0, machine.waits_until()),
+            next_round=machine.next_round,
+            made=machine.made,
+            rounds=machine.run.config.rounds,
+            below_cohort=self.short_sites()[: limits.MAX_MISSING],
+            pausing=machine.round is not None and machine.run.desired_state is DesiredState.PAUSE,
+            audit=self.audit.anchor.decode(),
+        )
+
+    def problem(self) -> str:
+        """Return the problem that blocks a round from opening or ending and needs an operator, or an empty string."""
+        machine = self.machine
+        if self.lag.reason:
+            return self.lag.reason
+        if machine.round is not None:
+            return ""
+        problem = machine.run.problem
+        return f"an operator: {problem}" if problem and machine.state is State.PAUSED else problem
+
+    def short_sites(self) -> tuple[ShortSite, ...]:
+        """Return the sites with too few devices for a masked sum under the current settings."""
+        quarantined = frozenset(self.quarantine.devices)
+        return self._cohorts.find(self.fleet, self.machine.run.config, quarantined=quarantined)
+
+
+def published_row(record: RoundRecord) -> Table:
+    """Return one finished round for the published status, which viewers and gateways can read."""
+    return to_table(without_counts(history_row(record)))
+
+
+def how_to_continue(machine: CoordinatorMachine) -> str:
+    """Return the command that continues paused rounds; empty where they are not paused."""
+    if machine.run.desired_state is not DesiredState.PAUSE:
+        return ""
+    if 0 < machine.run.config.rounds <= machine.made:
+        return "all rounds of this run are complete: `fleetfed round start` starts a new run"
+    return "`fleetfed round resume` continues with the same settings, and `fleetfed round start` applies new ones"
+
+
+def what_is_missing(machine: CoordinatorMachine, fleet: KnownFleet) -> str:
+    """Return the members or the command that the next round is waiting for, or an empty string."""
+    if machine.state is State.PAUSED:
+        return f"an operator: {how_to_continue(machine)}"
+    if machine.state is not State.WAITING:
+        return ""
+    if not machine.fleet.gateways:
+        return "a gateway: none is ready"
+    ready, needed, settings = machine.fleet.devices, machine.needed, machine.run.config
+    if ready >= needed:
+        return ""
+    wanted = settings.start_when
+    why = f"start_when = {wanted}" + (f", minus {wanted - needed} revoked or absent" if needed < wanted else "")
+    if needed == settings.quorum_minimum != wanted:
+        why = f"a version needs quorum_minimum = {needed}"
+    problems = aborts.tally(fleet.problems())
+    not_ready = f"; not ready: {problems}, see `fleetfed fleet devices`" if problems else ""
+    return f"devices: {ready} of {needed} are ready or asleep ({why}){not_ready}"

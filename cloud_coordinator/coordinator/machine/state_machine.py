@@ -1,0 +1,558 @@
+"""The coordinator's state machine, which makes every decision about rounds without a clock, randomness or I/O.
+
+`executor` executes what `CoordinatorMachine` decides. A measurement goes through the same states (`State`) from
+waiting to stepping, and then leaves the run unchanged.
+
+The operator's request (`RunRequest`) is durable, and so is everything in `Round`. The state follows from both. A
+restart therefore needs only the database: create `CoordinatorMachine` from it, then handle `Started`.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import ClassVar, Final, assert_never
+
+from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.machine.events import (
+    AbortRequested,
+    CertificatesRevoked,
+    CommitStored,
+    DataDrifted,
+    DesiredState,
+    Event,
+    FleetChanged,
+    Instruction,
+    MeasurementRequested,
+    MeasurementStored,
+    ModelDiverged,
+    ModelStored,
+    OpenRejected,
+    OpenRound,
+    PauseRequested,
+    PublishEnd,
+    PublishModel,
+    PublishPlan,
+    PublishStatus,
+    ResumeRequested,
+    RoundOpened,
+    RoundsSkipped,
+    RunRequest,
+    SendCommit,
+    SendRejection,
+    SendRevealReceipt,
+    Started,
+    StartRequested,
+    StartStep,
+    StepFailed,
+    StepStored,
+    StoreAbort,
+    StoreCommit,
+    StorePartialSum,
+    StoreRun,
+)
+from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import (
+    MessageReference,
+    ProposalVerified,
+    RevealVerified,
+)
+from fleetfed.cloud_coordinator.coordinator.machine.round_state import Round
+from fleetfed.cloud_coordinator.coordinator.machine.start_threshold import DeviceRequirement
+from fleetfed.shared.clock import format_time
+from fleetfed.shared.control.states import State
+from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.machine import Machine, TimerFired
+from fleetfed.shared.model.metric import Best, Score
+from fleetfed.shared.node.attendance import Attendance
+from fleetfed.shared.system.on_demand import Workload
+
+_RETRY_FIRST: Final = 1_000
+_RETRY_MOST: Final = 60_000
+"""Milliseconds between rounds that fail: a fleet without eligible devices must not be asked without a pause."""
+
+_SET_BACK: Final = 60_000
+"""Milliseconds that the clock may be set back to before an open round's start without ending that round."""
+
+_SETTLE: Final = 250
+"""Milliseconds to wait after a gateway connects for the first time. After a start gateways connect one by one, and a
+round that opened with the first one would be over before the second is there."""
+
+
+_BETWEEN_ROUNDS: Final = (State.NO_MODEL, State.IDLE, State.WAITING, State.PAUSED, State.FINISHED)
+
+
+class CoordinatorMachine(Machine[State, Event, Instruction]):
+    """The coordinator's state machine: takes events and the time, returns instructions, does no I/O.
+
+    Args:
+        run: The operator's request.
+        has_model: Whether there is a version.
+        last_round: Number of the last round, 0 for none.
+        made: Versions that this run's rounds have made.
+        score: The score of the last of them, or None if it was not measured.
+        round_: The open round.
+        closed: When the last round of this run ended, in unix milliseconds, or 0.
+
+    Attributes:
+        measurement_requested: When the last measurement was asked for, in unix milliseconds, or 0.
+        measurement_rejected: Why it could not be opened, or empty if it could.
+    """
+
+    NAME = "coordinator"
+    MOVES: ClassVar = {
+        State.NO_MODEL: {State.IDLE, State.WAITING, State.PAUSED},
+        State.IDLE: {State.WAITING, State.PAUSED},
+        State.WAITING: {State.OPENING, State.NO_MODEL, State.IDLE, State.PAUSED, State.FINISHED},
+        State.OPENING: {State.COLLECTING, *_BETWEEN_ROUNDS},
+        State.COLLECTING: {State.STEPPING, *_BETWEEN_ROUNDS},
+        State.STEPPING: {*_BETWEEN_ROUNDS},
+        State.PAUSED: {State.WAITING, State.FINISHED},
+        State.FINISHED: {State.WAITING, State.PAUSED},
+    }
+
+    def __init__(
+        self,
+        *,
+        run: RunRequest,
+        has_model: bool,
+        last_round: int = 0,
+        made: int = 0,
+        score: Score | None = None,
+        round_: Round | None = None,
+        closed: int = 0,
+    ) -> None:
+        self.run = run
+        self.round = round_
+        self.last_round = last_round
+        self.made = made
+        self.measurement_requested = 0
+        self.measurement_rejected = ""
+        self.fleet = FleetChanged(gateways=frozenset(), devices=0)
+        self._attendance = Attendance()
+        self._requirement = DeviceRequirement()
+        self._has_model = has_model
+        self._score = score
+        self._not_before = closed + round(run.config.interval * 1000) if closed else 0
+        self._waiting_since = closed
+        self._failures = 0
+        self._seen_gateways: frozenset[str] = frozenset()
+        super().__init__(State.COLLECTING if round_ is not None else self._idle_state())
+
+    def next_deadline(self) -> int | None:
+        """Return when the open round expires or the next one may open, in unix milliseconds, or None."""
+        if self.state is State.COLLECTING and self.round is not None:
+            return self.round.expires
+        if self.state is State.WAITING:
+            return self._opens_at if self._fleet_is_ready() else self._requirement.next_deadline()
+        return None
+
+    @property
+    def failures(self) -> int:
+        """Rounds without a version since the last version of this run."""
+        return self._failures
+
+    @property
+    def next_round(self) -> int:
+        """When the next round opens, in unix milliseconds, or 0 unless the interval is the only thing delaying it."""
+        return self._opens_at if self.state is State.WAITING and self._fleet_is_ready() else 0
+
+    @property
+    def _opens_at(self) -> int:
+        """The earliest time of the next round; a measurement does not wait for the interval."""
+        return min(self._not_before, self._waiting_since + _SETTLE) if self.run.measurement else self._not_before
+
+    @property
+    def _is_finished(self) -> bool:
+        """Whether the run has made its rounds, reached its target or stopped early, and was not paused since."""
+        config = self.run.config
+        return self.run.desired_state is DesiredState.ROUNDS and (
+            self.reached or 0 < config.rounds <= self.made or self.run.best.is_final(config.early_stopping)
+        )
+
+    @property
+    def reached(self) -> bool:
+        """Whether the latest version of this run has reached the target."""
+        return self._score is not None and self._score.reaches(self.run.config.target)
+
+    @property
+    def needed(self) -> int:
+        """Number of devices that must be ready or asleep before a round opens; at least the minimum for a version."""
+        config = self.run.config
+        if self.run.measurement:
+            return config.quorum_minimum
+        return max(self._requirement.needed(config.start_when, revoked=self.run.revoked), config.quorum_minimum)
+
+    @property
+    def awaited(self) -> set[str]:
+        """Gateways that the open round waits for.
+
+        Gateways that missed the last rounds are included only while no version can be made without them.
+        """
+        if self.round is None:
+            return set()
+        pending = self.round.pending(self.fleet.gateways)
+        awaited = set(filter(self._attendance.awaits, pending))
+        return awaited if awaited or self.round.enough else pending
+
+    def validate(self) -> None:
+        """Assert every invariant."""
+        assert (self.round is not None) == (self.state in (State.COLLECTING, State.STEPPING)), self.state
+        assert self._has_model or self.state is State.NO_MODEL or self.run.measurement
+        assert self.state is not State.WAITING or self.run.desired_state is DesiredState.ROUNDS or self.run.measurement
+        assert self.state is not State.STEPPING or (self.round is not None and self.round.enough)
+        if self.round is not None:
+            assert self.round.number == self.last_round
+            self.round.validate()
+
+    def workload(self, now: int) -> Workload:
+        """Return whether a round is open, or is due and waits for the fleet."""
+        if self.round is not None:
+            return Workload.BUSY
+        due = self.state is State.WAITING and self._opens_at <= now + _SETTLE
+        return Workload.EXPECTED if due else Workload.NONE
+
+    def waits_until(self) -> dict[str, int]:
+        """Return the gateways that have not finished the open round, each with its deadline, or 0 if not awaited."""
+        if self.round is None or self.state is not State.COLLECTING:
+            return {}
+        awaited = self.awaited
+        pending = self.round.pending(self.fleet.gateways)
+        return {gateway: self.round.expires if gateway in awaited else 0 for gateway in pending}
+
+    def _decide(self, event: Event, now: int) -> list[Instruction]:
+        match event:
+            case Started():
+                return self._idle(now) if self.round is None else self._resume_round(self.round, now)
+            case TimerFired():
+                return self._check_clock(now)
+            case FleetChanged():
+                return self._update_fleet(event, now)
+            case RoundsSkipped(last):
+                assert self.round is None
+                self.last_round = last
+                return [PublishEnd(), PublishStatus()]
+            case CertificatesRevoked(count):
+                return self._count_revoked(count, now)
+            case ModelStored():
+                return self._replace_model(event, now)
+            case ModelDiverged():
+                return self._stop_diverged(event, now)
+            # Operator requests.
+            case StartRequested(config):
+                return self._start_run(config, now)
+            case PauseRequested(problem):
+                self.run = replace(self.run, desired_state=DesiredState.PAUSE, problem=problem or self.run.problem)
+                return [StoreRun(), *self._stay_or_idle(now)]
+            case ResumeRequested():
+                return self._resume_run(now)
+            case MeasurementRequested():
+                self.run, self.measurement_requested = replace(self.run, measurement=event), now
+                self.measurement_rejected = ""
+                return [StoreRun(), *self._stay_or_idle(now)]
+            case AbortRequested(reason) if self.run.measurement and (self.round is None or not self.round.trains):
+                return self._end_measurement(now) if self.round is None else self._abort(reason, now)
+            case AbortRequested(reason):
+                assert self.state is State.COLLECTING
+                self.run = replace(self.run, desired_state=DesiredState.PAUSE)
+                return [StoreRun(), *self._abort(reason, now)]
+            # The stages of a round, in order.
+            case RoundOpened(round_):
+                return self._collect(round_)
+            case OpenRejected():
+                return self._retry_opening(event, now)
+            case ProposalVerified():
+                return self._commit(event)
+            case CommitStored(gateway=gateway, commit=commit):
+                assert self.round is not None
+                self.round.exchanges[gateway].commit = commit
+                return [SendCommit(gateway), *self._close_if_complete(now)]
+            case RevealVerified():
+                return self._add_partial_sum(event, now)
+            case StepStored():
+                return self._count_version(event, now)
+            case MeasurementStored():
+                return [PublishEnd(), *self._end_measurement(now)]
+            case DataDrifted():
+                return self._run_again()
+            case StepFailed(reason):
+                # The same sums would fail again, and so might the next round's, so an operator has to investigate.
+                self.run = replace(self.run, desired_state=DesiredState.PAUSE, problem=reason)
+                return [StoreRun(), *self._abort(reason, now)]
+            case _:
+                assert_never(event)
+
+    # --- Between rounds -----------------------------------------------------------------------------------------------
+
+    def _idle_state(self) -> State:
+        """Return the state between rounds that follows from the operator's request."""
+        if self.run.measurement:
+            return State.WAITING
+        if not self._has_model:
+            return State.NO_MODEL
+        if self.run.desired_state is DesiredState.NOTHING:
+            return State.IDLE
+        if self.run.desired_state is DesiredState.PAUSE:
+            return State.PAUSED
+        return State.FINISHED if self._is_finished else State.WAITING
+
+    def _update_requirement(self, now: int) -> None:
+        # Rounds wait for resting devices: `start_when` can specify how many must have new examples, for instance.
+        fleet = self.fleet
+        self._requirement.update(known=fleet.known, present=fleet.devices + fleet.resting, now=now)
+
+    def _fleet_is_ready(self) -> bool:
+        enough = bool(self.fleet.gateways) and self.fleet.devices >= self.needed
+        return enough and not self.fleet.ahead
+
+    def _idle(self, now: int) -> list[Instruction]:
+        """Enter the state between rounds; open the next round if the fleet is ready and the interval is over."""
+        self.round = None
+        self.state = self._idle_state()
+        self._adjust_for_clock_change(now)
+        self._update_requirement(now)
+        if self.state is not State.WAITING or now < self._opens_at or not self._fleet_is_ready():
+            return [PublishStatus()]
+        self.state = State.OPENING
+        self.last_round += 1
+        asked = self.run.measurement
+        config = asked.apply(self.run.config) if asked else self.run.config
+        return [OpenRound(number=self.last_round, config=config, awaited=self._invited(), request=asked)]
+
+    def _stay_or_idle(self, now: int) -> list[Instruction]:
+        """Continue an open round; without one, do what the operator's request now asks for."""
+        return self._idle(now) if self.round is None else [PublishStatus()]
+
+    def _invited(self) -> frozenset[str]:
+        """Return the gateways that a round opened now waits for, even if they disconnect during it."""
+        present = self.fleet.gateways | self.fleet.sleeping
+        return frozenset(filter(self._attendance.awaits, present)) or present
+
+    def _adjust_for_clock_change(self, now: int) -> None:
+        """Keep the remaining wait instead of the absolute time if the clock was set back."""
+        if now < self._waiting_since:
+            self._not_before, self._waiting_since = now + self._not_before - self._waiting_since, now
+
+    def _retry_soon(self, now: int) -> None:
+        """Open the next round without delay: the operator may have fixed the cause of the last failures."""
+        self._failures = 0
+        self._not_before, self._waiting_since = min(self._not_before, now + _SETTLE), now
+
+    def _schedule_next(self, now: int) -> list[Instruction]:
+        """Schedule the next round after the configured interval, or after a growing delay if the last ones failed."""
+        wait = round(self.run.config.interval * 1000)
+        if self._failures:
+            wait = max(wait, min(_RETRY_FIRST << min(self._failures - 1, 10), _RETRY_MOST))
+        self._not_before, self._waiting_since = now + wait, now
+        return self._idle(now)
+
+    def _check_clock(self, now: int) -> list[Instruction]:
+        """Close a round that has expired, or open the next one if it is due."""
+        if self.state is State.WAITING:
+            return self._idle(now)
+        if self.state is not State.COLLECTING or self.round is None:
+            return []
+        if now < self.round.opened - _SET_BACK:
+            return self._abort_future_round(self.round, now)
+        return self._close(self.round, now) if now >= self.round.expires else []
+
+    def _update_fleet(self, event: FleetChanged, now: int) -> list[Instruction]:
+        for gateway in event.gateways - self.fleet.gateways:
+            self._attendance.member_returned(gateway)
+        self.fleet = event
+        self._update_requirement(now)
+        self._adjust_for_clock_change(now)
+        if not event.gateways <= self._seen_gateways:
+            self._seen_gateways |= event.gateways
+            self._not_before, self._waiting_since = max(self._not_before, now + _SETTLE), now
+        if self.state is State.COLLECTING and self.round is not None:
+            self.round.awaited -= event.stopped - self.round.exchanges.keys()
+            return self._close_if_complete(now)
+        return self._idle(now) if self.state is State.WAITING else []
+
+    def _count_revoked(self, count: int, now: int) -> list[Instruction]:
+        if self.run.desired_state is DesiredState.NOTHING:
+            return []
+        self.run = replace(self.run, revoked=self.run.revoked + count)
+        return [StoreRun(), *(self._idle(now) if self.state is State.WAITING else [])]
+
+    def _replace_model(self, event: ModelStored, now: int) -> list[Instruction]:
+        assert self.round is None
+        self._has_model = True
+        # An operator who rolls back wants to inspect that version first. A finished run must not start again just
+        # because the model that reached its target is no longer the latest one.
+        pauses = self.run.desired_state is DesiredState.ROUNDS and (event.rollback or self._is_finished)
+        before = self.run
+        if pauses:
+            self.run = replace(self.run, desired_state=DesiredState.PAUSE)
+        # The scores belong to the model that was replaced.
+        self._score, self.run = None, replace(self.run, best=Best())
+        return [*([StoreRun()] if self.run != before else []), PublishModel(), *self._idle(now)]
+
+    def _stop_diverged(self, event: ModelDiverged, now: int) -> list[Instruction]:
+        self.run = replace(
+            self.run, desired_state=DesiredState.PAUSE, problem=f"{event.reason}. {event.advice}", diverged=True
+        )
+        done: list[Instruction] = [StoreRun()]
+        if event.restored:
+            self._score = None
+            done.append(PublishModel())
+        return [*done, *(self._idle(now) if self.round is None else self._abort(event.reason, now))]
+
+    # --- The operator's request ---------------------------------------------------------------------------------------
+
+    def _start_run(self, config: RoundConfig, now: int) -> list[Instruction]:
+        assert self.round is None
+        before = self.run.config
+        # The same start_when as before still counts the devices that were revoked since it was set.
+        revoked = self.run.revoked if config.start_when == before.start_when else 0
+        if (config.training, config.deadline, config.expires) != (
+            before.training,
+            before.deadline,
+            before.expires,
+        ):
+            # A gateway that was too slow for other settings may be fast enough for these.
+            self._attendance.await_everyone()
+        self.run = RunRequest(
+            desired_state=DesiredState.ROUNDS,
+            config=config,
+            first_round=self.last_round + 1,
+            revoked=revoked,
+            measurement=self.run.measurement,
+        )
+        self.made = 0
+        self._score = None
+        self._retry_soon(now)
+        return [StoreRun(), *self._idle(now)]
+
+    def _run_again(self) -> list[Instruction]:
+        """Let a finished run start again after the open round; a paused one waits for its operator."""
+        if not self._is_finished:
+            return []
+        self.run = replace(self.run, first_round=self.last_round + 1, best=Best())
+        self.made, self._score = 0, None
+        return [StoreRun()]
+
+    def _end_measurement(self, now: int) -> list[Instruction]:
+        self.run = replace(self.run, measurement=None)
+        return [StoreRun(), *self._idle(now)]
+
+    def _resume_run(self, now: int) -> list[Instruction]:
+        self.run = replace(self.run, desired_state=DesiredState.ROUNDS, problem="", diverged=False)
+        if self._failures and self.round is None:
+            self._retry_soon(now)
+        return [StoreRun(), *self._stay_or_idle(now)]
+
+    # --- A round ------------------------------------------------------------------------------------------------------
+
+    def _collect(self, round_: Round) -> list[Instruction]:
+        self.round = round_
+        self.state = State.COLLECTING
+        # A measurement does not fix whatever paused the run.
+        solved = bool(self.run.problem) and self.run.desired_state is not DesiredState.PAUSE
+        if solved:
+            self.run = replace(self.run, problem="")
+        return [*([StoreRun()] if solved else []), PublishPlan(), PublishStatus()]
+
+    def _retry_opening(self, event: OpenRejected, now: int) -> list[Instruction]:
+        # No plan was published under this number, so the next round reuses it.
+        self.last_round -= 1
+        if self.run.measurement:
+            self.measurement_rejected = f"the requested round did not open: {event.reason}"
+            return self._end_measurement(now)
+        self._failures += 1
+        # A persistent problem makes every further attempt fail too, so an operator has to investigate.
+        desired_state = self.run.desired_state if event.passing else DesiredState.PAUSE
+        self.run = replace(self.run, desired_state=desired_state, problem=event.reason)
+        return [StoreRun(), *self._schedule_next(now)]
+
+    def _resume_round(self, round_: Round, now: int) -> list[Instruction]:
+        """Continue a round that was open when the process exited."""
+        if ended := self._check_clock(now):
+            return ended
+        unfinished = [
+            SendCommit(gateway)
+            for gateway, exchange in sorted(round_.exchanges.items())
+            if exchange.commit is not None and not exchange.done
+        ]
+        return [*unfinished, *self._close_if_complete(now)]
+
+    def _commit(self, event: ProposalVerified) -> list[Instruction]:
+        if self.round is None or self.state is not State.COLLECTING:
+            return [_late(event.message)]
+        reason = self.round.judge_proposal(event)
+        if reason is not None:
+            return [SendRejection(message=event.message, reason=reason)]
+        if event.message.gateway in self.round.exchanges:
+            return [SendCommit(event.message.gateway)]
+        members, excluded = self.round.admit(event)
+        return [StoreCommit(proposal=event, members=members, excluded=excluded)]
+
+    def _add_partial_sum(self, event: RevealVerified, now: int) -> list[Instruction]:
+        if self.round is None or self.state is not State.COLLECTING:
+            return [_late(event.message)]
+        reason = self.round.judge_reveal(event)
+        if reason is not None:
+            return [SendRejection(message=event.message, reason=reason)]
+        exchange = self.round.exchanges[event.message.gateway]
+        if exchange.reveal is not None:
+            return [SendRevealReceipt(event.message.gateway)]
+        exchange.reveal = event.message.header
+        exchange.contributors = 0 if event.failed else event.count
+        return [
+            StorePartialSum(event),
+            SendRevealReceipt(event.message.gateway),
+            *self._close_if_complete(now),
+        ]
+
+    def _close_if_complete(self, now: int) -> list[Instruction]:
+        assert self.round is not None
+        return [] if self.awaited else self._close(self.round, now)
+
+    def _close(self, round_: Round, now: int) -> list[Instruction]:
+        """Update the model with the partial sums that have arrived, or abort if there are too few."""
+        self._record_attendance(round_, now)
+        if round_.enough:
+            self.state = State.STEPPING
+            return [StartStep(round_.number), PublishStatus()]
+        if not round_.exchanges:
+            return self._abort(f"{RejectReason.EXPIRED}: no gateway answered in time", now)
+        have, need = round_.revealed, round_.minimum
+        return self._abort(f"{RejectReason.BELOW_MINIMUM}: only {have} of {need} required contributors", now)
+
+    def _count_version(self, event: StepStored, now: int) -> list[Instruction]:
+        assert self.round is not None
+        self.made += 1
+        self._score = event.score
+        self._failures = 0
+        stored: list[Instruction] = []
+        if self.run.config.early_stopping:
+            self.run, stored = replace(self.run, best=self.run.best.after(event.score, event.version)), [StoreRun()]
+        return [*stored, PublishModel(), PublishEnd(), *self._schedule_next(now)]
+
+    def _record_attendance(self, round_: Round, now: int) -> None:
+        """Record which gateways answered and which the round waited for until it expired."""
+        silent = round_.pending(self.fleet.gateways)
+        answered = round_.exchanges.keys() - silent
+        # If no gateway answered, the coordinator itself may have been cut off, and no gateway held up another.
+        if answered:
+            missed = self.awaited if now >= round_.expires else set()
+            self._attendance.record_round(answered=answered, silent=silent, missed=missed)
+
+    def _abort(self, reason: str, now: int) -> list[Instruction]:
+        assert self.round is not None
+        number = self.round.number
+        if not self.round.trains:
+            return [StoreAbort(number, reason), PublishEnd(), *self._end_measurement(now)]
+        self._failures += 1
+        return [StoreAbort(number, reason), PublishEnd(), *self._schedule_next(now)]
+
+    def _abort_future_round(self, round_: Round, now: int) -> list[Instruction]:
+        """Abort a round that was opened before the clock was set back: it would last until that time comes again."""
+        return self._abort(
+            f"clock: the round opened at {format_time(round_.opened)}, but this coordinator's clock now reads "
+            f"{format_time(now)}",
+            now,
+        )
+
+
+def _late(message: MessageReference) -> SendRejection:
+    return SendRejection(message=message, reason=RejectReason.LATE, detail="this round is not open")

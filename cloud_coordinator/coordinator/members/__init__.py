@@ -1,0 +1,1 @@
+"""What the coordinator knows about gateways and devices, and whom it excludes."""

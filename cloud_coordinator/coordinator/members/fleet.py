@@ -1,0 +1,265 @@
+"""Track the fleet's members from the presence, device counts and device lists of the direct gateways."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.machine.events import FleetChanged
+from fleetfed.shared.clock import format_time
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.node.attendance import missing_below
+from fleetfed.shared.node.identity_conflict import IdentityConflict
+from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
+from fleetfed.shared.wire.envelope import Digest
+from fleetfed.shared.wire.messages import DeviceCount, MemberState, MissingAnswer, Plan, Presence
+from fleetfed.shared.wire.selection import is_invited
+from fleetfed.shared.wire.topics import CLOUD_SITE
+
+_PROBLEMS: Final = 5
+_PRESENT: Final = frozenset({MemberState.READY, MemberState.SLEEPING})
+
+MAX_GATEWAYS: Final = 10_000
+"""Most direct gateways that are tracked: presence is unsigned, so anybody with access could invent more."""
+MAX_DEVICES: Final = 200_000
+"""Most devices that are tracked by name: each takes some 700 bytes."""
+
+_JURY: Final = 3
+"""Fewest members whose clocks together count more than the coordinator's."""
+_DOUBT: Final = 60_000
+"""Milliseconds by which clocks may differ and still agree."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Progress:
+    """The number of devices that have answered a round, and of those that are expected to."""
+
+    round: int = 0
+    accepted: int = 0
+    expected: int = 0
+
+
+class KnownFleet:
+    """The last presence, device count and device list of each direct gateway.
+
+    Attributes:
+        progress: The highest progress that gateways reported for the last round. They reset it when the round ends.
+        owners: The owner of each device that has sent an update since the coordinator started, or empty unless rounds
+            need several owners.
+    """
+
+    def __init__(self) -> None:
+        self.presences: dict[str, Presence] = {}
+        self.device_counts: dict[str, DeviceCount] = {}
+        self.lists: dict[str, DeviceList] = {}
+        self.progress = Progress()
+        self.owners: dict[str, str] = {}
+        # Every status needs these counts, and must not cost a pass over all devices.
+        self._problems: dict[str, Counter[str]] = {}
+        self._contests: dict[str, IdentityConflict] = {}
+        self._serials: dict[str, int] = {}
+        self._expelled: set[str] = set()
+
+    def update_presence(self, gateway: str, presence: Presence | None, *, now: int = 0) -> bool:
+        """Record a gateway's presence, None for a cleared one; return whether anything changed."""
+        before = self.presences.get(gateway)
+        if presence is None:
+            self._contests.pop(gateway, None)
+            return self.presences.pop(gateway, None) is not None
+        if before is None and len(self.presences) >= MAX_GATEWAYS:
+            return False
+        if presence.is_stale_will(before) or presence == before:
+            return False
+        self.presences[gateway] = presence
+        self._contests[gateway] = self._contests.get(gateway, IdentityConflict()).record(presence.session, now)
+        return True
+
+    def contested_at(self, gateway: str) -> int:
+        """Return when two processes last used a gateway's identity at once, in unix milliseconds; 0 for never."""
+        return self._contests.get(gateway, IdentityConflict()).at
+
+    def update_device_count(self, gateway: str, device_count: DeviceCount, serial: int = 0) -> bool:
+        """Record a gateway's verified device count and its certificate's serial; return whether anything changed."""
+        self._expelled.discard(gateway)
+        if self.device_counts.get(gateway) == device_count:
+            return False
+        if gateway not in self.device_counts and len(self.device_counts) >= MAX_GATEWAYS:
+            return False
+        self.device_counts[gateway] = device_count
+        self._serials[gateway] = serial
+        return True
+
+    def update_devices(self, gateway: str, devices: DeviceList) -> None:
+        """Record a gateway's verified device list.
+
+        Raises:
+            RemoteProtocolError: `OVERLOADED`: the fleet would have more than `MAX_DEVICES` devices.
+        """
+        others = sum(len(each.devices) for name, each in self.lists.items() if name != gateway)
+        if others + len(devices.devices) > MAX_DEVICES:
+            detail = f"the fleet would exceed {MAX_DEVICES} devices ({others} are already listed)"
+            raise RemoteProtocolError(RejectReason.OVERLOADED, detail)
+        self.lists[gateway] = devices
+        self._problems[gateway] = Counter(device.problem for device in devices.devices if device.problem)
+
+    def revoke(self, serials: Container[int]) -> bool:
+        """Remove the gateways whose certificates are revoked; return whether anything changed."""
+        revoked = [gateway for gateway, serial in self._serials.items() if serial in serials]
+        expelled = [self.expel(gateway) for gateway in revoked]
+        return any(expelled)
+
+    def expel(self, gateway: str) -> bool:
+        """Remove a gateway whose certificate was revoked; return whether anything changed.
+
+        The broker no longer accepts its messages, so the presence that it retained would stay "ready" forever.
+        """
+        self._serials.pop(gateway, None)
+        self.lists.pop(gateway, None)
+        self._problems.pop(gateway, None)
+        known = self.device_counts.pop(gateway, None) is not None or gateway in self.presences
+        if gateway in self._expelled:
+            return False
+        # A gateway that is not known yet is recorded as well: brokers deliver retained messages in any order.
+        if known or len(self._expelled) < MAX_GATEWAYS:
+            self._expelled.add(gateway)
+        return known
+
+    def state(self, gateway: str) -> MemberState:
+        """Return a gateway's presence state: lost if it never sent any, disconnected if it was revoked."""
+        if gateway in self._expelled:
+            return MemberState.DISCONNECTED
+        presence = self.presences.get(gateway)
+        return MemberState.LOST if presence is None else presence.state
+
+    def summary(self) -> FleetChanged:
+        """Return the gateways and the counts that the state machine uses."""
+        ready = frozenset(name for name in self.presences if self.state(name) is MemberState.READY)
+        present = frozenset(name for name in self.presences if self.state(name) in _PRESENT)
+        return FleetChanged(
+            gateways=ready,
+            sleeping=present - ready,
+            stopped=frozenset(name for name in self.presences if self.state(name) is MemberState.DISCONNECTED),
+            devices=_total(c.ready + c.sleeping for name, c in self.device_counts.items() if name in present),
+            resting=_total(c.resting for name, c in self.device_counts.items() if name in present),
+            known=_total(device_count.devices for device_count in self.device_counts.values()),
+            tiers=min(1 + max((device_count.level for device_count in self.device_counts.values()), default=0), 8),
+        )
+
+    def clock_doubt(self, now: int) -> str:
+        """Return a warning if most members' clocks agree with each other but not with the coordinator's."""
+        offsets = [
+            presence.clock_offset for name, presence in self.presences.items() if self.state(name) is MemberState.READY
+        ]
+        offsets += [device.clock_offset for each in self.lists.values() for device in each.devices]
+        middle = sorted(offsets)[len(offsets) // 2] if len(offsets) >= _JURY else 0
+        agree = sum(abs(offset - middle) <= _DOUBT for offset in offsets)
+        if abs(middle) <= _DOUBT or 2 * agree <= len(offsets):
+            return ""
+        return (
+            f"this coordinator's clock reads {format_time(now)}, but the clocks of {agree} of {len(offsets)} members "
+            f"read {format_time(now + middle)}: correct this clock, for example with NTP (timedatectl set-ntp true)"
+        )
+
+    def newer_database(self, version: int) -> str:
+        """Return a warning if most gateways serve a later version than this database has.
+
+        Args:
+            version: The latest one in the database.
+        """
+        served = sorted(
+            device_count.model_version
+            for name, device_count in self.device_counts.items()
+            if self.state(name) is MemberState.READY
+        )
+        middle = served[len(served) // 2] if served else 0
+        if middle <= version:
+            return ""
+        return (
+            f"the fleet's newer model: gateways have version {middle} of the model, but the coordinator's latest is "
+            f"{version}. If this persists, stop the coordinator and see `fleetfed coordinator catch-up --help`"
+        )
+
+    def update_progress(self, round: int) -> None:
+        """Update the last round's progress from the device counts."""
+        before = self.progress if self.progress.round == round else Progress()
+        current = [device_count for device_count in self.device_counts.values() if device_count.round == round]
+        self.progress = Progress(
+            round=round,
+            accepted=max(before.accepted, _total(device_count.answered for device_count in current)),
+            expected=max(before.expected, _total(device_count.expected for device_count in current)),
+        )
+
+    def missing(self, round: int, gateways: Mapping[str, int]) -> tuple[MissingAnswer, ...]:
+        """Return some of the members that have not answered the round.
+
+        Args:
+            round: Its number, or 0 if none is open, which returns the absent members only.
+            gateways: The direct gateways among them, and until when the round waits for each, or 0 for not at all.
+        """
+        lost = (name for name in self.presences if self.state(name) is MemberState.LOST)
+        own = [
+            MissingAnswer(member=name, site=CLOUD_SITE, until=until)
+            for name, until in (dict.fromkeys(lost, 0) | dict(gateways)).items()
+        ]
+        below = {
+            name: device_count
+            for name, device_count in self.device_counts.items()
+            if self.state(name) is MemberState.READY
+        }
+        return missing_below(own, below, round=round)
+
+    def selects(self, plan: Plan, plan_hash: Digest, quarantined: Container[str] = ()) -> float:
+        """Return how many of a plan's selected devices are likely to answer.
+
+        These are the ready devices that did not miss the last rounds. If they are too few for any draw, all ready or
+        sleeping devices count. In secure mode, a site's devices count only if there are enough for a sum. Devices that
+        are in no list, because there are too many or the list has not arrived, are estimated.
+        """
+        device_counts = [
+            device_count for name, device_count in self.device_counts.items() if self.state(name) in _PRESENT
+        ]
+        lists = [each for name, each in self.lists.items() if self.state(name) in _PRESENT]
+        absent = frozenset[str]().union(*map(self.absent, self.device_counts))
+        known = [device for each in lists for device in each.devices if device.state in _PRESENT]
+        likely = [member for member in known if member.state is MemberState.READY and member.id not in absent]
+        unnamed = max(
+            0, _total(device_count.ready + device_count.sleeping for device_count in device_counts) - len(known)
+        )
+        if len(likely) + unnamed < plan.quorum.minimum:
+            likely = known
+        sites = Counter(each.site for each in likely if is_invited(plan_hash, each.id, plan.eligibility, quarantined))
+        return (
+            sum(count for count in sites.values() if count >= plan.fewest_per_site)
+            + unnamed * plan.eligibility.fraction
+        )
+
+    def absent(self, gateway: str) -> frozenset[str]:
+        """Return some of the absent members below a gateway: they missed the last rounds and are not awaited."""
+        device_count = self.device_counts.get(gateway)
+        return frozenset(
+            () if device_count is None else (each.member for each in device_count.missing if not each.until)
+        )
+
+    def problems(self) -> dict[str, int]:
+        """Return the most frequent reasons why connected devices are not ready, with their counts."""
+        found = Counter[str]()
+        for each in self._problems.values():
+            found.update(each)
+        return dict(found.most_common(_PROBLEMS))
+
+    def device(self, name: str) -> tuple[str, DeviceSummary] | None:
+        """Return a device and the direct gateway that lists it; None if no gateway does."""
+        found = ((gateway, device) for gateway, each in self.lists.items() for device in each.devices)
+        return next(((gateway, device) for gateway, device in found if device.id == name), None)
+
+    def site_of(self, name: str) -> str | None:
+        """Return a device's site, as its gateway reports it; None if no gateway lists the device."""
+        return found[1].site if (found := self.device(name)) else None
+
+
+def _total(counts: Iterable[int]) -> int:
+    """Return the sum of counts that gateways claim, limited to what its field on the wire can hold."""
+    return min(sum(counts), limits.MAX_TALLY)

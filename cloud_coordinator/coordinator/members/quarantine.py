@@ -1,0 +1,110 @@
+"""Quarantine devices whose updates were repeatedly outliers. Pure.
+
+Each proposal reports the outliers that its gateway left out. A device is quarantined if it was an outlier in
+``strikes`` of its last ``window`` rounds. Later plans name it, so it does not train, its gateway does not wait for it,
+and nothing that it sends counts. A quarantine does not expire. An operator must inspect and unquarantine the device.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import Annotated, Final
+
+from fleetfed.cloud_coordinator.coordinator.config import QuarantineConfig
+from fleetfed.shared.schema import Length
+from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.fields import Count, Id, Millis, Text
+
+QUARANTINE: Final = "quarantine"
+"""Name of the stored document with the quarantined devices."""
+_BAD_SEAL: Final = "it signed an update whose sealed box cannot be opened or contains another device's seed"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Strike:
+    """One round in which a device was an outlier."""
+
+    round: Count
+    score: float
+    gateway: Id
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class QuarantinedDevice:
+    """A quarantined device.
+
+    Attributes:
+        reason: The reason, as operators see it.
+        since: Unix milliseconds.
+        round: The round after which it was quarantined.
+        by: The operator, or empty for an automatic quarantine.
+    """
+
+    reason: Text
+    since: Millis
+    round: Count
+    by: Annotated[str, Length(0, limits.MAX_ID)] = ""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Quarantine:
+    """All recorded outliers and all quarantined devices; durable together with the round that reported them.
+
+    Attributes:
+        strikes: The last strikes of each device, oldest first.
+        quarantined: Quarantined devices.
+    """
+
+    strikes: Annotated[dict[Id, tuple[Strike, ...]], Length(0, limits.MAX_COHORT)] = field(default_factory=dict)
+    quarantined: Annotated[dict[Id, QuarantinedDevice], Length(0, limits.MAX_QUARANTINED)] = field(default_factory=dict)
+
+    def add_outliers(
+        self, outliers: Mapping[str, tuple[float, str]], *, round: int, now: int, config: QuarantineConfig
+    ) -> Quarantine:
+        """Return the quarantine after a round with these outliers.
+
+        Args:
+            outliers: Maps each device to its score and the gateway that reported it.
+            round: The round's number.
+            now: The current time, in unix milliseconds.
+            config: The rule.
+        """
+        oldest = round - config.window
+        strikes = {
+            device: kept
+            for device, each in self.strikes.items()
+            if (kept := tuple(s for s in each if s.round > oldest))
+        }
+        quarantined = dict(self.quarantined)
+        for device, (score, gateway) in sorted(outliers.items()):
+            strikes[device] = (*strikes.get(device, ()), Strike(round=round, score=score, gateway=gateway))
+            count = len(strikes[device])
+            if not 0 < config.strikes <= count or device in quarantined or len(quarantined) >= limits.MAX_QUARANTINED:
+                continue
+            scores = ", ".join(f"{strike.score:.1f}" for strike in strikes[device][-5:])
+            reason = f"an outlier in {count} of the last {config.window} rounds (scores {scores})"
+            quarantined[device] = QuarantinedDevice(reason=reason, since=now, round=round)
+        return replace(self, strikes=strikes, quarantined=quarantined)
+
+    def add(self, device: str, entry: QuarantinedDevice) -> Quarantine:
+        """Return the quarantine with one more device, or unchanged if it is full."""
+        if device not in self.quarantined and len(self.quarantined) >= limits.MAX_QUARANTINED:
+            return self
+        return replace(self, quarantined={**self.quarantined, device: entry})
+
+    def add_bad_seals(self, devices: Iterable[str], *, round: int, now: int, config: QuarantineConfig) -> Quarantine:
+        """Return the quarantine with devices whose sealed keys do not open: one such strike is enough."""
+        entry = QuarantinedDevice(reason=_BAD_SEAL, since=now, round=round)
+        after = self
+        for device in sorted(set(devices) - self.quarantined.keys()) if config.strikes else ():
+            after = after.add(device, entry)
+        return after
+
+    def remove(self, device: str) -> Quarantine:
+        """Return the quarantine without a device, whose earlier strikes no longer count."""
+        return replace(
+            self,
+            strikes={name: each for name, each in self.strikes.items() if name != device},
+            quarantined={name: each for name, each in self.quarantined.items() if name != device},
+        )

@@ -1,0 +1,80 @@
+"""Persist the quarantine. All tasks share the quarantined devices, and each has its own strikes."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.members.quarantine import QUARANTINE, Quarantine, QuarantinedDevice
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore
+from fleetfed.shared.wire import codec
+
+_log = logging.getLogger(__name__)
+
+_STRIKES: Final = "strikes"
+"""Name of a task's stored document."""
+
+
+class _Document:
+    """A stored part of the quarantine."""
+
+    def __init__(self, store: CoordinatorStore, name: str) -> None:
+        self._store, self._name = store, name
+        self.value = store.decoded_document(name, Quarantine, what="quarantine list") or Quarantine()
+
+    def put(self, value: Quarantine) -> None:
+        if value != self.value:
+            self._store.put_document(self._name, codec.encode(value))
+            self.value = value
+
+
+class FleetQuarantine:
+    """The quarantined devices, which are kept in the fleet's main database ``store``."""
+
+    def __init__(self, store: CoordinatorStore) -> None:
+        self._devices = _Document(store, QUARANTINE)
+        self._strikes: list[_Document] = []
+
+    def for_task(self, store: CoordinatorStore) -> QuarantineList:
+        """Return the quarantine of the task that has this database."""
+        self._strikes.append(_Document(store, _STRIKES))
+        return QuarantineList(self, self._strikes[-1])
+
+    @property
+    def devices(self) -> dict[str, QuarantinedDevice]:
+        """The quarantined devices, by id."""
+        return self._devices.value.quarantined
+
+    def change(self, devices: dict[str, QuarantinedDevice]) -> None:
+        """Store the quarantined devices. A device that leaves quarantine loses its strikes in all tasks."""
+        for device in sorted(devices.keys() - self.devices.keys()):
+            number, about = devices[device].round, {"device": device}
+            _log.warning("round %d: %s is quarantined. See `fleetfed fleet quarantine`.", number, device, extra=about)
+        for device in self.devices.keys() - devices.keys():
+            for strikes in self._strikes:
+                strikes.put(strikes.value.remove(device))
+        self._devices.put(Quarantine(quarantined=devices))
+
+
+class QuarantineList:
+    """The durable `Quarantine` of one task. Every change is part of the surrounding transaction."""
+
+    def __init__(self, fleet: FleetQuarantine, strikes: _Document) -> None:
+        self._fleet, self._strikes = fleet, strikes
+
+    @property
+    def current(self) -> Quarantine:
+        """The stored quarantine."""
+        return replace(self._strikes.value, quarantined=self._fleet.devices)
+
+    @property
+    def devices(self) -> Mapping[str, QuarantinedDevice]:
+        """The quarantined devices, by id."""
+        return self._fleet.devices
+
+    def change(self, after: Quarantine) -> None:
+        """Store a changed quarantine. It takes effect with the next plan."""
+        self._strikes.put(Quarantine(strikes=after.strikes))
+        self._fleet.change(after.quarantined)

@@ -1,0 +1,1 @@
+"""Everything that differs between plain, secure and differentially private rounds."""

@@ -1,0 +1,136 @@
+"""Find sites with too few devices for secure aggregation, and explain why. Pure.
+
+No sum of fewer than ``minimum_cohort`` devices, or of fewer than ``minimum_owners`` owners, is revealed. So one missing
+device can waste the training of its whole site. This module finds such sites before a round opens.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.shared.wire.devices import DeviceList
+from fleetfed.shared.wire.messages import MemberState, Mode, ShortSite
+
+_HERE: Final = "here"
+_QUARANTINED: Final = "quarantined"
+_NAMED: Final = 5
+"""Most quarantined devices of a site that are named; the others are only counted."""
+_AWAKE_IN_TIME: Final = 0.5
+"""Weight of a sleeping device, which may or may not wake up during the round."""
+
+
+class ShortSiteFinder:
+    """Finds sites that are too small, and caches the result for each gateway until its devices change.
+
+    Checking 50,000 devices takes a tenth of a second, and the status is published twice a second.
+    """
+
+    def __init__(self) -> None:
+        self._known: dict[str, tuple[_Inputs, list[ShortSite]]] = {}
+
+    def find(self, fleet: KnownFleet, config: RoundConfig, *, quarantined: frozenset[str]) -> tuple[ShortSite, ...]:
+        """Return the sites whose updates will probably not count. Those with quarantined devices come first.
+
+        Sites of a gateway with more devices than it can list are not checked.
+
+        Args:
+            fleet: The known fleet, with the gateways' device lists.
+            config: The configuration of the rounds.
+            quarantined: Ids of the quarantined devices.
+        """
+        before, self._known = self._known, {}
+        if config.mode is not Mode.SECURE:
+            return ()
+        for gateway, listed in fleet.lists.items():
+            now = _Inputs(
+                listed=listed,
+                is_away=fleet.state(gateway) is not MemberState.READY,
+                absent=fleet.absent(gateway),
+                quarantined=quarantined,
+                config=config,
+                owners=len(fleet.owners),
+            )
+            known = before.get(gateway)
+            self._known[gateway] = known if known and known[0] == now else (now, _find_short_sites(now, fleet.owners))
+        short = (site for _, found in self._known.values() for site in found)
+        return tuple(sorted(short, key=lambda each: (not each.quarantined, -each.devices, each.site)))
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Inputs:
+    """All values that determine whether a gateway's sites have enough devices.
+
+    Attributes:
+        listed: The gateway's devices.
+        is_away: Whether the gateway is not connected.
+        absent: Its devices that missed the last rounds.
+        quarantined: Ids of the quarantined devices of the whole fleet.
+        config: The configuration of the rounds.
+        owners: Number of devices whose owner is known.
+    """
+
+    listed: DeviceList
+    is_away: bool
+    absent: frozenset[str]
+    quarantined: frozenset[str]
+    config: RoundConfig
+    owners: int
+
+
+def _find_short_sites(now: _Inputs, owner_of: Mapping[str, str]) -> list[ShortSite]:
+    """Return a gateway's sites that are too small; ``owner_of`` has the owner of each device, where it is known."""
+    sites: defaultdict[str, defaultdict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
+    for device in () if now.listed.truncated else now.listed.devices:
+        if device.id in now.quarantined:
+            state = _QUARANTINED
+        elif now.is_away:
+            state = MemberState.LOST.value
+        elif device.state not in (MemberState.READY, MemberState.SLEEPING):
+            state = device.state.value
+        elif device.id in now.absent:
+            state = "absent"
+        elif not now.config.labels.items() <= device.labels.items():
+            state = "labels"
+        else:
+            state = _HERE if device.state is MemberState.READY else device.state.value
+        sites[device.site][state].append(device.id)
+    judged = (_check_site(site, devices, now.config, owner_of) for site, devices in sites.items())
+    return [site for site in judged if site is not None]
+
+
+def _check_site(
+    site: str, devices: Mapping[str, Sequence[str]], config: RoundConfig, owner_of: Mapping[str, str]
+) -> ShortSite | None:
+    """Return what a site lacks; None if it has enough devices and owners.
+
+    Args:
+        site: Its id.
+        devices: The devices, by state.
+        config: The configuration of the rounds.
+        owner_of: The owner of each device, where it is known.
+    """
+    here, asleep = devices.get(_HERE, ()), devices.get(MemberState.SLEEPING.value, ())
+    expected = config.fraction * (len(here) + _AWAKE_IN_TIME * len(asleep))
+    known = [owner_of[device] for device in (*here, *asleep) if device in owner_of]
+    # A device whose owner is not known yet may have a distinct owner, so it counts as one.
+    owners = len(set(known)) + len(here) + len(asleep) - len(known)
+    if expected >= config.minimum_cohort and owners >= config.minimum_owners:
+        return None
+    selected = int(config.fraction * len(here))
+    reasons = {state: len(each) for state, each in devices.items() if state != _HERE}
+    if selected < len(here):
+        reasons["not_selected"] = len(here) - selected
+    return ShortSite(
+        site=site,
+        devices=selected,
+        needed=config.minimum_cohort,
+        owners=owners,
+        owners_needed=config.minimum_owners,
+        reasons=dict(sorted(reasons.items())),
+        quarantined=tuple(sorted(devices.get(_QUARANTINED, ()))[:_NAMED]),
+    )

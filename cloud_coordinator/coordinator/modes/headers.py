@@ -1,0 +1,195 @@
+"""Verify the update headers in a proposal. Devices sign their headers, so the gateway need not be trusted.
+
+Workers run this module, so it must not import the coordinator's database or configuration.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import (
+    MessageReference,
+    ProposalVerified,
+    UpdateHeader,
+)
+from fleetfed.shared.aggregate.lanes import LaneLayout
+from fleetfed.shared.aggregate.scheme import widths
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.trust.certificates import claimed_site
+from fleetfed.shared.trust.verifier import Verifier
+from fleetfed.shared.wire.envelope import Digest, MessageKind, SignedHeader, decode_message, digest, parse_header
+from fleetfed.shared.wire.messages import Plan, Proposal
+from fleetfed.shared.wire.selection import check_invited
+from fleetfed.shared.wire.update import PLAIN, UpdateExtension, model_hash
+
+_LEAF_MAY_ADMIT: Final = frozenset(
+    {
+        RejectReason.REVOKED,
+        RejectReason.EXPIRED,
+        RejectReason.EXPIRED_CERTIFICATE,
+        RejectReason.BAD_BOX,
+        RejectReason.NOT_SELECTED,
+    }
+)
+"""Reasons that a leaf gateway cannot check, or not yet. It rejects all others itself, so an update with one of those
+came from elsewhere in the tree, and does not count against the site that it names."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class HeaderRules(ABC):
+    """The rules for the update headers of a round.
+
+    Attributes:
+        plan, hash: The plan that the headers must answer, and its header hash.
+        layout: The layout of the plan's words.
+        quarantined: The devices on the plan's quarantine list.
+    """
+
+    plan: Plan
+    hash: Digest
+    layout: LaneLayout
+    quarantined: frozenset[str]
+
+    @abstractmethod
+    def check_shape(self, header: SignedHeader, extension: UpdateExtension) -> None:
+        """Check that an update is masked, or not, as the plan specifies.
+
+        Raises:
+            RemoteProtocolError: `WRONG_SHAPE`.
+        """
+
+    @abstractmethod
+    def open_seed(self, header: SignedHeader) -> tuple[bytes, bytes]:
+        """Return the hash of an update's mask seed and the key of its mask; both are empty without a mask.
+
+        Raises:
+            RemoteProtocolError: `BAD_BOX`: the coordinator cannot read the seed.
+        """
+
+
+class PlainHeaderRules(HeaderRules):
+    """The rules for the update headers of a plain round."""
+
+    def check_shape(self, header: SignedHeader, extension: UpdateExtension) -> None:
+        """Check that an update is not masked."""
+        del header
+        if (extension.mode, extension.boxes) != (PLAIN, ()):
+            detail = f"the update has mode {extension.mode}, but the plan is plain"
+            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
+
+    def open_seed(self, header: SignedHeader) -> tuple[bytes, bytes]:
+        """Return no seed and no key."""
+        del header
+        return b"", b""
+
+
+def verify_proposal(
+    signed: bytes, message: MessageReference, *, current: HeaderRules, verifier: Verifier, now: int
+) -> ProposalVerified:
+    """Verify the headers of a proposal one by one; a bad one does not affect the others.
+
+    Args:
+        signed, message: The proposal as received, and its reference. The result does not repeat ``signed``.
+        current: The rules of the open round.
+        verifier: The verifier of the fleet. Only its certificate cache changes.
+        now: The current time, in unix milliseconds.
+
+    Raises:
+        RemoteProtocolError: The proposal cannot be decoded, or is for another plan.
+    """
+    proposal = decode_message(Proposal, signed)[0]
+    if proposal.plan != current.hash:
+        raise RemoteProtocolError(RejectReason.WRONG_PLAN)
+    members, excluded, sites = [], {}, {}
+    keys: dict[bytes, bytes] = {}
+    for raw in proposal.headers:
+        try:
+            member, key = _verify_header(raw, current=current, verifier=verifier, now=now)
+        except RemoteProtocolError as error:
+            name, site = _claims(raw)
+            excluded[name] = error.reason
+            if site is not None and error.reason in _LEAF_MAY_ADMIT:
+                sites[name] = site
+        else:
+            members.append(member)
+            keys[member.header] = key
+    return ProposalVerified(
+        message=message,
+        plan=current.hash,
+        members=tuple(members),
+        excluded=excluded,
+        sites=sites,
+        declined=proposal.declined,
+        rejected=proposal.rejected,
+        processor=proposal.processor,
+        keys=keys,
+    )
+
+
+def leave_out(
+    found: ProposalVerified, reason: RejectReason, is_bad: Callable[[UpdateHeader], bool]
+) -> ProposalVerified:
+    """Return a proposal without its bad members. They count against their sites."""
+    bad = {member.header.hex(): member.site for member in found.members if is_bad(member)}
+    return replace(
+        found,
+        members=tuple(member for member in found.members if not is_bad(member)),
+        excluded=found.excluded | dict.fromkeys(bad, reason),
+        sites=found.sites | bad,
+    )
+
+
+def _verify_header(raw: bytes, *, current: HeaderRules, verifier: Verifier, now: int) -> tuple[UpdateHeader, bytes]:
+    """Verify one update's header against the plan; return it and the key of its mask.
+
+    Raises:
+        RemoteProtocolError: The first check that fails.
+    """
+    header = parse_header(raw)
+    if header.size != len(raw):
+        detail = f"the header is followed by {len(raw) - header.size} extra bytes"
+        raise RemoteProtocolError(RejectReason.MALFORMED, detail)
+    certificate = verifier.header(header, kind=MessageKind.UPDATE, now=now)
+    plan = current.plan
+    if header.fields.round != plan.round:
+        detail = f"the update is for round {header.fields.round}, not round {plan.round}"
+        raise RemoteProtocolError(RejectReason.WRONG_ROUND, detail)
+    extension = UpdateExtension.decode(header)
+    if extension.plan != current.hash:
+        raise RemoteProtocolError(RejectReason.WRONG_PLAN)
+    if extension.model_sha256 != model_hash(plan):
+        raise RemoteProtocolError(RejectReason.WRONG_MODEL)
+    layout = current.layout
+    shape = (extension.bits, extension.lane_bits, extension.dimension, extension.meta_words)
+    wanted = (*widths(plan), layout.dimension, layout.meta_words)
+    if shape != wanted:
+        detail = f"the update has the shape {shape}, but the plan requires {wanted}"
+        raise RemoteProtocolError(RejectReason.WRONG_SHAPE, detail)
+    current.check_shape(header, extension)
+    check_invited(current.hash, certificate.id, plan.eligibility, current.quarantined)
+    seed, key = current.open_seed(header)
+    member = UpdateHeader(
+        device=certificate.id,
+        site=certificate.site,
+        owner=certificate.owner,
+        message_id=header.fields.message_id,
+        header=header.hash,
+        size=header.message_size,
+        signed_at=header.fields.issued_at,
+        usage=extension.usage,
+        seed=seed,
+        serial=certificate.serial,
+    )
+    return member, key
+
+
+def _claims(raw: bytes) -> tuple[str, str | None]:
+    """Return the hash in hex by which a receipt names a bad header, and its site, if it can be parsed."""
+    try:
+        header = parse_header(raw)
+    except RemoteProtocolError:
+        return digest(raw).hex(), None
+    return header.hash.hex(), claimed_site(header.certificate)

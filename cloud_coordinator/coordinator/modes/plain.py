@@ -1,0 +1,86 @@
+"""Check and decode the updates of a plain round."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import ProposalVerified, RevealVerified
+from fleetfed.cloud_coordinator.coordinator.modes.base import RoundUpdates
+from fleetfed.cloud_coordinator.coordinator.modes.headers import PlainHeaderRules
+from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
+from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
+from fleetfed.shared.aggregate.accumulator import PartialSum, decode_words, max_words_body
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.messages import Proposal, Reveal
+
+_OVERHEAD: Final = 1024
+"""Most bytes of a reveal besides its words."""
+_THREAD_FROM: Final = 256 * limits.KIB
+"""Size of a sum in bytes from which it is decoded in a thread."""
+
+
+class PlainUpdates(RoundUpdates):
+    """The updates of one plain round."""
+
+    site_rules = None
+
+    @property
+    def keeps_secret(self) -> bool:
+        """Whether the round has noise, which is derived from the secret."""
+        return self.plan.privacy is not None
+
+    @property
+    def hides_sizes(self) -> bool:
+        """Whether this is a DP round. The compressed sizes reveal data that its budget does not cover."""
+        return self.plan.privacy is not None
+
+    def header_rules(self) -> PlainHeaderRules:
+        """Return the rules for the headers of unmasked updates."""
+        return PlainHeaderRules(plan=self.plan, hash=self.hash, layout=self.ring.layout, quarantined=self.quarantined)
+
+    def on_commit(self, proposal: ProposalVerified) -> None:
+        """Keep nothing."""
+        del proposal
+
+    def max_reveal(self, gateway: str) -> int:
+        """Return the size of a full cohort's sum that does not compress."""
+        del gateway
+        return max_words_body(self.ring, self.plan.quorum.cohort_cap) + _OVERHEAD
+
+    async def on_reveal(self, event: RevealVerified, reveal: Reveal) -> RevealVerified:
+        """Decode the sum, and check every value."""
+        if reveal.reason is not None:
+            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, "a gateway cannot reject a commit in a plain round")
+        if len(reveal.words) < _THREAD_FROM:
+            partial = decode_words(reveal.words, self.ring, count=reveal.count)
+        else:
+            partial = await asyncio.to_thread(decode_words, reveal.words, self.ring, count=reveal.count)
+        return replace(event, stored=reveal.words, sum=partial)
+
+    def stored_sum(self, words: bytes, exchange: ExchangeRecord) -> PartialSum:
+        """Decode the sum as the gateway sent it."""
+        return decode_words(words, self.ring, count=len(exchange.members))
+
+    def restore_seeds(self, exchange: ExchangeRecord) -> set[bytes]:
+        """Return no seeds."""
+        del exchange
+        return set()
+
+    def votes(self, sums: RoundSum) -> None:
+        """Return None, because the gateways checked each device's reports."""
+
+    def outliers(self, exchanges: Sequence[ExchangeRecord]) -> dict[str, tuple[float, str]]:
+        """Return the outliers that the proposals name."""
+        committed = {member.device for each in exchanges for member in each.members}
+        return {
+            name: (score, each.gateway)
+            for each in exchanges
+            for name, score in own_message(each.proposal, Proposal)[0].outliers.items()
+            # A gateway can name any device, even one in another gateway's commit.
+            if name not in committed
+        }

@@ -1,0 +1,203 @@
+"""Process secure aggregation rounds: unmask each gateway's sum, and check it.
+
+A correctly masked sum decodes to a count word that equals its number of members, and to lanes within the range of that
+many contributions. A wrong one looks like noise. It does not show which member, or whether the gateway, made it wrong.
+It is dropped whole, because a second sum over a part of the same updates would reveal the others.
+
+Nothing here is durable. A gateway repeats its reveal until it gets a receipt, which it gets once the unmasked sum is
+stored. So after a crash the same reveal arrives again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.counters import CoordinatorCounters
+from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import ProposalVerified, RevealVerified
+from fleetfed.cloud_coordinator.coordinator.machine.round_state import SiteRules
+from fleetfed.cloud_coordinator.coordinator.modes.base import RoundUpdates
+from fleetfed.cloud_coordinator.coordinator.modes.seeds import MaskedHeaderRules
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
+from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
+from fleetfed.cloud_coordinator.coordinator.workers import Workers
+from fleetfed.shared.aggregate.accumulator import (
+    PartialSum,
+    Ring,
+    check_partial,
+    decode_masked,
+    encode_masked,
+    masked_size,
+)
+from fleetfed.shared.aggregate.meta import MetaSum
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.secure.box import SealSecret
+from fleetfed.shared.secure.prg import sum_masks
+from fleetfed.shared.wire.envelope import Digest, parse_header
+from fleetfed.shared.wire.masking import SecureAggregation
+from fleetfed.shared.wire.messages import Plan, Proposal, Reveal
+
+_log = logging.getLogger(__name__)
+
+
+_THREAD_FROM: Final = 1 << 20
+"""Size in bytes from which a sum is checked in a thread."""
+_MASK_SECONDS: Final = 5e-9
+"""Estimated processor seconds to generate and add one word of a mask."""
+_OVERHEAD: Final = 4096
+
+
+class MaskedUpdates(RoundUpdates):
+    """The updates of one secure round."""
+
+    keeps_secret = True
+    hides_sizes = False
+
+    def __init__(
+        self,
+        plan: Plan,
+        plan_hash: Digest,
+        ring: Ring,
+        secret: SealSecret | None,
+        *,
+        workers: Workers,
+        store: CoordinatorStore,
+        counters: CoordinatorCounters,
+    ) -> None:
+        super().__init__(plan, plan_hash, ring, secret, workers=workers)
+        self._store = store
+        self._counters = counters
+        self._keys: dict[str, dict[bytes, bytes]] = {}
+        """The mask keys of each gateway whose sum is still masked, by header hash."""
+
+    @property
+    def _secure(self) -> SecureAggregation:
+        assert self.plan.secure is not None
+        return self.plan.secure
+
+    @property
+    def site_rules(self) -> SiteRules:
+        """The rules for the members of each site, whose gateway applies them as well."""
+        return SiteRules(minimum_cohort=self._secure.minimum_cohort, minimum_owners=self._secure.minimum_owners)
+
+    def close(self) -> None:
+        """Forget the round's secret and the keys of its masks."""
+        super().close()
+        self._keys.clear()
+
+    # --- Proposals ----------------------------------------------------------------------------------------------------
+
+    def header_rules(self) -> MaskedHeaderRules:
+        """Return the rules for the headers of masked updates."""
+        return MaskedHeaderRules(
+            plan=self.plan,
+            hash=self.hash,
+            layout=self.ring.layout,
+            quarantined=self.quarantined,
+            secure=self._secure,
+            secret=self._open_secret(),
+        )
+
+    def on_commit(self, proposal: ProposalVerified) -> None:
+        """Keep the keys of the masks, so that no seed is opened twice."""
+        self._keys[proposal.message.gateway] = proposal.keys
+
+    # --- The gateway's reveal -----------------------------------------------------------------------------------------
+
+    def max_reveal(self, gateway: str) -> int:
+        """Return the largest allowed size of a gateway's reveal in bytes."""
+        record = self._store.exchange(self.plan.round, gateway)
+        if record is None or not record.members:
+            raise RemoteProtocolError(RejectReason.NOT_PROPOSED, "no updates were committed for this gateway")
+        return masked_size(self.ring) + _OVERHEAD
+
+    async def on_reveal(self, event: RevealVerified, reveal: Reveal) -> RevealVerified:
+        """Unmask and check the sum of a reveal. An invalid sum makes the event a failed one."""
+        gateway, number = event.message.gateway, self.plan.round
+        record = self._store.exchange(number, gateway)
+        assert record is not None
+        if record.reveal_header is not None:
+            # The first copy was unmasked after this one was admitted. The machine repeats its receipt.
+            return event
+        if reveal.reason is not None:
+            return self._rejected(event, reveal)
+        part = await self._unmask(reveal.words, record)
+        failed = _fault(part) if len(reveal.words) < _THREAD_FROM else await asyncio.to_thread(_fault, part)
+        # The round may have ended in the meantime.
+        self._open_secret()
+        if failed:
+            text = "round %d: %s: ALARM: the sum is invalid, so its devices are excluded: %s"
+            _log.error(text, number, gateway, failed)
+            return self._complete(replace(event, failed=failed))
+        # The words are stored as they are, because noise can exceed the range of the lanes.
+        return self._complete(replace(event, sum=part, stored=bytes(encode_masked(part))))
+
+    def _rejected(self, event: RevealVerified, reveal: Reveal) -> RevealVerified:
+        """Record that a gateway rejected its commit, and stop waiting for its sum."""
+        if reveal.count or reveal.words:
+            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, "the reveal rejects the commit but contains a sum")
+        _log.error(
+            "round %d: %s: ALARM: the gateway rejected its commit, so its devices do not count: %s: %s",
+            self.plan.round,
+            event.message.gateway,
+            reveal.reason,
+            reveal.detail,
+        )
+        return self._complete(replace(event, rejection=True))
+
+    def _open_secret(self) -> SealSecret:
+        if self.secret is None:
+            raise RemoteProtocolError(RejectReason.LATE, "the round is over, and its secret was destroyed")
+        return self.secret
+
+    async def _unmask(self, words: bytes, record: ExchangeRecord) -> PartialSum:
+        """Subtract the masks of exactly the committed members."""
+        masked, n_words = decode_masked(words, self.ring, count=len(record.members)), self.ring.layout.n_words
+        self._open_secret()
+        keys = [self._keys[record.gateway][member.header] for member in record.members]
+        masks = await self.workers.run(partial(sum_masks, keys, n_words), seconds=len(keys) * n_words * _MASK_SECONDS)
+        unmasked = masked.words - masks
+        self.ring.meta.clear_blinded_holdout(unmasked[self.ring.layout.value_words :])
+        return PartialSum(self.ring, unmasked, masked.count)
+
+    def _complete(self, event: RevealVerified) -> RevealVerified:
+        self._keys.pop(event.message.gateway, None)
+        self._counters.count_reveal(failed=bool(event.failed))
+        return event
+
+    def votes(self, sums: RoundSum) -> tuple[MetaSum, ...]:
+        """Return the reports of each gateway's sum."""
+        return sums.metas()
+
+    def outliers(self, exchanges: Sequence[ExchangeRecord]) -> dict[str, tuple[float, str]]:
+        """Return none. Gateways cannot see masked updates, so any outliers that they name are made up."""
+        return {}
+
+    # --- After a restart ----------------------------------------------------------------------------------------------
+
+    def stored_sum(self, words: bytes, exchange: ExchangeRecord) -> PartialSum:
+        """Decode the stored sum of a reveal."""
+        return decode_masked(words, self.ring, count=len(exchange.members))
+
+    def restore_seeds(self, exchange: ExchangeRecord) -> set[bytes]:
+        """Open the seeds of the committed updates, keep the keys of their masks, and return their hashes."""
+        rules, members = self.header_rules(), {member.header for member in exchange.members}
+        headers = map(parse_header, own_message(exchange.proposal, Proposal)[0].headers)
+        opened = {header.hash: rules.open_seed(header) for header in headers if header.hash in members}
+        if exchange.reveal_header is None:
+            self._keys[exchange.gateway] = {name: key for name, (_, key) in opened.items()}
+        return {seed for seed, _ in opened.values()}
+
+
+def _fault(part: PartialSum) -> str:
+    """Return the `RejectReason` of an invalid unmasked sum, or an empty string for a valid one."""
+    try:
+        check_partial(part)
+    except RemoteProtocolError as error:
+        return error.reason.value
+    return ""

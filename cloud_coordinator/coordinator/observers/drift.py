@@ -1,0 +1,121 @@
+"""Report when the devices' data differ from those of the active release. `training.drift` has the distances."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Sequence
+from dataclasses import asdict, dataclass, replace
+
+from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.machine import events
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
+from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
+from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
+from fleetfed.cloud_coordinator.coordinator.round.unconfirmed import UnconfirmedWarnings
+from fleetfed.cloud_coordinator.coordinator.storage.tables import RoundRecord
+from fleetfed.cloud_coordinator.coordinator.training.drift import DRIFT, DataProfile, DriftLog, profile_analytics
+from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard
+from fleetfed.shared.aggregate.meta import Report
+from fleetfed.shared.control.states import State
+from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.analytics import AnalyticsQuery
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(kw_only=True, eq=False)
+class DriftObserver(Observer):
+    """Keeps the fleet's data profiles, and schedules the evaluation rounds that watch a finished run.
+
+    Attributes:
+        history: The last finished rounds, oldest first.
+    """
+
+    context: Context
+    machine: CoordinatorMachine
+    registry: ModelRegistry
+    guard: DivergenceGuard
+    history: Sequence[RoundRecord]
+    unconfirmed: UnconfirmedWarnings
+
+    def __post_init__(self) -> None:
+        self._stored = self.context.store.decoded_document(DRIFT, DriftLog, what="data profile") or DriftLog()
+        # An unconfirmed profile must not become the baseline for confirmed ones.
+        self._doubted = DriftLog()
+
+    @property
+    def log(self) -> DriftLog:
+        """The drift log of the current model. It is empty while drift detection is off."""
+        return self._current(self._stored)
+
+    def _current(self, log: DriftLog) -> DriftLog:
+        latest = self.registry.versions.latest
+        card = b"" if latest is None else latest.card
+        return log if self.machine.run.config.drift is not None and log.card == card else DriftLog(card=card)
+
+    def ask(self, query: AnalyticsQuery, config: RoundConfig, *, trains: bool) -> AnalyticsQuery:
+        """Ask for the data profile, if drift detection is on."""
+        if config.drift is None:
+            return query
+        profile = profile_analytics(self.registry.versions.card(self.registry.versions.recent[0]))
+        return replace(query, classes=profile.classes, channels=profile.channels)
+
+    def record(self, result: ClosedRound) -> Findings:
+        """Compare the round's data profile with that of the active release."""
+        config, reports = result.config.drift, result.reports
+        profile = None if reports is None else reports.agreed.profile
+        if config is None or reports is None or profile is None or profile.devices < result.plan.fewest_per_site:
+            return Findings()
+        confirmed, raised = Report.PROFILE not in reports.agreed.unconfirmed, False
+        after = self._current(self._stored if confirmed else self._doubted).observe(
+            DataProfile.of(profile, version=result.record.version, population=self.machine.fleet.known),
+            reports.metrics.card,
+            config,
+            active=self.registry.released_version or self.registry.versions.latest_number,
+            kept=[each.version for each in self.registry.releases.needed],
+        )
+        assert after.last is not None
+        if reports.of_fleet and confirmed:
+            raised = self._store(after)
+        elif reports.of_fleet:
+            self._doubted = after
+            if after.alarm:
+                what = f"{'; '.join(after.last.changes)}, but no drift alarm was raised"
+                self.unconfirmed.add(Report.PROFILE, what, round_=result.record.number)
+        return Findings(
+            report={DRIFT: asdict(after.last) | {"changes": list(after.last.changes), "alarm": self.log.alarm}},
+            followed=[events.DataDrifted()] if raised and config.retrain else [],
+        )
+
+    def _store(self, after: DriftLog) -> bool:
+        """Store the drift log, and return whether it raises a new alarm."""
+        before, self._stored = self.log, after
+        self.context.store.put_document(DRIFT, codec.encode(after))
+        if raised := after.alarm and not before.alarm:
+            _log.warning("round %d: %s", self.machine.last_round, after.warning)
+            # Scores on the old data say nothing about versions for the new data.
+            self.registry.change_releases(self.registry.releases.forget_held_out_scores())
+            self.guard.restart(self.registry.versions.recent[0])
+        return raised
+
+    def warnings(self) -> Iterable[str]:
+        """Return the drift alarm."""
+        return [self.log.warning]
+
+    def next_deadline(self) -> int | None:
+        """Return when a finished run is evaluated, at its end and after each interval, or None."""
+        machine, history = self.machine, self.history
+        config = machine.run.config.drift
+        if machine.state is not State.FINISHED or config is None or not config.interval or not history:
+            return None
+        last = history[-1]
+        if last.version and machine.measurement_requested < last.closed:
+            return last.closed
+        return max(last.closed, machine.measurement_requested) + round(1000 * config.interval)
+
+    def timer(self, now: int) -> Sequence[events.Event]:
+        """Request an evaluation round on the devices that train."""
+        config = self.machine.run.config
+        return [events.MeasurementRequested(fraction=config.fraction, labels=config.labels, watch=True)]

@@ -1,0 +1,50 @@
+"""Quarantine devices that misbehave in rounds, and keep quarantined devices out of plans."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass
+
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
+from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
+from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
+from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.wire.envelope import MessageKind, parse_header
+from fleetfed.shared.wire.messages import Commit, Proposal
+
+
+@dataclass(kw_only=True, eq=False)
+class QuarantineObserver(Observer):
+    """Counts outliers and bad seals against their devices."""
+
+    context: Context
+    quarantine: QuarantineList
+
+    def left_out(self) -> Collection[str]:
+        """Return the quarantined devices."""
+        return self.quarantine.devices
+
+    def record(self, result: ClosedRound) -> Findings:
+        """Add the round's strikes."""
+        number, now, config = result.record.number, result.record.closed, result.config.quarantine
+        bad = [device for each in result.exchanges for device in self._bad_seals(each)]
+        after = self.quarantine.current.add_bad_seals(bad, round=number, now=now, config=config)
+        outliers = result.updates.outliers(result.exchanges)
+        self.quarantine.change(after.add_outliers(outliers, round=number, now=now, config=config))
+        return Findings()
+
+    def _bad_seals(self, exchange: ExchangeRecord) -> Iterator[str]:
+        """Yield the devices that signed an update whose sealed key does not open."""
+        if RejectReason.BAD_BOX not in exchange.excluded:
+            return
+        commit, signed = own_message(exchange.commit, Commit)
+        for raw in own_message(exchange.proposal, Proposal)[0].headers:
+            with contextlib.suppress(RemoteProtocolError):
+                header = parse_header(raw)
+                if commit.excluded.get(header.hash.hex()) == RejectReason.BAD_BOX:
+                    # The update may have expired since the commit.
+                    yield self.context.verifier.header(header, kind=MessageKind.UPDATE, now=signed.fields.issued_at).id

@@ -1,0 +1,176 @@
+"""Release a round's version, and roll back a release that is worse on the devices. `release.log` has the rules."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, replace
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.machine import events
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.release.log import (
+    ReleaseLog,
+    ReleaseStage,
+    as_canary,
+    candidate,
+    due,
+    judge,
+    judge_scores,
+    sure_gain,
+)
+from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
+from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
+from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound, Reports
+from fleetfed.cloud_coordinator.coordinator.round.unconfirmed import UnconfirmedWarnings
+from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
+from fleetfed.shared.aggregate.analytics import Comparison
+from fleetfed.shared.aggregate.meta import Report
+from fleetfed.shared.model.metric import Score
+from fleetfed.shared.system.on_demand import Workload
+from fleetfed.shared.wire.analytics import AnalyticsQuery, VersionRef
+from fleetfed.shared.wire.messages import Plan, Release
+
+_GATHER: Final = 30_000
+"""Milliseconds after a start in which the gateways' device lists arrive."""
+
+
+@dataclass(kw_only=True, eq=False)
+class ReleaseObserver(Observer):
+    """Makes the automatic decisions about releases."""
+
+    context: Context
+    machine: CoordinatorMachine
+    fleet: KnownFleet
+    registry: ModelRegistry
+    unconfirmed: UnconfirmedWarnings
+
+    def __post_init__(self) -> None:
+        self._config = self.context.config.release
+        self._started = self.context.clock()
+        self._prepared: tuple[Release, Score | None] | None = None
+
+    def ask(self, query: AnalyticsQuery, config: RoundConfig, *, trains: bool) -> AnalyticsQuery:
+        """Compare a new release with the one before it.
+
+        An evaluation round compares the latest version with the active release instead, unless that version is the new
+        release.
+        """
+        base, log = self.registry.versions.recent[0], self.registry.releases
+        pair, used = [(each.version, each.sha256, each.card) for each in log.to_compare], log.last(ReleaseStage.ACTIVE)
+        if not trains and used is not None and (not pair or log.is_due(base.version, 1)):
+            release = used.release
+            pair = [(base.version, base.sha256, base.card_ref), (release.version, release.sha256, release.card)]
+        # Devices run both files with the card of the plan's model.
+        files = {sha256 for _, sha256, card in pair if card.digest == base.card_ref.digest}
+        # Devices compare versions by the model's own metric, which must not overrule another monitor.
+        judges = config.monitor in (None, self.registry.versions.card(base).metric)
+        if len(files) < 2 or not judges or self.context.verifier.policy.same_work:
+            return query
+        return replace(query, compare=tuple(VersionRef(version=n, sha256=sha256) for n, sha256, _ in pair))
+
+    async def prepare(self, result: ClosedRound) -> None:
+        """Choose the version to release, and compress its file in a thread."""
+        self._prepared = None
+        if (reports := result.reports) is None:
+            return
+        if result.made is not None:
+            chosen = self._candidate(result.config, reports, result.made.record)
+        else:
+            chosen = self.registry.versions.recent[0] if self._prefers_latest(result.plan, reports) else None
+        if chosen is not None:
+            release = await asyncio.to_thread(self.registry.versions.release_of, chosen)
+            self._prepared = as_canary(release, self._config), Score.of(chosen.metrics, reports.metrics.monitor)
+
+    def record(self, result: ClosedRound) -> Findings:
+        """Judge the release that the devices compared, and add the prepared one."""
+        plan, reports, now = result.plan, result.reports, self.context.clock()
+        if reports is None:
+            return Findings()
+        log = self._judged(plan, reports)
+        # An operator may have changed the releases since `prepare`.
+        if self._prepared is not None and log.is_due(self._prepared[0].version, 1):
+            log = log.add(*self._prepared, now=now, reason="" if result.made else "better on devices")
+        if result.made is None:
+            self.registry.change_releases(log)
+        else:
+            self.registry.amend_releases(log)
+        if (comparison := _comparison(plan, reports)) is None:
+            return Findings()
+        return Findings(report={"comparison": {"versions": _compared(plan)} | asdict(comparison)})
+
+    def _candidate(self, config: RoundConfig, reports: Reports, made: VersionRecord) -> VersionRecord | None:
+        """Return the version to release after a training round, or None."""
+        base, monitor = reports.base, reports.metrics.monitor
+        score = Score.of(made.metrics | reports.measured, monitor)
+        last = (score is not None and score.reaches(config.target)) or self.machine.made + 1 == config.rounds
+        best = self.machine.run.best.after(score, made.version)
+        if best.is_final(config.early_stopping):
+            last, kept = True, self.context.store.version(best.version)
+            if kept is not None and kept.file is not None:
+                base = made = kept
+        log = self.registry.releases.rescored(monitor, self._metrics_of)
+        return candidate(log, self._config, base=base, made=made, last=last, monitor=monitor)
+
+    def _metrics_of(self, version: int) -> dict[str, float]:
+        record = self.context.store.version(version)
+        return {} if record is None else record.metrics
+
+    def _prefers_latest(self, plan: Plan, reports: Reports) -> bool:
+        """Return whether drift detection found the latest version better on devices than the release.
+
+        No training round measures the last version of a run, and after drift a validation set has the old data.
+        """
+        comparison, asked, latest = _comparison(plan, reports), self.machine.run.measurement, reports.base.version
+        if comparison is None or asked is None or not asked.watch or not self.registry.releases.is_due(latest, 1):
+            return False
+        of_latest = _compared(plan)[0] == latest and Report.COMPARISON not in reports.agreed.unconfirmed
+        return of_latest and sure_gain(comparison, reports.metrics.card.metric) > self._config.tolerance
+
+    def _judged(self, plan: Plan, reports: Reports) -> ReleaseLog:
+        """Return the releases after a round that may have compared the latest one."""
+        log, compared, metric = self.registry.releases, _compared(plan), reports.metrics.card.metric
+        # An operator may have changed the releases during the round.
+        if not compared or compared != [each.version for each in log.to_compare] or not reports.of_fleet:
+            return log
+        tolerance, comparison = self._config.tolerance, _comparison(plan, reports)
+        if comparison is not None and Report.COMPARISON in reports.agreed.unconfirmed:
+            if sure_gain(comparison, metric) < -tolerance:
+                what = f"release {compared[0]} is worse on devices than release {compared[1]}, but was not rolled back"
+                self.unconfirmed.add(Report.COMPARISON, what, round_=plan.round)
+            tolerance = math.inf
+        return judge_scores(log, comparison, metric, tolerance=tolerance, now=self.context.clock())
+
+    def next_deadline(self) -> int | None:
+        """Return when the trial period of the latest release ends."""
+        at, present = due(self.registry.releases, self._config), self.machine.fleet
+        # After a start, and while no gateway is connected or asleep, nobody has reported yet.
+        if at is None or not self.fleet.lists or not (present.gateways or present.sleeping):
+            return None
+        return max(at, self._started + _GATHER)
+
+    def timer(self, now: int) -> Sequence[events.Event]:
+        """Promote the latest release or roll it back, depending on how many devices hold it back."""
+        self.registry.change_releases(judge(self.registry.releases, self.fleet.lists.values(), now))
+        return ()
+
+    def workload(self, now: int) -> Workload:
+        """Return whether a pending decision keeps an on-demand coordinator running."""
+        at = due(self.registry.releases, self._config)
+        if at is None or now < at:
+            return Workload.NONE
+        return Workload.EXPECTED if self.next_deadline() is None else Workload.BUSY
+
+
+def _comparison(plan: Plan, reports: Reports) -> Comparison | None:
+    """Return a round's comparison, unless fewer devices made it than a masked sum needs."""
+    found = reports.agreed.comparison
+    return found if found is not None and found.devices >= plan.fewest_per_site else None
+
+
+def _compared(plan: Plan) -> list[int]:
+    return [] if plan.analytics is None else [each.version for each in plan.analytics.compare]

@@ -1,0 +1,83 @@
+"""Derive the grid, the lanes and the noise of a DP plan from its settings.
+
+The clip is an L2 norm in weight units. The grid is chosen so that a delta with that norm has coordinates of
+``resolution`` levels (root mean square). So the clip in *levels*, and with it the noise, depends only on the number of
+parameters.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.privacy import accounting
+from fleetfed.cloud_coordinator.coordinator.privacy.accounting import Segment
+from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
+from fleetfed.shared.aggregate.lanes import MAX_BITS, choose_lane_bits, levels
+from fleetfed.shared.privacy.clipping import rounded_norm
+from fleetfed.shared.privacy.counts import COUNTS_NORM
+from fleetfed.shared.privacy.mechanism import ring_noise
+from fleetfed.shared.wire.messages import Quantization
+from fleetfed.shared.wire.privacy import Mechanism, Privacy
+
+_PEAK: Final = 60.0
+"""Largest coordinate, in units of the rms of a delta at the clip, that is not clipped separately."""
+
+
+def norm_levels(config: PrivacyConfig, dimension: int) -> float:
+    """Return the norm of a delta at the clip, in levels, before rounding."""
+    return max(config.resolution * math.sqrt(dimension), 1.0)
+
+
+def privacy_of(config: PrivacyConfig, dimension: int) -> Privacy:
+    """Return the privacy part of a plan, for a model with ``dimension`` parameters.
+
+    Raises:
+        ConfigError: No noise multiplier meets the budget, or dp-accounting is not installed.
+    """
+    privacy = Privacy(
+        mechanism=config.mechanism,
+        clip=rounded_norm(norm_levels(config, dimension), dimension),
+        noise_multiplier=config.noise_multiplier or 1.0,
+        max_participations=config.participations,
+        min_separation=config.separation,
+        sums=config.sums if config.mechanism is Mechanism.GATEWAYS else 1,
+        honest=config.honest,
+        epsilon=0.0,
+        delta=config.delta,
+    )
+    segment = Segment.of(privacy, dimension).full()
+    if not config.noise_multiplier:
+        multiplier = accounting.calibrate(segment, config.epsilon, config.delta)
+        privacy = replace(privacy, noise_multiplier=multiplier)
+        segment = replace(segment, noise_multiplier=multiplier)
+    return replace(privacy, epsilon=accounting.epsilon((segment,), config.delta))
+
+
+def quantization_of(
+    config: PrivacyConfig,
+    privacy: Privacy,
+    *,
+    dimension: int,
+    tensors: int,
+    cohort_cap: int,
+    counts: bool = False,
+) -> Quantization:
+    """Return the grid of a round: one scale for all tensors, from public numbers only.
+
+    Args:
+        config: The privacy configuration, which sets the clip and the resolution.
+        privacy: The result of `privacy_of`.
+        dimension, tensors: The model's number of parameters and of tensors.
+        cohort_cap: The maximum number of contributors.
+        counts: Whether updates end with counts, of which a single one may have their whole norm.
+    """
+    long = norm_levels(config, dimension)
+    needed = min(long, max(_PEAK * config.resolution, COUNTS_NORM * long * counts))
+    bits = next((bits for bits in range(2, MAX_BITS) if levels(bits) >= needed), MAX_BITS)
+    noise = ring_noise(privacy)
+    assert noise is not None
+    lane_bits = choose_lane_bits(bits, cohort_cap, noise=noise.slack(cohort_cap))
+    v_max = min(max(levels(bits) * config.clip / long, 1e-30), 1e30)
+    return Quantization(bits=bits, lane_bits=lane_bits, clips=(v_max,) * tensors, weight_cap=1)

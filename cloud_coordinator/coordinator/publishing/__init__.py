@@ -1,0 +1,1 @@
+"""Outgoing packets and retained messages, which are sent only once they are durable."""

@@ -1,0 +1,223 @@
+"""Publish the retained messages of the coordinator's site: manifest, object chunks, plan and results.
+
+Rules (`docs/concepts/protocol.md`, "General rules", 4):
+
+- Chunks precede the manifest that names them, and the manifest precedes the plan that trains from it.
+- A round's results precede its end and the next plan. A device must know the result of its last update before it trains
+  again.
+- An object is stored in the database before its first chunk is sent, so that after a crash every chunk that the broker
+  may hold is known and can be cleared.
+- Chunks are cleared once neither of the last two manifests names them, and after the current one is published.
+- Everything is queued at every start. The session republishes it whenever the broker may have lost it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
+from fleetfed.shared.system.blobstore import BlobStore
+from fleetfed.shared.wire.blobs import part_count, part_size, wrap
+from fleetfed.shared.wire.envelope import Digest
+from fleetfed.shared.wire.messages import BlobRef, Manifest, Need
+from fleetfed.shared.wire.topics import Broadcast, SiteTopics
+
+MANIFEST: Final = "manifest"
+PREVIOUS: Final = "previous_manifest"
+PLAN: Final = "plan"
+PLAN_QUARANTINE: Final = "plan_quarantine"
+RESULTS: Final = "results"
+
+_AGAIN_AFTER: Final = 2_000
+"""Milliseconds in which a requested chunk is published at most once."""
+
+
+class Publisher:
+    """The retained messages of the coordinator's site, which are sent in the order of the calls.
+
+    Args:
+        topics: The topics of the coordinator's site.
+        store, blobs: The database and the store of large objects.
+        send: Queues a packet for the broker.
+        chunk: The maximum chunk size, in bytes.
+        on_manifest: Called with the current manifest whenever it is published.
+    """
+
+    def __init__(
+        self,
+        topics: SiteTopics,
+        *,
+        store: CoordinatorStore,
+        blobs: BlobStore,
+        send: Callable[[Outgoing], None],
+        chunk: int,
+        on_manifest: Callable[[Manifest], None],
+    ) -> None:
+        self._on_manifest = on_manifest
+        self._largest = chunk
+        self._topics = topics
+        self._store = store
+        self._blobs = blobs
+        self._send = send
+        self._served: dict[tuple[bytes, int], int] = {}
+        self._published = store.published()
+        self._current = self._parsed(MANIFEST)
+        self._previous = self._parsed(PREVIOUS)
+
+    @property
+    def manifest(self) -> Manifest | None:
+        """The current manifest, or None before the first version."""
+        return None if self._current is None else self._current.manifest
+
+    @property
+    def has_large_chunks(self) -> bool:
+        """Whether the current manifest names chunks that are too large, because the chunk size was lowered since."""
+        return self._current is not None and not all(map(self._fits, self._current.refs))
+
+    def fitted(self, manifest: Manifest) -> Manifest:
+        """Return the manifest with all objects in chunks that fit; a published object keeps its chunks if they do."""
+
+        def fit(ref: BlobRef) -> BlobRef:
+            ref = self._published.get(Digest(ref.digest), ref)
+            if self._fits(ref):
+                return ref
+            return wrap(self._blobs.get(ref.digest), raw_size=ref.raw_size, chunk=self._largest).ref
+
+        return replace(
+            manifest,
+            card=fit(manifest.card),
+            full=fit(manifest.full),
+            patches=tuple(replace(each, blob=fit(each.blob)) for each in manifest.patches),
+            releases=tuple(replace(each, card=fit(each.card), file=fit(each.file)) for each in manifest.releases),
+        )
+
+    def _fits(self, ref: BlobRef) -> bool:
+        return part_size(ref, 0) <= self._largest
+
+    def store_manifest(self, message: bytes) -> None:
+        """Store a signed manifest as the current one, and record its objects as published."""
+        with self._store.transaction():
+            before, self._current = self._current, _Signed(message, _manifest(message))
+            self._store.put_document(MANIFEST, message)
+            # Another manifest of the same version may name other releases; the version before stays available.
+            if before is not None and before.manifest.version != self._current.manifest.version:
+                self._store.put_document(PREVIOUS, before.message)
+                self._previous = before
+            for ref in self._current.refs:
+                if (known := self._published.get(Digest(ref.digest))) != ref:
+                    if known is not None:
+                        self._store.drop_published([Digest(ref.digest)])
+                    self._store.add_published(ref)
+                    self._published[Digest(ref.digest)] = ref
+
+    def model(self) -> None:
+        """Publish the current manifest after its new objects, and clear the chunks of obsolete ones."""
+        if self._current is None:
+            return
+        old = set() if self._previous is None else {ref.digest for ref in self._previous.refs}
+        self._chunks(ref for ref in self._current.refs if ref.digest not in old)
+        self._retain(Broadcast.MODEL, self._current.message)
+        self._clear(old | {ref.digest for ref in self._current.refs})
+        self._on_manifest(self._current.manifest)
+
+    def plan(self) -> None:
+        """Publish the stored plan, or the end of the round that replaced it, after the plan's quarantine list."""
+        if listed := self._store.document(PLAN_QUARANTINE):
+            self._retain(Broadcast.QUARANTINE, listed)
+        self._document(PLAN, Broadcast.PLAN)
+
+    def end(self) -> None:
+        """Publish the results of the last rounds, then the end of the last one in place of its plan."""
+        self._document(RESULTS, Broadcast.RESULTS)
+        self.plan()
+
+    def everything(self) -> None:
+        """Publish all durable retained messages: a new process does not know which of them the broker has."""
+        if self._current is not None:
+            signed = (self._current,) if self._previous is None else (self._previous, self._current)
+            refs = {ref.digest: ref for each in signed for ref in each.refs}
+            self._chunks(refs.values())
+            self._retain(Broadcast.MODEL, self._current.message)
+            self._clear(set(refs))
+            self._on_manifest(self._current.manifest)
+        self.end()
+
+    def need(self, need: Need, now: int) -> int:
+        """Republish the chunks that a member is missing, and return their number.
+
+        Such requests are unsigned, so only published objects are served, each chunk at most every two seconds.
+        """
+        ref = self._published.get(Digest(need.digest))
+        if ref is None or not self._blobs.has(ref.digest):
+            return 0
+        self._served = {key: at for key, at in self._served.items() if now - at < _AGAIN_AFTER}
+        wanted = [i for i in need.missing if i < part_count(ref) and (ref.digest, i) not in self._served]
+        for index in wanted:
+            self._served[ref.digest, index] = now
+            self._chunk(ref, index)
+        return len(wanted)
+
+    def _parsed(self, name: str) -> _Signed | None:
+        message = self._store.document(name)
+        return None if message is None else _Signed(message, _manifest(message))
+
+    def _cleared(self, digest: Digest) -> None:
+        # A rollback may have published the object again before the broker confirmed that its chunks were cleared.
+        named = (ref for signed in (self._current, self._previous) if signed is not None for ref in signed.refs)
+        if any(ref.digest == digest for ref in named):
+            return
+        self._published.pop(digest, None)
+        self._store.drop_published([digest])
+
+    def _document(self, name: str, what: Broadcast) -> None:
+        message = self._store.document(name)
+        if message is not None:
+            self._retain(what, message)
+
+    def _retain(self, what: Broadcast, payload: bytes) -> None:
+        self._send(Outgoing(topic=self._topics.broadcast(what), payload=payload, retain=True))
+
+    def _chunks(self, refs: Iterable[BlobRef]) -> None:
+        for ref in filter(self._fits, refs):
+            for index in range(part_count(ref)):
+                self._chunk(ref, index)
+
+    def _chunk(self, ref: BlobRef, index: int) -> None:
+        topic = self._topics.blob(ref.digest, index)
+        self._send(Outgoing(topic=topic, payload=partial(self._blobs.chunk, ref, index), retain=True))
+
+    def _clear(self, keep: set[bytes]) -> None:
+        for digest, ref in list(self._published.items()):
+            if digest in keep:
+                continue
+            count = part_count(ref)
+            for index in range(count):
+                topic = self._topics.blob(digest, index)
+                done = partial(self._cleared, digest) if index == count - 1 else None
+                self._send(Outgoing(topic=topic, payload=b"", retain=True, done=done))
+
+
+@dataclass(frozen=True, slots=True)
+class _Signed:
+    """A signed manifest and its decoded content."""
+
+    message: bytes
+    manifest: Manifest
+
+    @property
+    def refs(self) -> list[BlobRef]:
+        return refs_of(self.manifest)
+
+
+def refs_of(manifest: Manifest) -> list[BlobRef]:
+    """Return references to all objects that a manifest names."""
+    released = (ref for release in manifest.releases for ref in (release.card, release.file))
+    return [manifest.card, *(patch.blob for patch in manifest.patches), manifest.full, *released]
+
+
+def _manifest(message: bytes) -> Manifest:
+    return own_message(message, Manifest)[0]

@@ -1,0 +1,173 @@
+"""Training rounds: make the next version from the sum of the deltas, unless the model diverged."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.machine import events
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.purposes.model import LatestModel
+from fleetfed.cloud_coordinator.coordinator.round.purpose import Finish, PurposeHandler
+from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound, Reports
+from fleetfed.cloud_coordinator.coordinator.round.unconfirmed import UnconfirmedWarnings
+from fleetfed.cloud_coordinator.coordinator.storage.history import history_row
+from fleetfed.cloud_coordinator.coordinator.storage.tables import History, RoundRecord, VersionRecord
+from fleetfed.cloud_coordinator.coordinator.training.clips import shrink_clips
+from fleetfed.cloud_coordinator.coordinator.training.guard import DivergenceGuard, Judgment
+from fleetfed.cloud_coordinator.coordinator.training.plan import default_training_time, training_purpose
+from fleetfed.cloud_coordinator.coordinator.training.step import StepError
+from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersion
+from fleetfed.shared.aggregate.meta import Report
+from fleetfed.shared.control import aborts
+from fleetfed.shared.model.metric import Score
+from fleetfed.shared.wire.messages import DeclineReason, Outcome, TrainPurpose
+
+_log = logging.getLogger(__name__)
+
+_COLLECT_EVERY: Final = 10
+"""Versions between two collections of the blob store."""
+_LOOK_BACK: Final = 5
+"""Rounds in which to look for the time and the clips that devices need."""
+
+
+@dataclass(kw_only=True, eq=False)
+class TrainingRounds(PurposeHandler):
+    """The handler of `TrainPurpose`.
+
+    Attributes:
+        history: The last finished rounds, oldest first.
+    """
+
+    context: Context
+    machine: CoordinatorMachine
+    latest: LatestModel
+    guard: DivergenceGuard
+    unconfirmed: UnconfirmedWarnings
+    history: Sequence[RoundRecord]
+
+    def purpose(self, config: RoundConfig, request: events.MeasurementRequested | None) -> TrainPurpose:
+        """Ask the devices to train the latest version."""
+        latest, history = self.latest, self.latest.history
+        return training_purpose(
+            latest.under_policy(config),
+            base=self._base(),
+            card=latest.card,
+            history=history,
+            devices=self.machine.fleet.devices,
+            last_sum=self._largest_sum(self.history[-1].number if self.history else 0, config),
+            seconds=self._training_time(config, history),
+            analytics=latest.analytics(config, trains=True),
+        )
+
+    def _base(self) -> VersionRecord:
+        """Return the latest version. Its clips shrink with each attempt in which an update was rounded to zero."""
+        base = self.latest.version
+        attempts = (each for each in list(self.history)[-_LOOK_BACK:] if each.base == base.version)
+        if failed := sum(DeclineReason.ROUNDED_TO_ZERO in each.report.get("declined", {}) for each in attempts):
+            return replace(base, clips=shrink_clips(base.clips, self.latest.card.statistics, aborts=failed))
+        return base
+
+    def _largest_sum(self, number: int, config: RoundConfig) -> int:
+        """Return the size of a round's largest sum, which includes devices that connected during that round."""
+        if config.fraction * self.machine.fleet.devices >= config.cohort_cap:
+            return 0
+        return max((len(each.members) for each in self.context.store.exchanges(number)), default=0)
+
+    def _training_time(self, config: RoundConfig, history: History) -> float:
+        """Return a plan's training time in seconds. It is 0 for no limit, or if no device has trained yet.
+
+        A typical device needs the median time of the last updates to this model. If a limit is too short, half of the
+        updates use all of it, so the next limit is longer.
+        """
+        if config.training.seconds or not config.time_budget_factor:
+            return config.training.seconds
+        for record in self.context.store.rounds(limit=_LOOK_BACK):
+            members = (each for exchange in self.context.store.exchanges(record.number) for each in exchange.members)
+            times = [each.signed_at - record.opened for each in members if each.signed_at]
+            if times and record.base >= history.since and record.trains:
+                return default_training_time(config, times)
+        return 0.0
+
+    async def finish(self, closed: ClosedRound) -> Finish:
+        """Make the round's version in a thread, evaluate it, and check it for divergence."""
+        clock, registry, number = self.context.clock, self.latest.registry, closed.record.number
+        began = clock()
+        try:
+            made = await asyncio.to_thread(
+                registry.versions.of_round,
+                closed.sum.total(),
+                plan=closed.plan,
+                robust=closed.sum.robust_mean(),
+                sums=closed.updates.reader(closed.sum),
+            )
+        except StepError as error:
+            return Finish(None, partial(events.StepFailed, str(error)))
+        reports = self.latest.reports(closed, made.meta)
+        made = replace(made, meta=reports.agreed)
+        judgment = await self.guard.judge(made, number=number, config=closed.config, now=clock())
+        if judgment.warning:
+            self.unconfirmed.add(Report.HOLDOUT, judgment.warning, round_=number)
+        result = None if judgment.divergence else self._committed(closed, made, reports, began=began)
+
+        def store() -> events.Event:
+            self.guard.keep(judgment.state)
+            registry.add_metrics(reports.measured)
+            return self._stop(judgment) if result is None else self._store_version(result)
+
+        return Finish(result, store)
+
+    def _committed(self, closed: ClosedRound, made: RoundVersion, reports: Reports, *, began: int) -> ClosedRound:
+        now, record = self.context.clock(), closed.record
+        metrics = made.record.metrics | record.privacy_cost
+        version = replace(made.record, round=record.number, plan_hash=record.plan_hash, created=now, metrics=metrics)
+        row = reports.metrics.row(metrics | reports.measured, custom=bool(self.context.config.evaluator))
+        return replace(closed, reports=reports, made=replace(made, record=version)).ended(
+            Outcome.COMMITTED,
+            row | {"step_seconds": max(0, now - began) / 1000},
+            now=now,
+            version=version.version,
+            weight=made.meta.weight,
+            patch_bytes=0 if version.patch_ref is None else version.patch_ref.size,
+        )
+
+    def _store_version(self, result: ClosedRound) -> events.StepStored:
+        assert result.made is not None
+        record, version = result.record, result.made.record
+        self.latest.registry.add_version(version)
+        if version.version % _COLLECT_EVERY == 0:
+            self.context.store.after_commit(self._forget_old_files)
+        values = ", ".join(f"{name} {value:.4g}" for name, value in version.metrics.items() if name in record.report)
+        _log.info(
+            "round %d: version %d from %d devices: %s", record.number, version.version, record.participants, values
+        )
+        return events.StepStored(version=version.version, score=Score.of(record.report))
+
+    def _forget_old_files(self) -> None:
+        self.context.store.forget_files(keep=self.context.config.storage.keep_versions)
+        self.latest.registry.collect_blobs()
+
+    def aborted(self, result: ClosedRound) -> Sequence[events.Event]:
+        """Pause the rounds if they keep failing for the same reason, or if most devices diverged."""
+        if problem := aborts.lasting_failure(map(history_row, self.history), failures=self.machine.failures):
+            return [events.PauseRequested(problem)]
+        if self.machine.run.diverged:
+            return []
+        judgment = self.guard.judge_abort(result.record, config=result.config, now=result.record.closed)
+        if judgment is None:
+            return []
+        self.guard.keep(judgment.state)
+        return [self._stop(judgment)]
+
+    def _stop(self, judgment: Judgment) -> events.ModelDiverged:
+        _log.error("rounds are paused: %s. %s", judgment.divergence, judgment.advice)
+        restored = judgment.restored is not None
+        if judgment.restored is not None:
+            self.latest.registry.add_version(judgment.restored)
+        return events.ModelDiverged(reason=judgment.divergence, advice=judgment.advice, restored=restored)

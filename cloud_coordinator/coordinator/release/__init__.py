@@ -1,0 +1,1 @@
+"""The stored model versions, and which of them applications use."""

@@ -1,0 +1,131 @@
+"""The model registry: stores versions and releases, and keeps the signed manifest consistent with them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import Publisher
+from fleetfed.cloud_coordinator.coordinator.release.log import RELEASES, ReleaseLog, ReleaseStage
+from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
+from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
+from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, manifest_of
+from fleetfed.shared.model.metric import UNCONFIRMED, Score
+from fleetfed.shared.wire import codec
+from fleetfed.shared.wire.envelope import MessageKind
+from fleetfed.shared.wire.messages import Release
+
+
+@dataclass(kw_only=True, eq=False)
+class ModelRegistry:
+    """The durable model versions and releases.
+
+    Attributes:
+        releases: The release history. Change it with `change_releases`.
+        ownership: Decides whether this database may delete objects.
+    """
+
+    context: Context
+    versions: Versions
+    publisher: Publisher
+    releases: ReleaseLog = field(init=False)
+    ownership: Ownership = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.releases = self.context.store.decoded_document(RELEASES, ReleaseLog, what="release log") or ReleaseLog()
+        self.ownership = Ownership(self.context.store, self.context.blobs)
+        self.ownership.renew()
+
+    @property
+    def released_version(self) -> int:
+        """The version that applications use, except on canary devices. It is 0 before the first release."""
+        record = self.releases.last(ReleaseStage.ACTIVE)
+        return 0 if record is None else record.release.version
+
+    def promote_command(self, version: int) -> str:
+        """Return the command line that releases a version of this task."""
+        return f"fleetfed release promote {version}{f' --task {self.context.task}' if self.context.task else ''}"
+
+    def add_version(self, record: VersionRecord, released: ReleaseLog | None = None) -> None:
+        """Store a version with its signed manifest; the caller publishes it (`events.ModelStored`).
+
+        Args:
+            record: The new version.
+            released: The changed release history, if the version comes with a release.
+        """
+        with self.context.store.transaction():
+            self.context.store.add_version(record)
+            self.context.store.after_commit(self.ownership.renew)
+            self.versions.add(record)
+            if released is not None:
+                self._store_releases(released)
+            self.store_manifest(record.created)
+
+    def add_published(self, record: VersionRecord) -> None:
+        """Store a version that an operator chose to train from. Only a fleet's first model is also released."""
+        log = replace(self.releases, restarted=record.version)
+        if self.versions.latest is None:
+            log = log.add(
+                self.versions.release_of(record), Score.of(record.metrics), now=record.created, reason="published"
+            )
+        self.add_version(record, log)
+
+    def add_metrics(self, metrics: dict[str, float]) -> None:
+        """Add the devices' measurements to the current version, in the surrounding transaction."""
+        base = self.versions.recent[0]
+        merged = {name: value for name, value in base.metrics.items() if not metrics or name != UNCONFIRMED} | metrics
+        self.versions.recent[0] = replace(base, metrics=merged)
+        self.context.store.set_metrics(base.version, merged)
+
+    def change_releases(self, changed: ReleaseLog) -> None:
+        """Store a changed release history, and publish a new manifest if the active releases have changed."""
+        if changed == self.releases:
+            return
+        with self.context.outbox.transaction():
+            named = self.releases.named
+            self._store_releases(changed)
+            if changed.named != named:
+                self.store_manifest(self.context.clock())
+                self.publisher.model()
+
+    def amend_releases(self, changed: ReleaseLog) -> None:
+        """Store a changed release history together with a version that was just added and is not published yet."""
+        if changed == self.releases:
+            return
+        self._store_releases(changed)
+        latest = self.versions.recent[0]
+        for release in changed.named:
+            if release.version == latest.version:
+                # New devices then fetch the same whole file as those that lack the release.
+                self.versions.recent[0] = replace(latest, full_ref=release.file)
+                self.context.store.update_version(self.versions.recent[0])
+        self.store_manifest(latest.created)
+
+    def apply_policy(self) -> None:
+        """Stop offering the releases whose model cards the policy does not allow."""
+        self.change_releases(self.releases.keep_allowed(self.context.verifier.policy.allows_card))
+        manifest = self.publisher.manifest
+        if manifest is not None and len(manifest.releases) != len(self._offered):
+            with self.context.outbox.transaction():
+                self.store_manifest(self.context.clock())
+                self.publisher.model()
+
+    @property
+    def _offered(self) -> tuple[Release, ...]:
+        # Gateways would reject the whole manifest for a release whose card the owners have removed from the policy.
+        return tuple(each for each in self.releases.named if self.context.verifier.policy.allows_card(each.card.digest))
+
+    def _store_releases(self, changed: ReleaseLog) -> None:
+        self.releases = changed
+        self.context.store.put_document(RELEASES, codec.encode(changed))
+
+    def store_manifest(self, now: int) -> None:
+        """Sign and store the manifest of the latest version."""
+        manifest = manifest_of(self.versions.recent, available=self.context.blobs.has, releases=self._offered)
+        manifest = self.publisher.fitted(manifest)
+        self.publisher.store_manifest(self.context.signer.sign(MessageKind.MANIFEST, manifest, now=now).encode())
+
+    def collect_blobs(self) -> None:
+        """Delete the objects that are no longer needed, unless another database owns them."""
+        if self.ownership.renew():
+            self.context.blobs.collect(self.context.store.references() | self.releases.objects)

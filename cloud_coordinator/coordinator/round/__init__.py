@@ -1,0 +1,1 @@
+"""The stages that every round has, whatever its purpose and its mode."""

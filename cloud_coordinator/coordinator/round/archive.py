@@ -1,0 +1,98 @@
+"""Archive finished rounds: their records and the signed results for gateways."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN, RESULTS
+from fleetfed.cloud_coordinator.coordinator.round.report import result_of
+from fleetfed.cloud_coordinator.coordinator.storage.history import HISTORY, history_row
+from fleetfed.cloud_coordinator.coordinator.storage.store import own_message, signer_of
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord, RoundRecord
+from fleetfed.shared.control import aborts
+from fleetfed.shared.control.replies import PrivacyStatement
+from fleetfed.shared.wire.envelope import KeyId, MessageKind
+from fleetfed.shared.wire.messages import Outcome, RoundEnd
+from fleetfed.shared.wire.results import Results, RoundResult, latest
+
+_log = logging.getLogger(__name__)
+
+
+@dataclass(kw_only=True, eq=False)
+class RoundArchive:
+    """The finished rounds.
+
+    Attributes:
+        history: The last finished rounds, oldest first.
+        finished: The number of rounds that this process has finished.
+    """
+
+    context: Context
+    machine: CoordinatorMachine
+    fleet: KnownFleet
+    history: deque[RoundRecord]
+    finished: int = field(default=0, init=False)
+
+    def add(self, record: RoundRecord, exchanges: Sequence[ExchangeRecord], *, labels: Mapping[str, str]) -> None:
+        """Store the end of a round and its results, in the surrounding transaction.
+
+        Args:
+            record: The round, with its outcome.
+            exchanges: Its proposals, commits and reveals.
+            labels: The labels by which the round selected devices.
+        """
+        number = record.number
+        progress = self.fleet.progress
+        reported = progress.expected if progress.round == number else 0
+        # Gateways rarely report the last moment of a round; their proposals are complete.
+        found = record.report | {"expected": max(reported, sum(each.answered for each in exchanges))}
+        if record.outcome == Outcome.ABORTED:
+            row = history_row(replace(record, report=found))
+            # The run has a problem at this point only if the round's sum could not be applied.
+            found |= {
+                "remedy": aborts.remedy(row, labels),
+                "step_failed": bool(self.machine.run.problem) and record.trains,
+            }
+            _log.warning("round %d: aborted: %s", number, aborts.explain(row))
+        record = replace(record, report=found)
+        self.history.append(record)
+        self.finished += 1
+        end = RoundEnd(
+            round=number,
+            plan=record.plan_hash,
+            outcome=Outcome(record.outcome),
+            version=record.version,
+            reason=record.reason,
+        )
+        self.context.store.update_round(record)
+        self.context.store.forget_words(number)
+        self.context.store.put_document(
+            PLAN, self.context.signer.sign(MessageKind.ROUND_END, end, now=record.closed, round=number).encode()
+        )
+        results = (*self._results(), result_of(record, exchanges))
+        self._store_results(latest(results, size=self.context.config.broker.chunk), record.closed)
+
+    def take_over_results(self, own: KeyId, now: int) -> None:
+        """Re-sign the results of the last rounds unless the key ``own`` signed them."""
+        stored = self.context.store.document(RESULTS)
+        if stored is not None and signer_of(stored) != own:
+            self._store_results(own_message(stored, Results)[0], now)
+
+    def promise(self) -> PrivacyStatement | None:
+        """Return the privacy statement after the last DP round, if there was one."""
+        return next(filter(None, (each.privacy for each in self.context.store.rounds(limit=HISTORY))), None)
+
+    def _results(self) -> tuple[RoundResult, ...]:
+        stored = self.context.store.document(RESULTS)
+        return () if stored is None else own_message(stored, Results)[0].rounds
+
+    def _store_results(self, results: Results, now: int) -> None:
+        self.context.store.put_document(
+            RESULTS, self.context.signer.sign(MessageKind.RESULTS, results, now=now).encode()
+        )

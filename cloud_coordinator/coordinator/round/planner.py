@@ -1,0 +1,90 @@
+"""Prepare the plan of the next round from its purpose, its mode, the fleet and the policy."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.machine.events import MeasurementRequested
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.modes.select import Modes
+from fleetfed.cloud_coordinator.coordinator.round.observer import Observer
+from fleetfed.cloud_coordinator.coordinator.round.purpose import PurposeHandler
+from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan
+from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.secure.box import SealSecret
+from fleetfed.shared.secure.kdf import KEY_SIZE
+from fleetfed.shared.trust.signer import SignedMessage
+from fleetfed.shared.wire.envelope import MessageKind
+from fleetfed.shared.wire.messages import Plan
+from fleetfed.shared.wire.quarantine import encode_quarantine, quarantine_digest
+
+_DRAWS: Final = 100
+"""Most plans that are signed in search of one that selects enough devices."""
+
+
+@dataclass(frozen=True, slots=True)
+class Draft:
+    """An unsigned plan, the secret of its round, and the devices that it excludes."""
+
+    plan: Plan
+    secret: SealSecret
+    left_out: frozenset[str]
+
+
+@dataclass(kw_only=True, eq=False)
+class RoundPlanner:
+    """Builds, checks and signs plans. It stores nothing."""
+
+    context: Context
+    machine: CoordinatorMachine
+    fleet: KnownFleet
+    modes: Modes
+    purposes: Mapping[str, PurposeHandler]
+    observers: Sequence[Observer]
+
+    def draft(self, config: RoundConfig, request: MeasurementRequested | None, *, number: int, now: int) -> Draft:
+        """Return a plan that the fleet's policy allows. Without a ``request``, it is for a training round.
+
+        Raises:
+            RemoteProtocolError: `BELOW_POLICY`, `STALE_TRUST` or `WRONG_SHAPE`.
+            ConfigError: The settings do not fit the model, or their differential privacy is not achievable.
+            PrivacyBudgetError: The privacy budget does not cover the round.
+        """
+        verifier, randomness = self.context.verifier, self.context.randomness
+        secret = SealSecret.from_bytes(randomness(KEY_SIZE))
+        left_out = frozenset(device for each in self.observers for device in each.left_out())
+        try:
+            plan = make_plan(
+                config,
+                self.purposes[request.subject.kind if request else "train"].purpose(config, request),
+                number=number,
+                tiers=self.machine.fleet.tiers,
+                devices=self.machine.fleet.devices,
+                now=now,
+                nonce=randomness(16),
+                policy=verifier.policy.version,
+                quarantine=quarantine_digest(encode_quarantine(left_out)),
+            )
+            plan = self.modes.protect(plan, config, secret)
+        except ValueError as error:
+            raise RemoteProtocolError(RejectReason.WRONG_SHAPE, str(error)) from error
+        verifier.check_plan(plan, now=now)
+        return Draft(plan, secret, left_out)
+
+    def sign(self, draft: Draft, now: int) -> SignedMessage | None:
+        """Sign a plan that selects enough devices for a version; return None if `_DRAWS` attempts found none.
+
+        A plan's hash determines which devices it selects, and every signature changes the hash. So all tiers agree on
+        the selection without a list of devices, and every device is equally likely to be selected.
+        """
+        plan, selects, left_out = draft.plan, self.fleet.selects, draft.left_out
+        for _ in range(_DRAWS):
+            message = self.context.signer.sign(MessageKind.PLAN, plan, now=now, round=plan.round)
+            if plan.eligibility.fraction >= 1 or selects(plan, message.header.hash, left_out) >= plan.quorum.minimum:
+                return message
+        return None

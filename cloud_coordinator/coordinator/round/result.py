@@ -1,0 +1,86 @@
+"""A closed round as its purpose and its observers see it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.modes.base import RoundUpdates
+from fleetfed.cloud_coordinator.coordinator.round.report import make_report
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord, RoundRecord, VersionRecord
+from fleetfed.cloud_coordinator.coordinator.training.metrics import RunMetrics
+from fleetfed.cloud_coordinator.coordinator.training.sums import RoundSum
+from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersion
+from fleetfed.shared.aggregate.meta import MetaSum
+from fleetfed.shared.wire.messages import Outcome, Plan
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class Reports:
+    """What the devices reported about the version that a round started from.
+
+    Attributes:
+        base: That version, with ``measured`` among its metrics.
+        metrics: The metrics that the round's settings ask for.
+        pooled: The reports of all devices together.
+        agreed: The same reports, limited so that a false sum cannot decide (`votes.consensus`).
+        measured: The version's metrics on held-out examples, by name.
+        of_fleet: Whether the round selected the devices that train. Reports of other devices decide nothing.
+    """
+
+    base: VersionRecord
+    metrics: RunMetrics
+    pooled: MetaSum
+    agreed: MetaSum
+    measured: dict[str, float]
+    of_fleet: bool
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class ClosedRound:
+    """A round that accepts no more sums. Its purpose adds the outcome, which makes it the round's result.
+
+    Attributes:
+        updates: The rules of its mode.
+        record: Its row in the database.
+        exchanges: Its proposal, commit and reveal with each gateway.
+        sum: The sum of the gateways' sums.
+        reports: The devices' reports. They are None if the round has no model, or was aborted.
+        made: The version that it made, or None.
+    """
+
+    config: RoundConfig
+    updates: RoundUpdates
+    record: RoundRecord
+    exchanges: Sequence[ExchangeRecord]
+    sum: RoundSum
+    reports: Reports | None = None
+    made: RoundVersion | None = None
+
+    @property
+    def plan(self) -> Plan:
+        """The round's plan."""
+        return self.updates.plan
+
+    def ended(self, outcome: Outcome, report: Mapping[str, object], *, now: int, **columns: Any) -> ClosedRound:
+        """Return the round with an outcome.
+
+        Args:
+            outcome: The outcome. The contributors count unless it is `Outcome.ABORTED`.
+            report: Further entries for the round's row in the history.
+            now: The current time, in unix milliseconds.
+            columns: Further fields of the `RoundRecord`.
+        """
+        members = [member for each in self.exchanges for member in each.contributors if outcome is not Outcome.ABORTED]
+        record = replace(
+            self.record,
+            outcome=outcome.value,
+            closed=now,
+            participants=len(members),
+            update_bytes=0 if self.updates.hides_sizes else sum(member.size for member in members),
+            report=self.record.report | make_report(self.exchanges, self.made.meta if self.made else None, report),
+            **columns,
+        )
+        return replace(self, record=record)

@@ -1,0 +1,128 @@
+"""Open a round, and end it.
+
+1. `Rounds.open` signs a plan.
+2. `Exchanges` commits each gateway's proposal, and adds its partial sum.
+3. `Rounds.finish` lets the purpose turn the sum into a result, or `Rounds.abort` ends the round without one.
+4. The observers see the result, and the round is archived.
+
+The state machine decides when each stage is due, and the executor calls it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.machine import events
+from fleetfed.cloud_coordinator.coordinator.privacy.budget import PrivacyBudgetError
+from fleetfed.cloud_coordinator.coordinator.publishing.retained import PLAN, PLAN_QUARANTINE
+from fleetfed.cloud_coordinator.coordinator.round.active import ActiveRound
+from fleetfed.cloud_coordinator.coordinator.round.archive import RoundArchive
+from fleetfed.cloud_coordinator.coordinator.round.observer import Observer
+from fleetfed.cloud_coordinator.coordinator.round.planner import RoundPlanner
+from fleetfed.cloud_coordinator.coordinator.round.purpose import PurposeHandler
+from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
+from fleetfed.cloud_coordinator.coordinator.storage.tables import PURPOSE, RoundRecord
+from fleetfed.shared.control import aborts
+from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
+from fleetfed.shared.wire.messages import Outcome
+from fleetfed.shared.wire.quarantine import encode_quarantine
+
+_log = logging.getLogger(__name__)
+
+_FORGET_EVERY: Final = 10
+"""Rounds between two deletions of old messages."""
+_REASON: Final = 2000
+"""Longest reason of an abort that is stored, in characters."""
+
+
+@dataclass(kw_only=True, eq=False)
+class Rounds:
+    """The start and the end of every round. Each method but `finish` is part of the surrounding transaction.
+
+    Attributes:
+        purposes: The handlers by the ``kind`` of their purpose.
+        observers: They see each result in this order.
+    """
+
+    context: Context
+    planner: RoundPlanner
+    active: ActiveRound
+    archive: RoundArchive
+    purposes: Mapping[str, PurposeHandler]
+    observers: Sequence[Observer]
+
+    def open(self, instruction: events.OpenRound, now: int) -> events.RoundOpened | events.OpenRejected:
+        """Sign and store a round's plan, and its secret if it needs one."""
+        config, store = instruction.config, self.context.store
+        try:
+            draft = self.planner.draft(config, instruction.request, number=instruction.number, now=now)
+        except RemoteProtocolError as error:
+            self.context.rejected.add(error.reason)
+            _log.error("cannot open a round: %s", error)
+            # Newer trust metadata may arrive, but only an operator changes a setting.
+            return events.OpenRejected(
+                reason=aborts.why_no_plan(error), passing=error.reason is RejectReason.STALE_TRUST
+            )
+        except (ConfigError, PrivacyBudgetError) as error:
+            _log.error("cannot open a round: %s", error)
+            return events.OpenRejected(reason=str(error))
+        plan, message = draft.plan, self.planner.sign(draft, now)
+        if message is None:
+            return events.OpenRejected(reason=aborts.too_few_selected(plan), passing=True)
+        record = RoundRecord(
+            number=plan.round,
+            plan_hash=message.header.hash,
+            plan=message.encode(),
+            base=plan.model_version,
+            awaited=instruction.awaited,
+            opened=now,
+            expires=plan.expires,
+            report=self.active.modes.charge(plan) | {PURPOSE: plan.purpose.kind},
+        )
+        store.open_round(record)
+        store.put_document(PLAN, record.plan)
+        if (listed := encode_quarantine(draft.left_out)) != (store.document(PLAN_QUARANTINE) or b""):
+            store.put_document(PLAN_QUARANTINE, listed)
+        round_ = self.active.enter(plan, message.header.hash, record, draft.secret, config)
+        assert self.active.updates is not None
+        if self.active.updates.keeps_secret:
+            store.add_seal(plan.round, draft.secret.encode())
+        if plan.round % _FORGET_EVERY == 0:
+            store.forget_messages(below=plan.round - self.context.config.storage.keep_rounds)
+        _log.info("round %d: open, waiting for %s", plan.round, ", ".join(sorted(instruction.awaited)))
+        return events.RoundOpened(round_)
+
+    async def finish(self, handle: Callable[[events.Event], None]) -> None:
+        """Compute the result of the closed round, and store it in one transaction with the round's end.
+
+        Args:
+            handle: Passes an event to the state machine. It is called inside that transaction.
+        """
+        closed = self.active.closed()
+        finish = await self.purposes[closed.plan.purpose.kind].finish(closed)
+        if finish.result is not None:
+            for observer in self.observers:
+                await observer.prepare(finish.result)
+        with self.context.outbox.transaction():
+            last = finish.store()
+            followed = [] if finish.result is None else self._end(finish.result)
+            for event in (*followed, last):
+                handle(event)
+
+    def abort(self, reason: str, now: int) -> list[events.Event]:
+        """End the open round without using its sum, and return the events that follow."""
+        result = self.active.closed().ended(Outcome.ABORTED, {}, now=now, reason=reason[:_REASON])
+        return [*self._end(result), *self.purposes[result.plan.purpose.kind].aborted(result)]
+
+    def _end(self, result: ClosedRound) -> list[events.Event]:
+        """Show a result to the observers, archive it, and delete what only an open round needs."""
+        findings = [observer.record(result) for observer in self.observers]
+        report = result.record.report | {name: value for each in findings for name, value in each.report.items()}
+        self.archive.add(replace(result.record, report=report), result.exchanges, labels=result.config.labels)
+        self.context.store.drop_seals()
+        self.active.close()
+        return [event for each in findings for event in each.followed]

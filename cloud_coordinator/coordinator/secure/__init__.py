@@ -1,1 +1,0 @@
-"""Secure aggregation at the coordinator: seal secrets, mask seeds and unmasking."""

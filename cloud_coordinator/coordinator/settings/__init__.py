@@ -1,0 +1,1 @@
+"""The tables of ``coordinator.toml`` that `config` assembles."""

@@ -1,0 +1,117 @@
+"""The state that all tasks of a coordinator share: trust metadata, revocations, quarantine and the audit log."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
+from fleetfed.cloud_coordinator.coordinator.machine.state_machine import CoordinatorMachine
+from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import FleetQuarantine
+from fleetfed.cloud_coordinator.coordinator.publishing.outbox import Outgoing
+from fleetfed.cloud_coordinator.coordinator.publishing.trust import TrustPublisher
+from fleetfed.cloud_coordinator.coordinator.release.registry import ModelRegistry
+from fleetfed.cloud_coordinator.coordinator.storage.shared_log import open_audit_log
+from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStore, own_message
+from fleetfed.shared.audit.log import AuditEntry
+from fleetfed.shared.trust.certificates import Certificate
+from fleetfed.shared.trust.identity import Identity
+from fleetfed.shared.wire.messages import Revocations
+from fleetfed.shared.wire.topics import CLOUD_SITE, Broadcast, SiteTopics
+
+REVOCATIONS: Final = "revocations"
+"""Name of the stored document with the signed list."""
+
+
+@dataclass(frozen=True, kw_only=True, eq=False)
+class RunningTask:
+    """A task, as commands for the whole fleet see it.
+
+    Attributes:
+        name: Its name, which is empty for the default task.
+        refresh: Applies the current policy, revocations and quarantine to it.
+        announce: Schedules its status, which contains the audit log's anchor.
+    """
+
+    name: str
+    store: CoordinatorStore
+    machine: CoordinatorMachine
+    fleet: KnownFleet
+    registry: ModelRegistry
+    refresh: Callable[[], None]
+    announce: Callable[[], None]
+
+
+class SharedState:
+    """The state of the fleet as a whole. Create it before the tasks, which add themselves to ``tasks``.
+
+    Args:
+        config: The top level of the configuration.
+        identity: The coordinator's key and certificate.
+        store: The main database.
+        clock: Returns unix milliseconds.
+        send: Queues a packet for the topics that belong to no named task.
+
+    Raises:
+        ConfigError: The pinned root is corrupt.
+        StorageError: The stored state is corrupt.
+    """
+
+    def __init__(
+        self,
+        config: CoordinatorConfig,
+        *,
+        identity: Identity,
+        store: CoordinatorStore,
+        clock: Callable[[], int],
+        send: Callable[[Outgoing], None],
+    ) -> None:
+        self.config, self.identity, self.store = config, identity, store
+        self._clock, self._send = clock, send
+        self._topics = SiteTopics(identity.certificate.fleet, CLOUD_SITE)
+        self.tasks: list[RunningTask] = []
+        self.verifier = identity.verifier()
+        self.audit = open_audit_log(config.state, identity, store)
+        publish = partial(self._retain, Broadcast.TRUST)
+        self.trust = TrustPublisher(
+            config.state, identity, config.identity, self.verifier, clock=clock, publish=publish
+        )
+        self.quarantine = FleetQuarantine(store)
+        if (revocations := store.document(REVOCATIONS)) is not None:
+            self.verifier.revoke(own_message(revocations, Revocations)[0])
+
+    def start(self) -> None:
+        """Check the audit log, and renew the trust metadata if that is due. A second call does no harm."""
+        self.audit.append(now=self._clock())
+        self.trust.start()
+
+    def publish(self) -> None:
+        """Publish the trust metadata and the revocation list. Members need them to verify all other messages."""
+        self.trust.publish()
+        if (revocations := self.store.document(REVOCATIONS)) is not None:
+            self._retain(Broadcast.REVOKED, revocations)
+
+    def revoke(self, message: bytes, revocations: Revocations, *, by: Certificate) -> None:
+        """Activate a verified revocation list, store it, and publish it once it is durable."""
+        self.verifier.revoke(revocations, by=by)
+        with self.store.transaction():
+            self.store.put_document(REVOCATIONS, message)
+            self.store.after_commit(partial(self._retain, Broadcast.REVOKED, message))
+
+    def write_audit(self, *entries: AuditEntry, anchor: bytes = b"") -> None:
+        """Add entries as `AuditLog.append` does, and publish the new anchor, which the broker retains."""
+        before = self.audit.anchor
+        self.audit.append(*entries, now=self._clock(), anchor=anchor)
+        for task in self.tasks if self.audit.anchor != before else ():
+            task.announce()
+
+    def refresh_tasks(self) -> None:
+        """Apply one task's change of the trust metadata, the revocations or the quarantine to the others."""
+        for task in self.tasks if len(self.tasks) > 1 else ():
+            task.refresh()
+
+    def _retain(self, what: Broadcast, payload: bytes) -> None:
+        self._send(Outgoing(topic=self._topics.broadcast(what), payload=payload, retain=True))

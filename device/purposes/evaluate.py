@@ -1,0 +1,42 @@
+"""Measure the model of an evaluation round."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from fleetfed.device.training.trainer import (
+    Evaluated,
+    EvaluatingTrainer,
+    Signals,
+    Trainer,
+    TrainingDeclinedError,
+    TrainingTask,
+)
+from fleetfed.device.training.work import ModelWork
+from fleetfed.shared.aggregate.meta import Contribution
+from fleetfed.shared.wire.messages import DeclineReason, Training
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Evaluate(ModelWork):
+    """Measure the plan's model, and answer its analytics query."""
+
+    def __call__(self, trainer: Trainer, signals: Signals) -> Contribution:
+        """Return the measurements, or raise as `Trainer.train`."""
+        task = self.task(Training(), signals)
+        comparison = self.compare(trainer, task)
+        found = evaluate_model(trainer, task)
+        scores = Contribution(holdout_examples=found.examples, holdout_score=found.score, holdout_loss=found.loss)
+        return self.with_analytics(scores, trainer, task, comparison)
+
+
+def evaluate_model(trainer: Trainer, task: TrainingTask) -> Evaluated:
+    """Measure the plan's model on the held-out examples, or raise as `Trainer.train`."""
+    if not isinstance(trainer, EvaluatingTrainer):
+        detail = f"{type(trainer).__name__} has no evaluate() method. See docs/how-to/trainers.md"
+        raise TrainingDeclinedError(DeclineReason.TRAINING_FAILED, detail)
+    measured = trainer.evaluate(task)
+    if not math.isfinite(measured.loss + measured.score):
+        raise TrainingDeclinedError(DeclineReason.DIVERGED, "the holdout loss is not finite")
+    return measured

@@ -1,0 +1,69 @@
+"""Viewers and site operators get no counts of examples, by any route."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+from fleetfed_testing.coordinator_harness import World
+
+from fleetfed.shared.aggregate.analytics import Comparison
+from fleetfed.shared.control.commands import OPERATIONS, Query
+from fleetfed.shared.trust.policy import UNRESTRICTED
+from fleetfed.shared.wire.envelope import MessageKind
+from fleetfed.shared.wire.messages import Request
+from tests.cloud_coordinator.coordinator.control.test_roles import ALLOWED, ROLES
+from tests.cloud_coordinator.coordinator.purposes.test_evaluate import INPUTS
+from tests.cloud_coordinator.coordinator.releasing import started
+
+COUNTS = {"'examples':", "'holdout_examples':", "'weight':", "'support':", "'matrix': [[", "went from", "0.142857"}
+"""The text of counts in a reply. The last one is a recall of 1 in 7."""
+
+
+async def read_everything(world: World, role: str) -> str:
+    signer, text = world.fleet.signer("carol", *ROLES[role]), ""
+    queries = [(name, arguments) for name, (_, arguments) in ALLOWED.items() if issubclass(OPERATIONS[name], Query)]
+    for name, arguments in [*queries, ("model.metrics", {"site": "north"})]:
+        await world.pass_time(200)
+        body = Request(command=name, arguments=arguments)
+        message = signer.sign(MessageKind.REQUEST, body, now=world.clock.now, lifetime=60_000)
+        text += str((await world.ask_again(message, "carol")).result)
+    return text
+
+
+@pytest.mark.parametrize("monitor", ["accuracy", "recall"])
+@pytest.mark.parametrize("role", ["viewer", "site operator", "operator"])
+async def test_only_an_operator_of_the_fleet_reads_counts(tmp_path: Path, role: str, monitor: str) -> None:
+    world, north = await started(tmp_path, every=1)
+    world.coordinator.context.verifier.policy = UNRESTRICTED
+    matrix = (np.diag([4, 0, 1, 1, 1]) + np.roll(np.diag([10, 7, 6, 6, 6]), 1, axis=1)).ravel().tolist()
+    comparison = Comparison(examples=10, newer=0.9, older=0.6, better=1, worse=0)
+    north.answers = {"counts": (42, 0, *matrix), "comparison": comparison, "profile": (*[0.2] * 5, *INPUTS)}
+    north.correct = 9
+    await world.ask(
+        "round.start",
+        rounds=4,
+        metrics=["recall"],
+        monitor=monitor,
+        minimum_cohort=2,
+        drift={"rounds": 1, "interval": 0},
+    )
+    for _ in range(4):
+        await world.run_round(north)
+    north.answers["profile"] = (1, 0, 0, 0, 0, *INPUTS)
+    await world.ask("round.evaluate")
+    await world.run_round(north)
+
+    text = await read_everything(world, role)
+    assert all(each in text for each in ("holdout_recall", "have drifted"))
+    assert ("'newer':" in text) == (monitor == "accuracy")
+    assert {each for each in COUNTS if each in text} == (COUNTS if role == "operator" else set())
+    assert not {each for each in COUNTS if each in str(world.coordinator.status.current())}
+    await world.close()
+
+
+async def test_the_audit_log_omits_the_ranges_of_histograms(world: World) -> None:
+    await world.ask("data.query", query={"features": 1, "bins": 2, "low": [-12.125], "high": [34.625]})
+    logged = (await world.ask("audit.list", file="audit.jsonl")).result["data"]
+    assert (b"bins" in logged, b"12.125" in logged, b"34.625" in logged) == (True, False, False)

@@ -1,0 +1,143 @@
+"""Who counts as there, whatever a broker retained and in whatever order it says so."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from fleetfed_testing.round_events import FLEET
+
+from fleetfed.cloud_coordinator.coordinator.members.fleet import MAX_GATEWAYS, KnownFleet
+from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
+from fleetfed.shared.wire.envelope import digest
+from fleetfed.shared.wire.messages import DeviceCount, MemberState, MissingAnswer, Presence
+
+OFF = 3 * 3_600_000
+READY = Presence(state=MemberState.READY, session=1, since=1, software="test 1")
+
+
+def device_count(site: str) -> DeviceCount:
+    return DeviceCount(
+        site=site,
+        level=0,
+        devices=3,
+        ready=3,
+        sleeping=0,
+        lost=0,
+        model_version=1,
+        round=0,
+        answered=0,
+        expected=0,
+    )
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(("presence", "rejected", "other"))))
+def test_a_revoked_gateway_is_not_there_in_whatever_order_its_words_come(order: tuple[str, ...]) -> None:
+    fleet = KnownFleet()
+    fleet.update_device_count("g-good", device_count("south"), 2)
+    said: dict[str, Callable[[], object]] = {
+        "presence": lambda: fleet.update_presence("g-bad", READY),
+        "rejected": lambda: fleet.expel("g-bad"),
+        "other": lambda: fleet.update_presence("g-good", READY),
+    }
+    for what in order:
+        said[what]()
+    assert fleet.summary().gateways == {"g-good"}
+    assert fleet.state("g-bad") is MemberState.DISCONNECTED
+    assert fleet.summary().devices == 3
+
+
+def test_one_that_got_another_certificate_is_back() -> None:
+    fleet = KnownFleet()
+    fleet.expel("g-north")
+    fleet.update_presence("g-north", READY)
+    assert fleet.update_device_count("g-north", device_count("north"), 7)
+    assert fleet.summary().gateways == {"g-north"}
+    assert fleet.revoke({7})
+    assert fleet.summary().gateways == frozenset()
+
+
+def test_only_so_many_that_nobody_knows_are_remembered() -> None:
+    fleet = KnownFleet()
+    for number in range(MAX_GATEWAYS + 10):
+        fleet.expel(f"g-{number}")
+    assert len(fleet._expelled) == MAX_GATEWAYS
+    fleet.update_presence("g-north", READY)
+    assert fleet.expel("g-north"), "one that is known is always put out"
+
+
+def with_devices(*, ready: int, asleep: int = 0, absent: int = 0, unnamed: int = 0) -> KnownFleet:
+    """A fleet of one site; the absent devices are among the ready ones."""
+    states = [MemberState.READY] * ready + [MemberState.SLEEPING] * asleep
+    members = tuple(DeviceSummary(id=f"d-{number}", site="north", state=state) for number, state in enumerate(states))
+    missing = tuple(MissingAnswer(member=member.id, site="north") for member in members[:absent])
+    counts: dict[str, Any] = {"devices": len(states) + unnamed, "ready": ready + unnamed, "sleeping": asleep}
+    fleet = KnownFleet()
+    fleet.update_presence("g", READY)
+    fleet.update_device_count("g", replace(device_count("north"), missing=missing, **counts))
+    fleet.update_devices("g", DeviceList(devices=members))
+    return fleet
+
+
+@pytest.mark.parametrize(
+    ("fleet", "selected"),
+    [
+        (with_devices(ready=10), 10),
+        (with_devices(ready=10, asleep=5, absent=2), 8),
+        (with_devices(ready=0, asleep=5), 5),
+        (with_devices(ready=400, unnamed=600), 1000),
+    ],
+)
+def test_who_is_likely_to_answer_a_plan(fleet: KnownFleet, selected: int) -> None:
+    plan, message = FLEET.plan(1)
+    assert fleet.selects(plan, message.header.hash) == selected
+
+
+def test_a_site_with_too_few_selected_devices_for_a_sum_counts_nothing() -> None:
+    plan, _ = FLEET.plan(1, fraction=0.5, secure=FLEET.secure(minimum_cohort=5))
+    fleet = with_devices(ready=10)
+    counts = {fleet.selects(plan, digest(bytes([number]))) for number in range(100)}
+    assert 0 in counts
+    assert min(counts - {0}) == 5
+
+
+@pytest.mark.parametrize(
+    ("offsets", "doubted"),
+    [((OFF, OFF), False), ((OFF, OFF, OFF), True), ((OFF, OFF + 2_000, 0), True), ((OFF, 0, 0), False)],
+)
+def test_most_members_outvote_the_coordinators_clock(offsets: tuple[int, ...], doubted: bool) -> None:
+    fleet = KnownFleet()
+    for number, offset in enumerate(offsets):
+        fleet.update_presence(f"g-{number}", replace(READY, clock_offset=offset))
+    assert bool(fleet.clock_doubt(1_800_000_000_000)) is doubted
+
+
+def test_a_database_that_is_older_than_the_fleet_is_noticed() -> None:
+    fleet = KnownFleet()
+    for number, version in enumerate((10, 10, 99)):
+        fleet.update_presence(f"g-{number}", READY)
+        fleet.update_device_count(f"g-{number}", replace(device_count("north"), model_version=version))
+    # One gateway alone may say what it likes.
+    assert fleet.newer_database(10) == ""
+    assert "have version 10 of the model, but the coordinator's latest is 1" in fleet.newer_database(1)
+
+
+def test_two_gateways_that_take_turns_with_one_identity_are_noticed() -> None:
+    fleet = KnownFleet()
+    for now, session in enumerate((1, 2, 1, 2)):
+        fleet.update_presence("g", replace(READY, session=session), now=now)
+    assert not fleet.contested_at("g")
+    fleet.update_presence("g", replace(READY, session=1), now=5)
+    assert fleet.contested_at("g") == 5
+
+
+def test_problems_are_those_of_the_current_lists() -> None:
+    fleet = KnownFleet()
+    for gateway, problem in (("g-1", "old"), ("g-1", "hot"), ("g-2", "hot"), ("g-3", "revoked"), ("g-4", "")):
+        device = DeviceSummary(id="d-1", site="north", state=MemberState.NOT_READY, problem=problem)
+        fleet.update_devices(gateway, DeviceList(devices=(device,)))
+    fleet.expel("g-3")
+    assert fleet.problems() == {"hot": 2}

@@ -1,0 +1,55 @@
+"""The rules of the quarantine: strikes, their window, and its size limit."""
+
+from __future__ import annotations
+
+from fleetfed.cloud_coordinator.coordinator.config import QuarantineConfig
+from fleetfed.cloud_coordinator.coordinator.members.quarantine import Quarantine, QuarantinedDevice
+from fleetfed.shared.wire import codec, limits
+
+CONFIG = QuarantineConfig(strikes=3, window=10)
+
+
+def struck(*rounds: int, device: str = "d-1") -> Quarantine:
+    known = Quarantine()
+    for number in rounds:
+        known = known.add_outliers({device: (4.5, "g-1")}, round=number, now=1000 * number, config=CONFIG)
+    return known
+
+
+def test_so_many_strikes_within_the_window_set_a_device_aside() -> None:
+    assert not struck(1, 2).quarantined
+    entry = struck(1, 2, 9).quarantined["d-1"]
+    assert (entry.since, entry.round, entry.by) == (9000, 9, "")
+    assert entry.reason == "an outlier in 3 of the last 10 rounds (scores 4.5, 4.5, 4.5)"
+
+
+def test_strikes_wear_off() -> None:
+    assert not struck(1, 2, 12).quarantined
+    assert Quarantine() == struck(1).add_outliers({}, round=11, now=0, config=CONFIG)
+
+
+def test_a_released_device_starts_with_no_strikes() -> None:
+    known = struck(1, 2, 3).remove("d-1")
+    assert known == Quarantine()
+    assert not known.add_outliers({"d-1": (9.0, "g-1")}, round=4, now=0, config=CONFIG).quarantined
+
+
+def test_nobody_is_quarantined_by_a_rule_that_is_off() -> None:
+    known = Quarantine()
+    for number in range(20):
+        known = known.add_outliers({"d-1": (99.0, "g-1")}, round=number, now=0, config=QuarantineConfig(strikes=0))
+    assert not known.quarantined
+
+
+def test_an_operator_may_set_a_device_aside_as_long_as_there_is_room() -> None:
+    known = Quarantine().add("d-9", QuarantinedDevice(reason="smoke", since=5, round=1, by="ann"))
+    assert known.quarantined == {"d-9": QuarantinedDevice(reason="smoke", since=5, round=1, by="ann")}
+    entry = QuarantinedDevice(reason="x", since=0, round=0)
+    full = Quarantine(quarantined={f"d-{i}": entry for i in range(limits.MAX_QUARANTINED)})
+    assert full.add("one-more", entry) == full
+
+
+def test_it_survives_the_database() -> None:
+    known = struck(1, 2, 3, device="d-2")
+    raw = codec.encode(known)
+    assert codec.decode(Quarantine, raw, limit=len(raw)) == known

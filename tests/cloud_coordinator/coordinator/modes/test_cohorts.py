@@ -1,0 +1,118 @@
+"""Which sites are too small for a masked sum, for every reason that is known before a round."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.modes.cohorts import ShortSiteFinder
+from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
+from fleetfed.shared.wire.messages import DeviceCount, MemberState, MissingAnswer, Mode, Presence, ShortSite
+
+SECURE = RoundConfig(mode=Mode.SECURE, minimum_cohort=5)
+NORTH = tuple(DeviceSummary(id=f"d-{number}", site="north", state=MemberState.READY) for number in range(1, 6))
+DEVICE_COUNT = DeviceCount(site="north", level=0, devices=5, ready=5, sleeping=0, lost=0)
+
+
+def fleet_of(
+    *devices: DeviceSummary, state: MemberState = MemberState.READY, truncated: bool = False, absent: str = ""
+) -> KnownFleet:
+    fleet = KnownFleet()
+    fleet.update_presence("g", Presence(state=state, session=1))
+    missing = (MissingAnswer(member=absent, site="north"),) if absent else ()
+    fleet.update_device_count("g", replace(DEVICE_COUNT, missing=missing))
+    fleet.update_devices("g", DeviceList(devices=devices, truncated=truncated))
+    return fleet
+
+
+def find(fleet: KnownFleet, *quarantined: str, **settings: Any) -> tuple[ShortSite, ...]:
+    return ShortSiteFinder().find(fleet, replace(SECURE, **settings), quarantined=frozenset(quarantined))
+
+
+def test_a_site_with_enough_devices_is_not_named() -> None:
+    assert find(fleet_of(*NORTH)) == ()
+
+
+def test_one_quarantined_device_costs_a_site_of_five() -> None:
+    (short,) = find(fleet_of(*NORTH), "d-3")
+    assert (short.site, short.devices, short.needed) == ("north", 4, 5)
+    assert (short.reasons, short.quarantined) == ({"quarantined": 1}, ("d-3",))
+
+
+def test_plain_rounds_need_no_cohort() -> None:
+    assert find(fleet_of(*NORTH), "d-3", mode=Mode.PLAIN) == ()
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({"state": MemberState.LOST}, "lost"),
+        ({"state": MemberState.NOT_READY, "problem": "data_unfit"}, "not_ready"),
+        ({"state": MemberState.SLEEPING}, "sleeping"),
+        ({"labels": {"ward": "4"}}, "labels"),
+    ],
+)
+def test_whatever_keeps_one_of_five_devices_away_is_said(changes: dict[str, Any], reason: str) -> None:
+    others = [replace(device, labels={"ward": "3"}) for device in NORTH[1:]]
+    (short,) = find(fleet_of(replace(NORTH[0], **{"labels": {"ward": "3"}, **changes}), *others), labels={"ward": "3"})
+    assert (short.devices, short.reasons, short.quarantined) == (4, {reason: 1}, ())
+
+
+def test_a_device_that_missed_the_last_rounds_is_not_counted_on() -> None:
+    (short,) = find(fleet_of(*NORTH, absent="d-2"))
+    assert short.reasons == {"absent": 1}
+
+
+def test_a_site_without_its_gateway_has_nobody() -> None:
+    (short,) = find(fleet_of(*NORTH, state=MemberState.LOST))
+    assert (short.devices, short.reasons) == (0, {"lost": 5})
+
+
+def test_a_site_that_simply_has_few_devices_is_named_without_a_reason() -> None:
+    (short,) = find(fleet_of(*NORTH[:4]))
+    assert (short.devices, short.reasons) == (4, {})
+
+
+def test_of_many_that_sleep_enough_are_expected_to_wake() -> None:
+    asleep = [replace(device, id=f"s-{number}", state=MemberState.SLEEPING) for number, device in enumerate(NORTH)]
+    assert find(fleet_of(*NORTH[:3], *asleep)) == ()
+
+
+def test_a_fraction_that_selects_too_few_is_said() -> None:
+    (short,) = find(fleet_of(*NORTH), fraction=0.5)
+    assert (short.devices, short.reasons) == (2, {"not_selected": 3})
+
+
+def test_too_few_owners_are_said_once_the_owners_are_known() -> None:
+    fleet = fleet_of(*NORTH)
+    assert find(fleet, minimum_owners=2) == ()
+    fleet.owners = {device.id: "ward-3" for device in NORTH}
+    (short,) = find(fleet, minimum_owners=2)
+    assert (short.devices, short.owners, short.owners_needed) == (5, 1, 2)
+
+
+def test_nothing_is_said_of_a_gateway_that_lists_only_some_of_its_devices() -> None:
+    assert find(fleet_of(*NORTH[:3], truncated=True)) == ()
+
+
+def test_sites_where_a_release_helps_come_first() -> None:
+    south = [replace(device, id=f"s-{device.id}", site="south") for device in NORTH]
+    small = replace(NORTH[0], id="alone", site="east")
+    found = find(fleet_of(small, *NORTH[:4], *south), "s-d-1")
+    assert [short.site for short in found] == ["south", "north", "east"]
+
+
+def test_what_changed_since_the_last_look_is_seen() -> None:
+    cohorts, fleet, nobody = ShortSiteFinder(), fleet_of(*NORTH), frozenset[str]()
+    assert cohorts.find(fleet, SECURE, quarantined=nobody) == ()
+    assert cohorts.find(fleet, SECURE, quarantined=frozenset({"d-1"}))
+    assert cohorts.find(fleet, SECURE, quarantined=nobody) == ()
+    assert cohorts.find(fleet, replace(SECURE, minimum_cohort=6), quarantined=nobody)
+    fleet.update_devices("g", DeviceList(devices=NORTH[1:]))
+    assert cohorts.find(fleet, SECURE, quarantined=nobody)
+    fleet.expel("g")
+    assert cohorts.find(fleet, SECURE, quarantined=nobody) == ()

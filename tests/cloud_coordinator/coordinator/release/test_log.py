@@ -1,0 +1,302 @@
+"""Which versions applications use: by their scores, by what devices say, and by an operator's word."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from fleetfed_testing.coordinator_harness import World
+from fleetfed_testing.small_models import write_model
+from hypothesis import given
+from hypothesis import strategies as st
+
+from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, ReleaseStage, Verdict, judge, judge_scores
+from fleetfed.shared.aggregate.analytics import Comparison
+from fleetfed.shared.model.metric import Metric, Score
+from fleetfed.shared.system.on_demand import Workload
+from fleetfed.shared.trust.policy import OtherCards
+from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
+from fleetfed.shared.wire.messages import BlobRef, Command, MemberState, Release
+from fleetfed.shared.wire.topics import Verb
+from tests.cloud_coordinator.coordinator.releasing import named, started
+from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by, rounds
+
+REF = BlobRef(digest=bytes(32), size=1, raw_size=1, chunk=1, parts=bytes(16))
+
+
+def release(version: int, **stage: Any) -> Release:
+    return Release(version=version, sha256=version.to_bytes(32, "big"), card=REF, file=REF, decided=0, **stage)
+
+
+def score(accuracy: float) -> Score:
+    return Score(Metric.ACCURACY, accuracy)
+
+
+def devices(count: int, held_back: int) -> list[DeviceList]:
+    return [
+        DeviceList(
+            devices=tuple(
+                DeviceSummary(
+                    id=f"d-{number}",
+                    site="north",
+                    state=MemberState.READY,
+                    held_back="model_worse" * (number < held_back),
+                )
+                for number in range(count)
+            )
+        )
+    ]
+
+
+def test_a_version_may_be_a_little_worse_than_the_best_release_and_not_than_the_last() -> None:
+    log = ReleaseLog().add(release(1), score(0.95), now=1).add(release(11), score(0.94), now=2)
+    assert not log.is_worse(score(0.9301), 0.02)
+    assert log.is_worse(score(0.9299), 0.02)
+    assert not log.is_worse(Score(Metric.ACCURACY, 0.5, held_out=True), 0.02), "another measure"
+    errors = ReleaseLog().add(release(1), Score(Metric.ERROR, 2.0), now=1)
+    assert not errors.is_worse(Score(Metric.ERROR, 2.03), 0.02)
+    assert errors.is_worse(Score(Metric.ERROR, 2.05), 0.02)
+
+
+def test_releases_of_later_versions_repeat_a_model_rollback() -> None:
+    log = ReleaseLog().add(release(5, rollback=5), None, now=1)
+    for version in range(6, 100):
+        log = log.add(release(version), None, now=1)
+    assert log.named[0].rollback == 5
+    assert log.add(release(4), None, now=1).named[0].rollback == 0
+
+
+def test_a_release_that_devices_hold_back_is_rolled_back() -> None:
+    log = ReleaseLog().add(release(1), score(0.9), now=1).add(release(11), score(0.95), now=2)
+    assert judge(log, devices(20, held_back=4), 100).named == log.named, "a fifth is not more than a fifth"
+    back = judge(log, devices(20, held_back=5), 100)
+    assert [each.version for each in back.named] == [1]
+    worse = back.last(ReleaseStage.WORSE)
+    assert worse is not None
+    assert worse.reason == "5 of 20 devices are holding it back: model_worse (5)"
+    assert not back.is_worse(score(0.9), 0.02), "a withdrawn release is no measure for later ones"
+
+
+def test_only_devices_that_have_seen_a_release_judge_it_and_a_full_disk_does_not() -> None:
+    (listed,) = devices(10, held_back=10)
+    away = [replace(device, state=MemberState.LOST) for device in listed.devices[:4]]
+    full = [replace(device, held_back="model_not_stored") for device in listed.devices[4:]]
+    verdict = Verdict.of(release(1), [replace(listed, devices=(*away, *full))])
+    assert (verdict.devices, verdict.held_back) == (6, {})
+
+
+def test_a_canary_release_goes_to_all_devices_if_its_own_do_not_hold_it_back() -> None:
+    log = ReleaseLog().add(release(1), score(0.9), now=1).add(release(11, fraction=0.5), score(0.95), now=2)
+    canary, active = log.named
+    assert (canary.version, active.version) == (11, 1)
+    verdict = Verdict.of(canary, devices(100, held_back=100))
+    assert 30 < verdict.devices < 70, "the others do not have it"
+    assert [each.version for each in judge(log, devices(100, held_back=0), 100).named] == [11]
+    back = judge(log, devices(100, held_back=100), 100)
+    assert [each.version for each in back.named] == [1]
+    assert back.named[0].decided > canary.decided, "or the devices of the stage would keep it"
+
+
+@given(st.lists(st.sampled_from(["all", "some", "promote", "worse", "withdrawn"]), max_size=70), st.data())
+def test_the_manifest_always_names_what_applications_use(steps: list[str], data: st.DataObject) -> None:
+    log = ReleaseLog().add(release(1), None, now=5)
+    decided = log.decided
+    for version, step in enumerate(steps, 2):
+        now = data.draw(st.integers(0, 10), label="the clock may be set back")
+        before = log.named[0]
+        if step in ("all", "some"):
+            log = log.add(release(version, fraction=1.0 if step == "all" else 0.1), None, now=now)
+        elif step == "promote":
+            log = log.promote(now) if log.last(ReleaseStage.CANARY) else log
+        else:
+            log = log.roll_back(ReleaseStage(step), "", now) or log
+        stages = [each.stage for each in log.records]
+        assert stages.count(ReleaseStage.ACTIVE) == 1
+        assert stages.count(ReleaseStage.CANARY) <= 1
+        assert log.named[-1].fraction == 1
+        assert before in log.named or log.named[-1].decided > before.decided, "or devices would keep it"
+        latest = max(each.decided for each in log.named)
+        assert log.decided >= max(latest, decided)
+        decided = log.decided
+        assert all(each in log.needed for each in log.named)
+
+
+def test_the_active_release_is_not_forgotten_however_many_canaries_followed() -> None:
+    log = ReleaseLog().add(release(1), None, now=1).add(release(2), None, now=2)
+    for version in range(3, 100):
+        log = log.add(release(version, fraction=0.1), None, now=version)
+    assert [each.version for each in log.needed] == [99, 2, 1]
+    assert len(log.records) == 50
+
+
+@pytest.mark.parametrize("selection", [{"sites": ("mars",)}, {"labels": {"a": "b"}}, {"fraction": 0.0001}])
+def test_a_canary_that_selects_no_device_is_not_promoted(selection: dict[str, Any]) -> None:
+    log = ReleaseLog().add(release(1), None, now=1).add(release(2, **selection), None, now=2)
+    assert [each.version for each in judge(log, devices(20, held_back=0), 100).named] == [1]
+
+
+async def test_rounds_release_good_versions_and_the_last_one(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=2)
+    assert named(world) == [1]
+    judged_by(world, ScriptedEvaluator(0.9, 0.92, 0.93, 0.85, 0.91, 0.95, 0.94))
+    assert (await world.ask(Command.ROUND_START, rounds=7)).error == ""
+    await world.pass_time(2_000)
+    seen = []
+    for number in range(7):
+        await world.run_round(north, seed=number)
+        seen += named(world)
+    # Versions 2, 4 and 7 come too soon, 5 is worse than 3, and 8 is the last one.
+    assert seen == [1, 3, 3, 3, 6, 6, 8]
+    await world.close()
+
+
+async def test_devices_judge_a_release_after_its_time(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1, seconds=60.0)
+    judged_by(world, ScriptedEvaluator(0.9))
+    await rounds(world, north, 1)
+    assert named(world) == [2]
+    (listed,) = devices(3, held_back=3)
+    world.coordinator.fleet.update_devices("north", listed)
+    await world.pass_time(50_000)
+    assert named(world) == [2]
+    await world.pass_time(11_000)
+    assert named(world) == [1]
+    await world.close()
+
+
+async def test_a_stage_is_not_judged_before_its_devices_have_reported(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1, sites=("north",), seconds=60.0)
+    judged_by(world, ScriptedEvaluator(0.9))
+    await rounds(world, north, 1)
+    assert named(world) == [2, 1]
+    await world.restart()
+    await world.pass_time(3_600_000)
+    assert named(world) == [2, 1], "no gateway is back yet"
+    await world.join(north)
+    (listed,) = devices(3, held_back=0)
+    world.coordinator.fleet.update_devices("north", listed)
+    await world.pass_time(31_000)
+    assert named(world) == [2]
+    await world.close()
+
+
+async def test_a_stage_lasts_its_time_however_fast_rounds_are(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1, sites=("north",), seconds=60.0)
+    judged_by(world, ScriptedEvaluator(0.9, 0.91, 0.92))
+    await world.ask(Command.ROUND_START, rounds=0)
+    for _ in range(3):
+        await world.pass_time(25_000)
+        await world.run_round(north)
+    await world.pass_time(15_000)
+    assert named(world) == [2]
+    await world.close()
+
+
+@pytest.mark.parametrize(
+    ("newer", "better", "worse", "used"),
+    [(0.8, 5, 15, 1), (0.8, 0, 3, 1), (0.895, 5, 15, 2), (0.8, 9, 11, 2), (0.1, 0, 1, 2)],
+    ids=["worse", "three devices", "within the tolerance", "as often better", "one device"],
+)
+def test_summed_scores_roll_back_a_release_that_is_surely_worse(
+    newer: float, better: int, worse: int, used: int
+) -> None:
+    log = ReleaseLog().add(release(1), None, now=1).add(release(2), None, now=2)
+    scores = Comparison(devices=20, examples=400, newer=newer, older=0.9, better=better, worse=worse)
+    judged = judge_scores(log, scores, Metric.ACCURACY, tolerance=0.01, now=3)
+    assert [each.version for each in judged.named] == [used]
+    assert not judged.to_compare
+
+
+async def test_a_coordinator_on_demand_stays_until_it_has_judged_a_stage(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1, sites=("north",), seconds=60.0)
+    judged_by(world, ScriptedEvaluator(0.9))
+    await rounds(world, north, 1)
+    assert world.coordinator.workload() is Workload.NONE
+    world.clock.now += 60_000
+    await world.restart()
+    assert world.coordinator.workload() is Workload.EXPECTED
+    await world.hear("north", Verb.STATE, north.presence(MemberState.SLEEPING))
+    world.coordinator.fleet.update_devices("north", *devices(3, held_back=0))
+    assert world.coordinator.workload() is Workload.BUSY
+    await world.pass_time(31_000)
+    assert (named(world), world.coordinator.workload()) == ([2], Workload.NONE)
+    await world.close()
+
+
+async def publish_other(world: World, name: str = "small") -> None:
+    file = write_model(world.directory / "new", seed=2, name=name)
+    assert "unchanged" in (await world.publish(file)).result["applications"]
+
+
+@pytest.mark.parametrize("name", ["small", "other"])
+async def test_a_published_model_is_released_once_it_is_as_good_as_the_release(tmp_path: Path, name: str) -> None:
+    world, north = await started(tmp_path, every=1)
+    judged_by(world, ScriptedEvaluator(0.95, 0.2, 0.6, 0.94))
+    await rounds(world, north, 1)
+    await publish_other(world, name)
+    assert named(world) == [2]
+    await rounds(world, north, 1)
+    assert named(world) == [2]
+    await rounds(world, north, 1)
+    assert named(world) == [5]
+    await world.close()
+
+
+async def test_a_published_model_without_a_comparable_score_waits_for_an_operator(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1)
+    await publish_other(world)
+    await world.restart()
+    await world.join(north)
+    await rounds(world, north, 2)
+    assert named(world) == [1]
+    assert "release promote 4" in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
+    await world.close()
+
+
+async def test_a_promoted_model_is_not_measured_by_the_scores_of_the_old_one(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1)
+    judged_by(world, ScriptedEvaluator(0.95, 0.2, 0.6))
+    await rounds(world, north, 1)
+    await publish_other(world)
+    await world.ask(Command.RELEASE_PROMOTE, version=3)
+    await rounds(world, north, 1)
+    assert named(world) == [4]
+    await world.close()
+
+
+async def test_a_model_rollback_reaches_applications_only_when_promoted(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1)
+    judged_by(world, ScriptedEvaluator(0.95))
+    await rounds(world, north, 1)
+    version = (await world.ask(Command.MODEL_ROLLBACK, version=1)).result["version"]
+    assert named(world) == [2]
+    await world.ask(Command.RELEASE_PROMOTE, version=version)
+    assert world.manifest().releases[0].rolls_back(2)
+    await world.close()
+
+
+async def test_a_canary_is_not_promoted_until_a_hold_ends(tmp_path: Path) -> None:
+    world, north = await started(tmp_path, every=1, sites=("north",), seconds=60.0)
+    judged_by(world, ScriptedEvaluator(0.9))
+    await rounds(world, north, 1)
+    await world.ask(Command.RELEASE_HOLD)
+    await world.pass_time(61_000)
+    assert named(world) == [2, 1]
+    await world.ask(Command.RELEASE_HOLD, held=0)
+    await world.pass_time(1)
+    assert named(world) == [2]
+    await world.close()
+
+
+async def test_a_policy_without_the_released_card_does_not_release_the_latest_version(tmp_path: Path) -> None:
+    world, _ = await started(tmp_path)
+    await publish_other(world, "other")
+    verifier = world.coordinator.context.verifier
+    verifier.policy = replace(verifier.policy, other_cards=OtherCards.NONE, cards=(world.manifest().card.digest,))
+    world.coordinator.registry.apply_policy()
+    verifier.check_manifest(world.manifest())
+    assert not world.manifest().releases
+    assert "cannot get the release" in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
+    await world.close()
