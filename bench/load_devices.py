@@ -34,9 +34,9 @@ from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.body import encode_body
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.aggregate.meta import Contribution
-from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.store import TrustStore
 from fleetfed.shared.trust.verifier import Verifier

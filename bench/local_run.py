@@ -11,12 +11,12 @@ import numpy as np
 
 from fleetfed.models import zoo
 from fleetfed.sdk.client.control import ControlClient
+from fleetfed.sdk.data import datasets
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit
 from fleetfed.sdk.local.layout import COORDINATOR, FleetDirectory, Settings
 from fleetfed.sdk.local.report import RoundFacts, facts
 from fleetfed.sdk.local.run import write_data
-from fleetfed.sdk.simulation import datasets
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.replies import history_of
 from fleetfed.shared.trust.policy import Policy

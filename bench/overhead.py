@@ -33,8 +33,8 @@ from fleetfed.sdk.local.report import RoundFacts, facts, overhead
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.replies import history_of
 from fleetfed.shared.model.card import Input, ModelCard, Output, file_fields
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.model.table import FLOAT32, TensorSlot
+from fleetfed.shared.wire.metric import Metric
 
 GOAL = 2.5
 """The most that a round of ten devices may take, as a multiple of Flower's."""

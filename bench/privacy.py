@@ -21,7 +21,7 @@ import numpy as np
 from fleetfed import partition, simulate
 from fleetfed.cloud_coordinator.coordinator.privacy import planner
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
-from fleetfed.sdk.simulation.data import by_device
+from fleetfed.sdk.data.sources import by_device
 from fleetfed.shared import config
 from fleetfed.shared.privacy.noise import discrete_gaussian, skellam
 

@@ -19,8 +19,8 @@ from fleetfed.models import zoo
 from fleetfed.models.export.compare import predict
 from fleetfed.models.export.inference import inference_card, make_inference_file
 from fleetfed.models.export.rounding import round_to_patch
-from fleetfed.sdk.simulation.datasets import digits
-from fleetfed.shared.model.file_patch import make_file_patch
+from fleetfed.sdk.data.datasets import digits
+from fleetfed.shared.patch.file_patch import make_file_patch
 from fleetfed.shared.wire.compression import compress
 
 MODELS = ("digits", "fedkeeper_dense", "fedkeeper_cnn")

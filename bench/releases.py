@@ -28,10 +28,10 @@ from fleetfed.cloud_coordinator.coordinator.storage.store import CoordinatorStor
 from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
-from fleetfed.shared.model.metric import Score
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.messages import Release
+from fleetfed.shared.wire.metric import Score
 
 _WARM_UP: Final = 10
 

@@ -25,10 +25,10 @@ from process_usage import children
 from fleetfed.cloud_coordinator.authority.keys.policy import first_policy
 from fleetfed.models import zoo
 from fleetfed.sdk.client.control import ControlClient
+from fleetfed.sdk.data import datasets
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses, stop_on_exit
 from fleetfed.sdk.local.layout import FleetDirectory, Settings
-from fleetfed.sdk.simulation import datasets
 from fleetfed.shared.clock import unix_ms
 
 _YEAR = 8_760

@@ -21,7 +21,7 @@ from typing import Any, Final
 import numpy as np
 
 from fleetfed import partition, simulate
-from fleetfed.sdk.simulation import datasets
+from fleetfed.sdk.data import datasets
 from fleetfed.sdk.simulation.papers.datasets import FleetExamples, hmp, mnist
 from fleetfed.sdk.simulation.papers.tables import WEARABLES
 

@@ -58,8 +58,8 @@ def describe(
     The running fleet computes them in three rounds, which use secure aggregation if the training rounds do. It needs no
     model. To describe local data instead, pass a DIRECTORY with one file per device.
     """
+    from fleetfed.sdk.data.sources import by_device
     from fleetfed.sdk.fleet import Fleet
-    from fleetfed.sdk.simulation.data import by_device
     from fleetfed.sdk.statistics import statistics
 
     if directory is None:

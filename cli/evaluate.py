@@ -13,8 +13,8 @@ from fleetfed.cli.metrics import metric_option
 from fleetfed.sdk.client.evaluation import run_evaluation
 from fleetfed.shared.control import aborts, commands
 from fleetfed.shared.control.replies import RoundRow
-from fleetfed.shared.model.metric import Metric, Score
 from fleetfed.shared.system import console
+from fleetfed.shared.wire.metric import Metric, Score
 
 
 @click.command(

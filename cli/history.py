@@ -7,8 +7,8 @@ from typing import Final
 
 from fleetfed.cli import output
 from fleetfed.shared.control.replies import RoundRow
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.system.output import format_size
+from fleetfed.shared.wire.metric import Metric
 
 SPARE: Final = ("mode", "patch", "lost", "up", "seconds")
 """Columns that a narrow terminal can do without, the least important first."""

@@ -15,8 +15,8 @@ from fleetfed.cli.options import reject_partitioning
 from fleetfed.sdk.local.display import Screen
 from fleetfed.sdk.local.privacy import Level
 from fleetfed.sdk.local.report import Report
-from fleetfed.shared.model.metric import Score
 from fleetfed.shared.system.output import format_size
+from fleetfed.shared.wire.metric import Score
 
 Step = tuple[str, str]
 """A command or a document to try next, and what it is for."""
@@ -131,8 +131,8 @@ def train(next_steps: Sequence[Step], *, keep: bool, as_json: bool, **given: Any
         as_json: print the report as JSON.
         given: the fields of `fleetfed.sdk.local.run.Options`. None selects a field's default.
     """
+    from fleetfed.sdk.data import datasets
     from fleetfed.sdk.local.run import Options, run_fleet
-    from fleetfed.sdk.simulation import datasets
 
     data = given["data"]
     reject_partitioning(data)

@@ -12,8 +12,8 @@ from fleetfed.cli import output
 from fleetfed.cli.control import connected, control_options
 from fleetfed.sdk.client.pages import ask_metrics
 from fleetfed.shared.model.measurement import Measurement
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.system import console
+from fleetfed.shared.wire.metric import Metric
 
 metric_option = partial(click.option, type=click.Choice([each.value for each in Metric]))
 """Add an option whose value is the name of a metric."""

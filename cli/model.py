@@ -17,9 +17,9 @@ from fleetfed.shared.control import commands
 from fleetfed.shared.control.replies import VersionRow
 from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.errors import FleetFedError
-from fleetfed.shared.model.metric import Score
 from fleetfed.shared.system import console, extras
 from fleetfed.shared.system.output import format_size
+from fleetfed.shared.wire.metric import Score
 
 _PUBLISH_TIMEOUT = 120.0
 

@@ -48,7 +48,7 @@ def reject_partitioning(data: str) -> None:
     Raises:
         click.UsageError: The command line has such an option.
     """
-    from fleetfed.sdk.simulation import datasets
+    from fleetfed.sdk.data import datasets
 
     if not data or not datasets.is_per_device(Path(data)):
         return

@@ -16,9 +16,9 @@ from fleetfed.shared.control.cohorts import cohort_warnings
 from fleetfed.shared.control.errors import NoAnswerError, RejectedError
 from fleetfed.shared.control.tables import Reply, to_table
 from fleetfed.shared.errors import ConfigError, FleetFedError, StorageError
-from fleetfed.shared.model.metric import Metric, Score
 from fleetfed.shared.system import console
 from fleetfed.shared.wire.messages import ShortSite
+from fleetfed.shared.wire.metric import Metric, Score
 
 EXIT_FAILED: Final = 1
 EXIT_CONFIG: Final = 2

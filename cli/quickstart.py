@@ -73,8 +73,8 @@ def quickstart(
 
     The fleet's keys and configuration are kept in --dir. Run the command without MODEL and DATA to resume training.
     """
+    from fleetfed.sdk.data.datasets import is_per_device
     from fleetfed.sdk.local.layout import FleetDirectory
-    from fleetfed.sdk.simulation.datasets import is_per_device
     from fleetfed.shared.data.config import DataConfig
 
     if bool(model) != bool(data):

@@ -16,9 +16,9 @@ from fleetfed.sdk.client.pages import ask_costs
 from fleetfed.shared.control.commands import CostGroup, ListCosts
 from fleetfed.shared.control.replies import CostPage, CostRow
 from fleetfed.shared.control.tables import to_table
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.system import console
 from fleetfed.shared.system.output import format_size
+from fleetfed.shared.wire.metric import Metric
 from fleetfed.shared.wire.topics import CLOUD_SITE
 
 _GROUPS: Final = tuple(group.value for group in CostGroup)

@@ -78,9 +78,9 @@ def simulate(
     # The coordinator's image does not include the device package.
     extras.require("demo", "fleetfed.device", purpose="a simulation")
     from fleetfed.sdk import models
-    from fleetfed.sdk.simulation import datasets
+    from fleetfed.sdk.data import datasets
+    from fleetfed.sdk.data.sources import DataSource
     from fleetfed.sdk.simulation import simulate as simulation
-    from fleetfed.sdk.simulation.data import DataSource
 
     given: dict[str, Any] = {}
     for text in settings:

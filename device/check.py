@@ -24,11 +24,11 @@ from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.clock import format_time, unix_ms
 from fleetfed.shared.errors import ConfigError, DirectoryInUseError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.metric import Score
 from fleetfed.shared.mqtt.diagnosis import find_local_problem
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import Eligibility, Plan, Quantization, Training, TrainPurpose
+from fleetfed.shared.wire.metric import Score
 
 _BITS = 4
 

@@ -10,10 +10,10 @@ from typing import Final
 from fleetfed.gateway.config import GatewayConfig, load
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import ConfigError, NotReadyError, StorageError
+from fleetfed.shared.node.service import STATUS_FILE, Service, run_program
 from fleetfed.shared.system import console, health
 from fleetfed.shared.system.logs import FORMATS, LEVELS, configure_logging
 from fleetfed.shared.system.on_demand import WAIT, WAIT_HELP
-from fleetfed.shared.system.service import STATUS_FILE, Service, run_program
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 

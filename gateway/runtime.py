@@ -30,7 +30,6 @@ from fleetfed.gateway.relay import Relay
 from fleetfed.gateway.round_state import GatewayContext
 from fleetfed.gateway.state_machine import GatewayMachine
 from fleetfed.gateway.work_queues import JournalWriter, WorkQueue
-from fleetfed.shared.aggregate.scheme import derive_ring
 from fleetfed.shared.clock import steady_ms, unix_ms
 from fleetfed.shared.errors import ConfigError, CorruptStateError, RemoteProtocolError
 from fleetfed.shared.machine import TimerFired
@@ -47,11 +46,12 @@ from fleetfed.shared.mqtt.session import SessionStatistics
 from fleetfed.shared.mqtt.task_session import SharedConnection, TaskSession
 from fleetfed.shared.node.fleet_clock import FleetClock
 from fleetfed.shared.node.presence import OwnPresence
+from fleetfed.shared.node.service import Service
 from fleetfed.shared.node.task_follower import follow_tasks, stored_tasks
+from fleetfed.shared.round_scheme import derive_ring
 from fleetfed.shared.system import health
 from fleetfed.shared.system.files import write_atomic
 from fleetfed.shared.system.on_demand import IdleWatch, Workload
-from fleetfed.shared.system.service import Service
 from fleetfed.shared.system.state_directory import member_directory, task_directory
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity

@@ -29,9 +29,9 @@ from fleetfed.gateway.results import SiteResults
 from fleetfed.gateway.round_state import GatewayContext, RoundMachine, close_time
 from fleetfed.gateway.saved_round import RoundState, SavedRound
 from fleetfed.shared.aggregate.accumulator import Ring
-from fleetfed.shared.aggregate.scheme import derive_ring
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.machine import Machine, TimerFired
+from fleetfed.shared.round_scheme import derive_ring
 from fleetfed.shared.system.on_demand import Workload
 from fleetfed.shared.wire.devices import DeviceOutcome
 from fleetfed.shared.wire.envelope import Digest, SignedHeader

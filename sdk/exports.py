@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from fleetfed.sdk.callbacks import Callback, TensorBoardCallback
+    from fleetfed.sdk.data.sources import partition
     from fleetfed.sdk.fleet import Fleet
     from fleetfed.sdk.flox import federated_learning
     from fleetfed.sdk.mlflow_tracking import MLflowCallback
     from fleetfed.sdk.models import build
     from fleetfed.sdk.pytorch import from_torch
     from fleetfed.sdk.run import Run
-    from fleetfed.sdk.simulation.data import partition
     from fleetfed.sdk.simulation.simulate import simulate
     from fleetfed.sdk.statistics import statistics
 
@@ -36,7 +36,7 @@ _MODULES = {
     "Fleet": "fleet",
     "Run": "run",
     "build": "models",
-    "partition": "simulation.data",
+    "partition": "data.sources",
     "federated_learning": "flox",
     "from_torch": "pytorch",
     "simulate": "simulation.simulate",

@@ -29,10 +29,10 @@ from fleetfed.shared.control.replies import MetricReport, RoundRow
 from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.metric import Best, Score
 from fleetfed.shared.system import console
 from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.messages import Command, Outcome
+from fleetfed.shared.wire.metric import Best, Score
 
 T = TypeVar("T")
 _ASK_EVERY: Final = 0.5

@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 
+from fleetfed.sdk.data.sources import Data, FleetData, by_device
 from fleetfed.sdk.fleet import Fleet
 from fleetfed.sdk.run import Run
 from fleetfed.sdk.settings import rounds_table
-from fleetfed.sdk.simulation.data import Data, FleetData, by_device
 from fleetfed.sdk.simulation.rounds import Combine
 from fleetfed.sdk.simulation.simulate import simulate
 from fleetfed.shared.errors import ConfigError

@@ -10,9 +10,9 @@ from typing import Any
 from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 from fleetfed.models import keras_source, zoo
 from fleetfed.models.formats import reject_other_formats
+from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.pytorch import is_module
 from fleetfed.sdk.run import Run
-from fleetfed.sdk.simulation.data import DataSource
 from fleetfed.shared.aggregate.statistics import Statistics
 from fleetfed.shared.data import dataset
 from fleetfed.shared.errors import ConfigError

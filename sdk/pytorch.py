@@ -6,8 +6,8 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
+from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.run import Run
-from fleetfed.sdk.simulation.data import DataSource
 from fleetfed.shared.data import dataset
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError

@@ -17,8 +17,8 @@ from fleetfed.cloud_coordinator.coordinator.training.evaluate import Evaluator, 
 from fleetfed.cloud_coordinator.coordinator.training.step import ServerState
 from fleetfed.models.export.keras_model import fill, for_raw_values
 from fleetfed.sdk import plots
-from fleetfed.sdk.simulation.data import DataSource
-from fleetfed.sdk.simulation.scaffold import ControlVariates
+from fleetfed.sdk.data.sources import DataSource
+from fleetfed.sdk.scaffold import ControlVariates
 from fleetfed.shared.control.aborts import tally
 from fleetfed.shared.control.replies import MetricReport
 from fleetfed.shared.data import inputs
@@ -29,10 +29,10 @@ from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.counts import countable
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.measurement import Measurement
-from fleetfed.shared.model.metric import COUNTED, MONITOR, NOISE, UNCONFIRMED, Metric, Score
 from fleetfed.shared.system import extras
 from fleetfed.shared.system.output import format_size
 from fleetfed.shared.wire.analytics import MAX_COUNTED, MAX_MATRIX
+from fleetfed.shared.wire.metric import COUNTED, MONITOR, NOISE, UNCONFIRMED, Metric, Score
 
 COLUMNS: Final = (
     "round",

@@ -8,8 +8,8 @@ from typing import Final
 
 import numpy as np
 
+from fleetfed.sdk.data.sources import DataSource, FleetData, by_device
 from fleetfed.sdk.settings import as_toml
-from fleetfed.sdk.simulation.data import DataSource, FleetData, by_device
 from fleetfed.shared.aggregate.statistics import (
     Statistics,
     decode_statistics,

@@ -167,8 +167,8 @@ def run(directory: Path, log_format: str | None) -> None:
     Stop it with SIGTERM or Ctrl-C.
     """
     from fleetfed.cloud_coordinator.authority.enrollment.service import EnrollService
+    from fleetfed.shared.node.service import run_program
     from fleetfed.shared.system.logs import configure_logging
-    from fleetfed.shared.system.service import run_program
 
     config = load(directory)
     configure_logging("enroll", log_format=log_format or config.log_format)

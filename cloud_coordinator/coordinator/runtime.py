@@ -43,8 +43,8 @@ from fleetfed.shared.mqtt.meter import ByteCount
 from fleetfed.shared.mqtt.session import SessionStatistics
 from fleetfed.shared.mqtt.task_session import SharedConnection, TaskSession
 from fleetfed.shared.node.fleet_clock import FleetClock
+from fleetfed.shared.node.service import Service, run_program
 from fleetfed.shared.system.on_demand import IdleWatch, Workload
-from fleetfed.shared.system.service import Service, run_program
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.trust.sequence import SequenceFile

@@ -21,7 +21,7 @@ from fleetfed.shared.errors import ConfigError, StorageError
 from fleetfed.shared.monitoring import common_metrics
 from fleetfed.shared.monitoring.catalog import MetricSource
 from fleetfed.shared.monitoring.samples import Samples
-from fleetfed.shared.system.service import Service, run_program
+from fleetfed.shared.node.service import Service, run_program
 from fleetfed.shared.system.systemd import Notifier
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity

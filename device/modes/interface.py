@@ -16,7 +16,7 @@ from fleetfed.device.storage.ledger import NO_SPENDING, PrivacySpending
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.accumulator import Ring
 from fleetfed.shared.aggregate.lanes import Values, Words
-from fleetfed.shared.aggregate.scheme import Scheme
+from fleetfed.shared.round_scheme import Scheme
 from fleetfed.shared.trust.policy import PrivacyFloor
 from fleetfed.shared.trust.signer import SignedMessage, Signer
 from fleetfed.shared.wire.envelope import Digest

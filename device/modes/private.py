@@ -30,12 +30,12 @@ from fleetfed.device.storage.ledger import MOST_SIGNERS, NO_SPENDING, PrivacySpe
 from fleetfed.device.training.trainer import Trained
 from fleetfed.shared.aggregate.meta import private_meta
 from fleetfed.shared.aggregate.quantize import is_rounded_to_zero
-from fleetfed.shared.aggregate.scheme import Scheme
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.privacy.clipping import clip_and_round, unrounded_norm
 from fleetfed.shared.privacy.cost import add_costs, is_within_budget, participation_cost
 from fleetfed.shared.privacy.counts import append_counts
 from fleetfed.shared.privacy.mechanism import add_device_noise, check_privacy
+from fleetfed.shared.round_scheme import Scheme
 from fleetfed.shared.trust.policy import PrivacyFloor
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import DeclineReason, Plan

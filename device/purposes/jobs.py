@@ -18,7 +18,7 @@ from fleetfed.device.training.supervisor import AnyTrainer, run_on
 from fleetfed.device.training.trainer import Signals, Work
 from fleetfed.device.update import ModelJob, TrainingJob, check_plan
 from fleetfed.shared.aggregate.meta import Contribution
-from fleetfed.shared.aggregate.scheme import derive_ring
+from fleetfed.shared.round_scheme import derive_ring
 from fleetfed.shared.system import memory
 
 _ANSWERS: Final[Mapping[str, Callable[[Any], Work[tuple[int, ...]]]]] = {"statistics": Describe}

@@ -27,8 +27,8 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from fleetfed.shared.data import store
-from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.errors import ConfigError, StorageError
+from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.system.database import transaction
 from fleetfed.shared.system.files import DISK
 

@@ -39,9 +39,9 @@ from fleetfed.device.training.trainer import HeldBackError, InterruptedCheckErro
 from fleetfed.device.training.work import Measure, Reconstruct, Tune
 from fleetfed.shared.errors import ConfigError, HeldBack
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.metric import Metric, worse_by
 from fleetfed.shared.model.tensors import iterate_weights, map_file
 from fleetfed.shared.wire.messages import Release
+from fleetfed.shared.wire.metric import Metric, worse_by
 
 _log = logging.getLogger(__name__)
 

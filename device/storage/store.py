@@ -46,9 +46,9 @@ from fleetfed.shared.errors import (
     StorageError,
 )
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.model.step import VersionPath, step_bound
 from fleetfed.shared.model.tensors import map_file
+from fleetfed.shared.patch.delta import apply_patch
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.system.files import Disk, add_checksum, lock_directory, strip_checksum, write_atomic
@@ -298,7 +298,7 @@ class DeviceStore:
             policy: limits the step from one version to the next, and changes of the architecture.
 
         Raises:
-            RemoteProtocolError: as `shared.model.patch.apply_patch`; `LARGE_STEP` where ``policy`` forbids it; or a
+            RemoteProtocolError: as `shared.patch.delta.apply_patch`; `LARGE_STEP` where ``policy`` forbids it; or a
                 file does not have the hash that the manifest names.
         """
         if base is None:

@@ -24,13 +24,13 @@ from fleetfed.device.training.trainer import (
     TrainingTask,
 )
 from fleetfed.shared.aggregate.analytics import Comparison
-from fleetfed.shared.data.arrays import Array, part_of
 from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import ModelCard, Task
 from fleetfed.shared.model.counts import count_predictions
-from fleetfed.shared.model.metric import Metric, worse_by
 from fleetfed.shared.model.table import FLOAT32
 from fleetfed.shared.wire.analytics import MAX_COMPARED, AnalyticsQuery, CountQuery
+from fleetfed.shared.wire.metric import Metric, worse_by
 
 _log = logging.getLogger(__name__)
 

@@ -12,12 +12,12 @@ from typing import Final
 import numpy as np
 
 from fleetfed.shared.data import dataset, sources
-from fleetfed.shared.data.arrays import blocks, part_of
 from fleetfed.shared.data.columns import note_unnamed
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
+from fleetfed.shared.model.arrays import blocks, part_of
 from fleetfed.shared.model.card import Input, ModelCard, Output, Task
 from fleetfed.shared.system.console import printable
 

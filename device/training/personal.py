@@ -22,9 +22,9 @@ from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE, ModelCard
 from fleetfed.shared.model.interpreter import Evaluation, Model
-from fleetfed.shared.model.metric import worse_by
 from fleetfed.shared.model.optimizers import Sgd
 from fleetfed.shared.model.table import write_weights
+from fleetfed.shared.wire.metric import worse_by
 
 _MOMENTUM: Final = 0.9
 _MOST_HELD_OUT: Final = 1000

@@ -32,11 +32,11 @@ from fleetfed.device.training.trainer import (
     TrainingDeclinedError,
     TrainingTask,
 )
-from fleetfed.shared.data.arrays import Array, part_of
+from fleetfed.shared.data.class_weights import class_weights, weighted
 from fleetfed.shared.data.dataset import Dataset, Indices
 from fleetfed.shared.errors import ConfigError, DataError, HeldBack
+from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import INFERENCE, ModelCard
-from fleetfed.shared.model.class_weights import class_weights, weighted
 from fleetfed.shared.model.interpreter import Evaluation, Model
 from fleetfed.shared.model.optimizers import NOISE_PERIOD, Sgd, estimate_statistic
 from fleetfed.shared.model.probe import random_examples

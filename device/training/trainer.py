@@ -17,9 +17,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fleetfed.shared.aggregate.analytics import Comparison
-from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import FleetFedError, HeldBack
+from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.tensors import flat_weights, read_tensors
 from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training

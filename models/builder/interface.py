@@ -11,7 +11,7 @@ import keras
 import tensorflow as tf
 
 from fleetfed.models.builder.problems import CannotBuildError, Problem
-from fleetfed.shared.data.arrays import identifier
+from fleetfed.shared.model.arrays import identifier
 from fleetfed.shared.model.card import Input
 from fleetfed.shared.model.table import FLOAT32, INT32
 

@@ -26,7 +26,7 @@ from fleetfed.models.builder.interface import Interface
 from fleetfed.models.builder.masks import find_padding
 from fleetfed.models.builder.objective import Head, Objective
 from fleetfed.models.builder.problems import CannotBuildError, Problem
-from fleetfed.shared.data.arrays import identifier, output_named
+from fleetfed.shared.model.arrays import identifier, output_named
 from fleetfed.shared.model.card import Output, Task
 
 Tensor = Any

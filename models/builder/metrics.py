@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from fleetfed.shared.model.card import Output, Task, main_output, metric_of
 from fleetfed.shared.model.counts import countable
-from fleetfed.shared.model.metric import PER_CLASS, Metric
+from fleetfed.shared.wire.metric import PER_CLASS, Metric
 
 _NAMES: Final = {
     r"acc|(binary|(sparse)?categorical)?accuracy": Metric.ACCURACY,

@@ -18,7 +18,7 @@ import tensorflow as tf
 
 from fleetfed.models.builder.interface import Interface
 from fleetfed.shared.model.card import Output, Task, main_output, metric_of, target_feeds, weight_feeds
-from fleetfed.shared.model.metric import Metric
+from fleetfed.shared.wire.metric import Metric
 
 Tensor = Any
 Batch = Mapping[str, Tensor]

@@ -14,9 +14,9 @@ import torch
 from torch import nn
 
 from fleetfed.models.builder.tensors import build_from_tensors
-from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
+from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import Input, ModelCard, Output, Task
 from fleetfed.shared.model.table import FLOAT32, INT32
 from fleetfed.shared.model.torch_graph import custom_loss, forward, seeded

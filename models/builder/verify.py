@@ -23,9 +23,9 @@ from fleetfed.models.builder import reference
 from fleetfed.models.builder.layers import layers_of
 from fleetfed.models.builder.layout import cut
 from fleetfed.models.builder.programs import Programs
-from fleetfed.shared.data.arrays import join, part_of
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model import optimizers
+from fleetfed.shared.model.arrays import join, part_of
 from fleetfed.shared.model.card import ModelCard, Output, Task, TensorKind, target_feeds
 from fleetfed.shared.model.feeds import loss_feeds
 from fleetfed.shared.model.interpreter import Model

@@ -10,11 +10,11 @@ from numpy.typing import NDArray
 
 from fleetfed.models.export.graph import interpreter_of
 from fleetfed.shared.data import dataset
-from fleetfed.shared.data.arrays import Array, join, part_of
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.model.arrays import Array, join, part_of
 from fleetfed.shared.model.card import ModelCard, Task
-from fleetfed.shared.model.metric import Metric, Score
 from fleetfed.shared.model.scores import score_examples
+from fleetfed.shared.wire.metric import Metric, Score
 
 _MOST_EXAMPLES: Final = 2000
 

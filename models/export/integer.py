@@ -9,8 +9,8 @@ import numpy as np
 
 from fleetfed.models.export.graph import Graph, Operator, parse
 from fleetfed.models.export.inference import make_inference_file
-from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.system import extras
 
 MOST_EXAMPLES: Final = 500

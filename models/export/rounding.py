@@ -7,8 +7,8 @@ from typing import Final
 import numpy as np
 
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.patch import PatchResult, make_patch
 from fleetfed.shared.model.table import WeightTable, read_weights, write_weights
+from fleetfed.shared.patch.delta import PatchResult, make_patch
 
 _BITS: Final = 8
 """One level is a ninth of the rms of what a tensor's weights moved by: errors do not add up from export to export."""

@@ -21,10 +21,10 @@ from fleetfed.shared.control.errors import CommandFailedError, NoAnswerError
 from fleetfed.shared.control.replies import PublishedVersion
 from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.mqtt.fetcher import Fetcher
 from fleetfed.shared.mqtt.probe import wait_while_busy
 from fleetfed.shared.node.member_limits import BURST, RATE
+from fleetfed.shared.patch.delta import apply_patch
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.envelope import MessageKind

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Final, TextIO
 
 from fleetfed.sdk.local.report import RoundFacts
-from fleetfed.shared.model.metric import Score
 from fleetfed.shared.system.output import format_size
+from fleetfed.shared.wire.metric import Score
 
 _CLEAR_LINE: Final = "\r\x1b[K"
 

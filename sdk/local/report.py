@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from fleetfed.shared.control.replies import RoundRow
-from fleetfed.shared.model.metric import Metric
+from fleetfed.shared.wire.metric import Metric
 
 _FLOAT32: Final = 4
 

@@ -11,7 +11,7 @@ import numpy as np
 
 from fleetfed.models import keras_source
 from fleetfed.models.zoo import ZooModel
-from fleetfed.sdk.simulation.datasets import Examples
+from fleetfed.sdk.data.datasets import Examples
 from fleetfed.sdk.statistics import statistics
 from fleetfed.shared.aggregate.statistics import Statistics
 from fleetfed.shared.errors import ConfigError

@@ -14,9 +14,9 @@ import numpy as np
 
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState
 from fleetfed.cloud_coordinator.coordinator.training.step import ServerState
+from fleetfed.sdk.data.sources import DataSource
 from fleetfed.sdk.run import Run
-from fleetfed.sdk.simulation.data import DataSource
-from fleetfed.sdk.simulation.scaffold import ControlVariates
+from fleetfed.sdk.scaffold import ControlVariates
 from fleetfed.shared.control.replies import MetricReport
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard

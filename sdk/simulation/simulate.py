@@ -21,13 +21,13 @@ from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.sdk import pytorch
 from fleetfed.sdk.callbacks import CallbackList, Callbacks
 from fleetfed.sdk.cohort import cohort_for, cohort_warning
+from fleetfed.sdk.data.sources import Data, DataSource, FleetData, by_device
 from fleetfed.sdk.models import as_run
 from fleetfed.sdk.run import Run, progress_line
+from fleetfed.sdk.scaffold import check_scaffold
 from fleetfed.sdk.settings import as_toml, rounds_table
 from fleetfed.sdk.simulation.checkpoint import Checkpoint, fingerprint
-from fleetfed.sdk.simulation.data import Data, DataSource, FleetData, by_device
 from fleetfed.sdk.simulation.rounds import Combine, Pace, SimulatedRounds
-from fleetfed.sdk.simulation.scaffold import check_scaffold
 from fleetfed.sdk.simulation.server import SimulatedServer, recorded_rounds
 from fleetfed.sdk.simulation.worker import SITE, SimulatedDevice, TrainerFactory
 from fleetfed.shared.aggregate.robust import FEWEST
@@ -36,10 +36,10 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import name_columns
 from fleetfed.shared.data.sources import name_classes
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.metric import Best, Score
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.files import build_policy
 from fleetfed.shared.wire.messages import Mode, Robust
+from fleetfed.shared.wire.metric import Best, Score
 from fleetfed.shared.wire.privacy import Mechanism
 
 _TASKS_PER_WORKER: Final = 4

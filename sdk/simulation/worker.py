@@ -30,14 +30,14 @@ from fleetfed.device.training.trainer import (
     TrainingTask,
 )
 from fleetfed.device.update import TrainingJob, make_update, seed_of
-from fleetfed.sdk.simulation.data import DataSource
-from fleetfed.sdk.simulation.scaffold import own_variate
+from fleetfed.sdk.data.sources import DataSource
+from fleetfed.sdk.scaffold import own_variate
 from fleetfed.shared.aggregate.accumulator import Accumulator, Ring, encode_words
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.aggregate.lanes import Values, Words
 from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
-from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.table import read_weights

@@ -24,9 +24,9 @@ from fleetfed.shared.aggregate.body import decode_body, encode_body, max_body
 from fleetfed.shared.aggregate.lanes import WORD_BITS, LaneLayout, Values, Words, levels
 from fleetfed.shared.aggregate.meta import MetaLayout, MetaSum
 from fleetfed.shared.errors import LocalProtocolError, RejectReason, RemoteProtocolError
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import DataQuery
+from fleetfed.shared.wire.metric import Metric
 
 _NARROW_MAX: Final = (1 << 15) - 1
 _WORTHWHILE: Final = 16

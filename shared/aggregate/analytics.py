@@ -27,8 +27,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.wire.analytics import MAX_COMPARED, AnalyticsQuery
+from fleetfed.shared.wire.metric import Metric
 
 _UNIT: Final = 1 << 20
 _BASE: Final = 1 << 46

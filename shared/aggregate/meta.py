@@ -50,9 +50,9 @@ from fleetfed.shared.aggregate.counts import count_words, decode_counts, encode_
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.counts import Counts
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery
 from fleetfed.shared.wire.messages import DataQuery
+from fleetfed.shared.wire.metric import Metric
 
 _FIXED: Final = 1 << 16
 _LOG_UNIT: Final = 1 << 8

@@ -26,8 +26,8 @@ from typing import TYPE_CHECKING, Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.data.arrays import blocks
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.model.arrays import blocks
 from fleetfed.shared.wire.analytics import MAX_LABELS, StatisticsQuery
 
 if TYPE_CHECKING:

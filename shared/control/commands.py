@@ -17,11 +17,11 @@ from fleetfed.shared.control import replies
 from fleetfed.shared.control.errors import CommandError, CommandFailedError
 from fleetfed.shared.control.tables import Table, to_table
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.schema import Length, Range, SchemaError
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.messages import Command, DataQuery
+from fleetfed.shared.wire.metric import Metric
 
 R = TypeVar("R")
 

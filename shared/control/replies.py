@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from fleetfed.shared import schema
 from fleetfed.shared.control.tables import Reply, Table
 from fleetfed.shared.model.measurement import Measurement
-from fleetfed.shared.model.metric import Metric, Score
 from fleetfed.shared.wire.devices import DeviceSummary
 from fleetfed.shared.wire.messages import MemberState, ShortSite, Status
+from fleetfed.shared.wire.metric import Metric, Score
 
 
 @dataclass(frozen=True, kw_only=True)

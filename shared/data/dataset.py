@@ -18,7 +18,6 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from fleetfed.shared.data import files, fingerprints, functions, inputs, sources
-from fleetfed.shared.data.arrays import Array, blocks, join
 from fleetfed.shared.data.columns import with_columns
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import MIB, size_error
@@ -26,6 +25,7 @@ from fleetfed.shared.data.fingerprints import Fingerprints
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.data.weights import fit_weights
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array, blocks, join
 from fleetfed.shared.model.card import ModelCard
 
 Indices = NDArray[np.integer[Any]]

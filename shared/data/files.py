@@ -20,13 +20,13 @@ from typing import IO, Any, Final, NamedTuple, cast
 import numpy as np
 
 from fleetfed.shared.data import fingerprints, unsupported
-from fleetfed.shared.data.arrays import BLOCK_VALUES, Array, join, output_named
 from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import SAMPLE_WEIGHT, DataConfig
 from fleetfed.shared.data.fingerprints import Fingerprints
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.data.text_table import TextTable, first_names, open_text
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
+from fleetfed.shared.model.arrays import BLOCK_VALUES, Array, join, output_named
 from fleetfed.shared.system import progress
 
 MIB: Final = 1 << 20

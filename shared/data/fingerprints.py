@@ -9,7 +9,7 @@ from typing import Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.data.arrays import Array
+from fleetfed.shared.model.arrays import Array
 
 Fingerprints = NDArray[np.uint32]
 """One number for each example, shape (n,)."""

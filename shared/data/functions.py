@@ -13,12 +13,12 @@ from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.shared.data.arrays import Array, by_position
 from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import MIB, Content, count, from_arrays, size_error
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
+from fleetfed.shared.model.arrays import Array, by_position
 from fleetfed.shared.system import progress
 from fleetfed.shared.system.plugins import load_function
 

@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from fleetfed.shared.data.arrays import Array, check_finite, passes, reshape_examples
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import DataError, DataProblem
+from fleetfed.shared.model.arrays import Array, check_finite, passes, reshape_examples
 from fleetfed.shared.model.card import Input, Scaling
 from fleetfed.shared.model.table import INT32
 

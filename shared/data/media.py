@@ -14,11 +14,11 @@ from typing import Final
 import numpy as np
 
 from fleetfed.shared.data import functions
-from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import MIB, Content, size_error
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
+from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.system import extras
 
 IMAGES: Final = (".png", ".jpg", ".jpeg", ".bmp", ".gif", ".tif", ".tiff", ".webp", ".pgm", ".ppm")

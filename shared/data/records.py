@@ -17,7 +17,6 @@ from typing import Any, Final
 import numpy as np
 
 from fleetfed.shared.data import files, fingerprints, functions
-from fleetfed.shared.data.arrays import BLOCK_VALUES, Array
 from fleetfed.shared.data.columns import in_model_order
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.files import Content
@@ -25,6 +24,7 @@ from fleetfed.shared.data.fingerprints import Fingerprints
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.data.text_table import MAX_LINE, first_names, open_text
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import BLOCK_VALUES, Array
 from fleetfed.shared.system import extras
 
 _PARQUET: Final = b"PAR1\x15"

@@ -19,9 +19,9 @@ from typing import Any, Final
 import msgpack
 import numpy as np
 
-from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.data.fingerprints import Fingerprints
 from fleetfed.shared.errors import DataError, DataProblem
+from fleetfed.shared.model.arrays import Array
 
 FILE: Final = "examples.db"
 """The database in the store's directory."""

@@ -7,9 +7,9 @@ from typing import Any, Final
 
 import numpy as np
 
-from fleetfed.shared.data.arrays import Array, blocks, check_finite, join, part_of, passes, reshape_examples
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import DataError, DataProblem
+from fleetfed.shared.model.arrays import Array, blocks, check_finite, join, part_of, passes, reshape_examples
 from fleetfed.shared.model.card import ModelCard, Output, Task
 
 _MOST_LABELS: Final = 65_536

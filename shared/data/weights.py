@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from fleetfed.shared.data.arrays import Array, check_finite, join, passes, reshape_examples
 from fleetfed.shared.data.text_table import first_names
 from fleetfed.shared.errors import DataError, DataProblem
+from fleetfed.shared.model.arrays import Array, check_finite, join, passes, reshape_examples
 from fleetfed.shared.model.card import ModelCard, Output, weight_feeds
 
 

@@ -1,1 +1,1 @@
-"""The .tflite model file: model card, weight table, delta patches and interpreter."""
+"""The .tflite model file: model card, weight table and interpreter."""

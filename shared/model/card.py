@@ -17,10 +17,10 @@ from typing import Annotated, TypedDict
 
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.model.compiled import OptimizerSettings
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.model.table import FLOAT32, INT32, TensorSlot, WeightTable
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire.metric import Metric
 
 FORMAT = 3
 SIGNATURES = (

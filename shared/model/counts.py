@@ -21,12 +21,12 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array
 from fleetfed.shared.model.card import ModelCard, Output, Task
-from fleetfed.shared.model.metric import PER_CLASS, Metric
 from fleetfed.shared.model.scores import compared
 from fleetfed.shared.wire.analytics import MAX_COUNTED, MAX_MATRIX, MAX_SCORE_BINS, CountQuery
+from fleetfed.shared.wire.metric import PER_CLASS, Metric
 
 Numbers = NDArray[np.float64]
 

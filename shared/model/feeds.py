@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import numpy as np
 
-from fleetfed.shared.data.arrays import Array, part_of
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import ModelCard, Output, Task, target_feeds, weight_feeds
 from fleetfed.shared.model.scores import target_of
 

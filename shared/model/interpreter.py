@@ -20,9 +20,9 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.data.arrays import join
 from fleetfed.shared.errors import ConfigError, LocalProtocolError
 from fleetfed.shared.model import optimizers
+from fleetfed.shared.model.arrays import join
 from fleetfed.shared.model.card import ModelCard, TensorKind
 from fleetfed.shared.model.feeds import check_examples, check_targets, input_feeds, loss_feeds
 from fleetfed.shared.model.optimizers import Adam, Optimizer, Sgd

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 
 from fleetfed.shared.model.counts import MOST_LOG_LOSS, Counts, Numbers
-from fleetfed.shared.model.metric import Metric
+from fleetfed.shared.wire.metric import Metric
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

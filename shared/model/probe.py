@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.data.arrays import join
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import join
 from fleetfed.shared.model.card import INFERENCE, ModelCard
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.optimizers import Adam, Sgd

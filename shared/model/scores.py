@@ -8,7 +8,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.data.arrays import Array, part_of
+from fleetfed.shared.model.arrays import Array, part_of
 from fleetfed.shared.model.card import ModelCard, Output, Task
 
 

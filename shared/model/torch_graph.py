@@ -18,13 +18,13 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from fleetfed.shared.data.arrays import Array, join
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model import optimizers
+from fleetfed.shared.model.arrays import Array, join
 from fleetfed.shared.model.card import SIGNATURES, Input, ModelCard, Task, TensorKind
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.model.scores import score_examples
 from fleetfed.shared.system.plugins import load_function
+from fleetfed.shared.wire.metric import Metric
 
 _LOCK: Final = threading.RLock()
 """PyTorch has one random generator and one thread pool in a process, so simulated devices take turns."""

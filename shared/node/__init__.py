@@ -1,1 +1,1 @@
-"""Components that every node needs to serve a site: presence, attendance, rate limits and reassembly."""
+"""Components that every node needs: its lifecycle, presence, attendance, rate limits and reassembly."""

@@ -6,8 +6,8 @@ import logging
 from pathlib import Path
 from typing import Final
 
+from fleetfed.shared.node.service import Service
 from fleetfed.shared.system.files import write_atomic
-from fleetfed.shared.system.service import Service
 from fleetfed.shared.wire import limits, tasks
 from fleetfed.shared.wire.messages import MemberState, Presence
 

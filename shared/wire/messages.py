@@ -12,7 +12,6 @@ from enum import StrEnum
 from typing import Annotated, Any, Final, Literal, TypeAlias
 
 from fleetfed.shared.errors import RejectReason
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.schema import Length, Range
 from fleetfed.shared.version import FORMAT
 from fleetfed.shared.wire import limits
@@ -33,6 +32,7 @@ from fleetfed.shared.wire.fields import (
     Text,
 )
 from fleetfed.shared.wire.masking import SecureAggregation
+from fleetfed.shared.wire.metric import Metric
 from fleetfed.shared.wire.privacy import Privacy
 
 # --- Objects that are fetched by content -----------------------------------------------------------------------------

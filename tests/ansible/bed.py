@@ -250,7 +250,7 @@ class Bed:
 
     def _data(self) -> None:
         """Eight by eight pictures of digits, a fifth for the coordinator, the rest dealt to the devices."""
-        from fleetfed.sdk.simulation import datasets
+        from fleetfed.sdk.data import datasets
 
         partition = datasets.load("digits", datasets.PartitionConfig(devices=len(TRAINERS), scheme="iid"))
         partition.validation.save(self.directory / "validation.npz")

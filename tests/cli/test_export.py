@@ -7,10 +7,10 @@ import pytest
 from fleetfed_testing.local_fleet import running
 
 from fleetfed.cli.app import run
-from fleetfed.sdk.simulation.datasets import digits
+from fleetfed.sdk.data.datasets import digits
 from fleetfed.shared.model.card import INFERENCE, ModelCard
-from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.model.table import read_weights, write_weights
+from fleetfed.shared.patch.delta import apply_patch
 from fleetfed.shared.wire.messages import Command
 
 

@@ -18,9 +18,9 @@ from fleetfed.cli.app import run
 from fleetfed.cli.output import EXIT_INTERRUPTED
 from fleetfed.device import CurrentModel
 from fleetfed.sdk.client.control import ControlClient
+from fleetfed.sdk.data.datasets import digits
 from fleetfed.sdk.local import display
 from fleetfed.sdk.local.layout import FleetDirectory
-from fleetfed.sdk.simulation.datasets import digits
 
 pytest.importorskip("ai_edge_litert", reason="devices train in LiteRT")
 pytest.importorskip("sklearn", reason="the digits come with scikit-learn")

@@ -15,7 +15,7 @@ from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.trainer import TrainingTask
 from fleetfed.models.builder.tensors import build_from_tensors, read_arrays
-from fleetfed.sdk.simulation import datasets
+from fleetfed.sdk.data import datasets
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.model.table import read_weights, write_weights
 from fleetfed.shared.wire.messages import Eligibility, Training

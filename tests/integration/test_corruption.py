@@ -35,7 +35,7 @@ from fleetfed.sdk.local.layout import BROKER, COORDINATOR
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.system.service import run_program
+from fleetfed.shared.node.service import run_program
 from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.messages import Command, Manifest
 

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from fleetfed_testing.documents import ROOT, File, Reader, steps
 
+from fleetfed.sdk.data.datasets import digits
 from fleetfed.sdk.local.layout import free_port
-from fleetfed.sdk.simulation.datasets import digits
 
 
 @pytest.mark.slow

@@ -22,8 +22,8 @@ from fleetfed_testing.waiting import PATIENCE
 
 from fleetfed.cli.app import cli
 from fleetfed.cli.enroll.commands import cli as enroll_cli
+from fleetfed.sdk.data.datasets import digits
 from fleetfed.sdk.local.layout import BROKER, COORDINATOR
-from fleetfed.sdk.simulation.datasets import digits
 from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.wire.messages import Command
 

@@ -19,9 +19,9 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
-from fleetfed.shared.model.metric import Metric, Score
 from fleetfed.shared.wire import compression
 from fleetfed.shared.wire.messages import Optimizer
+from fleetfed.shared.wire.metric import Metric, Score
 
 pytest.importorskip("ai_edge_litert", reason="devices train in LiteRT")
 VECTORS = Path(__file__).parents[1] / "vectors"

@@ -46,7 +46,7 @@ async def test_over_a_broker(
             super().__init__(*args, **settings)
             ports.append(self.port)
 
-    monkeypatch.setattr("fleetfed.shared.system.service.MonitoringServer", Noted)
+    monkeypatch.setattr("fleetfed.shared.node.service.MonitoringServer", Noted)
 
     async def healthy() -> tuple[int, str]:
         arguments = ["coordinator", "status", "--config", str(path), "--healthy"]

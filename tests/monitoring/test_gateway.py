@@ -81,7 +81,7 @@ async def world(
             super().__init__(*args, **settings)
             ports.append(self.port)
 
-    monkeypatch.setattr("fleetfed.shared.system.service.MonitoringServer", Noted)
+    monkeypatch.setattr("fleetfed.shared.node.service.MonitoringServer", Noted)
     tasks = [asyncio.create_task(made.gateway.run()), asyncio.create_task(made.devices.run())]
     await eventually(lambda: ports)
     made.port = ports[0]

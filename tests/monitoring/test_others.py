@@ -38,7 +38,7 @@ def ports(monkeypatch: pytest.MonkeyPatch) -> list[int]:
             super().__init__(*args, **settings)
             found.append(self.port)
 
-    monkeypatch.setattr("fleetfed.shared.system.service.MonitoringServer", Noted)
+    monkeypatch.setattr("fleetfed.shared.node.service.MonitoringServer", Noted)
     return found
 
 

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import nn
 
-from fleetfed.sdk.simulation import datasets
+from fleetfed.sdk.data import datasets
 
 
 def cnn(dropout: float = 0.1) -> Any:

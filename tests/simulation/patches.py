@@ -25,7 +25,7 @@ from fleetfed.gateway import runtime as gateway_runtime
 from fleetfed.gateway.modes.secure import MaskedRules
 from fleetfed.shared.machine import Machine
 from fleetfed.shared.mqtt import fetcher, task_session
-from fleetfed.shared.system import service
+from fleetfed.shared.node import service
 from fleetfed.shared.trust import keys
 from tests.simulation.checks import Sum
 from tests.simulation.loop import OWNER, VirtualLoop

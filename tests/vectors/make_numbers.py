@@ -14,9 +14,9 @@ from fleetfed.shared.aggregate.body import encode_body
 from fleetfed.shared.aggregate.lanes import choose_lane_bits, levels
 from fleetfed.shared.aggregate.meta import Contribution
 from fleetfed.shared.aggregate.sketch import CountSketch
-from fleetfed.shared.model.file_patch import make_file_patch
-from fleetfed.shared.model.patch import make_patch
 from fleetfed.shared.model.table import TensorSlot, WeightTable, write_weights
+from fleetfed.shared.patch.delta import make_patch
+from fleetfed.shared.patch.file_patch import make_file_patch
 
 SIZES = (7, 4)
 

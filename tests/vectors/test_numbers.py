@@ -14,9 +14,9 @@ import pytest
 from fleetfed.shared.aggregate.accumulator import Ring, decode_words, encode_words
 from fleetfed.shared.aggregate.body import decode_body, encode_body
 from fleetfed.shared.aggregate.lanes import LaneLayout, levels
-from fleetfed.shared.model.file_patch import apply_file_patch
-from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.model.table import TensorSlot, WeightTable
+from fleetfed.shared.patch.delta import apply_patch
+from fleetfed.shared.patch.file_patch import apply_file_patch
 
 HERE = Path(__file__).parent
 

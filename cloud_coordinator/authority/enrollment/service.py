@@ -36,7 +36,7 @@ from fleetfed.shared.monitoring import common_metrics
 from fleetfed.shared.monitoring.catalog import MetricSource
 from fleetfed.shared.monitoring.samples import Samples
 from fleetfed.shared.node.rate_limit import RateLimiter
-from fleetfed.shared.system.service import Service
+from fleetfed.shared.node.service import Service
 from fleetfed.shared.trust import x509
 from fleetfed.shared.trust.identity import TLS_DIRECTORY
 from fleetfed.shared.wire.enrollment import MAX_REQUEST, Purpose

@@ -13,7 +13,7 @@ from fleetfed.shared import schema
 from fleetfed.shared.control.commands import ListCosts
 from fleetfed.shared.control.replies import CostPage, Prices
 from fleetfed.shared.control.tables import to_table
-from fleetfed.shared.model.metric import Metric
+from fleetfed.shared.wire.metric import Metric
 
 
 @dataclass(kw_only=True)

@@ -19,7 +19,7 @@ from fleetfed.shared.control import commands
 from fleetfed.shared.control.errors import CommandError
 from fleetfed.shared.control.replies import ComparisonRow, ReleaseList, ReleaseRow
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.metric import MONITOR, NOISE, Score
+from fleetfed.shared.wire.metric import MONITOR, NOISE, Score
 
 
 @dataclass(kw_only=True)

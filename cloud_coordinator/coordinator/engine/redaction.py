@@ -12,7 +12,7 @@ from fleetfed.cloud_coordinator.coordinator.training.drift import without_values
 from fleetfed.shared.control import replies
 from fleetfed.shared.control.tables import Table
 from fleetfed.shared.model.measurement import Measurement
-from fleetfed.shared.model.metric import PER_CLASS
+from fleetfed.shared.wire.metric import PER_CLASS
 
 _T = TypeVar("_T")
 _RATIOS: Final = frozenset(name for metric in PER_CLASS for name in (metric.value, metric.of_holdout))

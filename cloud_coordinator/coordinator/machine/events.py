@@ -20,9 +20,9 @@ from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import (
 from fleetfed.cloud_coordinator.coordinator.machine.round_state import Round
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import TimerFired
-from fleetfed.shared.model.metric import Best, Metric, Score
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import DataQuery
+from fleetfed.shared.wire.metric import Best, Metric, Score
 
 # --- The operator's request -------------------------------------------------------------------------------------------
 

@@ -61,9 +61,9 @@ from fleetfed.shared.clock import format_time
 from fleetfed.shared.control.states import State
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import Machine, TimerFired
-from fleetfed.shared.model.metric import Best, Score
 from fleetfed.shared.node.attendance import Attendance
 from fleetfed.shared.system.on_demand import Workload
+from fleetfed.shared.wire.metric import Best, Score
 
 _RETRY_FIRST: Final = 1_000
 _RETRY_MOST: Final = 60_000

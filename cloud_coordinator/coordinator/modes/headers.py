@@ -16,8 +16,8 @@ from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import (
     UpdateHeader,
 )
 from fleetfed.shared.aggregate.lanes import LaneLayout
-from fleetfed.shared.aggregate.scheme import widths
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.round_scheme import widths
 from fleetfed.shared.trust.certificates import claimed_site
 from fleetfed.shared.trust.verifier import Verifier
 from fleetfed.shared.wire.envelope import Digest, MessageKind, SignedHeader, decode_message, digest, parse_header

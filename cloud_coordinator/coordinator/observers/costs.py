@@ -21,7 +21,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions
 from fleetfed.shared.clock import ProcessorMeter
 from fleetfed.shared.control.replies import CostRow
-from fleetfed.shared.model.metric import Metric
+from fleetfed.shared.wire.metric import Metric
 from fleetfed.shared.wire.topics import CLOUD_SITE
 from fleetfed.shared.wire.update import Usage
 

@@ -30,10 +30,10 @@ from fleetfed.cloud_coordinator.coordinator.round.unconfirmed import Unconfirmed
 from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
 from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.aggregate.meta import Report
-from fleetfed.shared.model.metric import Score
 from fleetfed.shared.system.on_demand import Workload
 from fleetfed.shared.wire.analytics import AnalyticsQuery, VersionRef
 from fleetfed.shared.wire.messages import Plan, Release
+from fleetfed.shared.wire.metric import Score
 
 _GATHER: Final = 30_000
 """Milliseconds after a start in which the gateways' device lists arrive."""

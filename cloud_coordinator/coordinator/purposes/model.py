@@ -17,8 +17,8 @@ from fleetfed.cloud_coordinator.coordinator.training.votes import consensus
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.wire.analytics import AnalyticsQuery
+from fleetfed.shared.wire.metric import Metric
 
 
 @dataclass(kw_only=True, eq=False)

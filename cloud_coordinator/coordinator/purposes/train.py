@@ -26,8 +26,8 @@ from fleetfed.cloud_coordinator.coordinator.training.step import StepError
 from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersion
 from fleetfed.shared.aggregate.meta import Report
 from fleetfed.shared.control import aborts
-from fleetfed.shared.model.metric import Score
 from fleetfed.shared.wire.messages import DeclineReason, Outcome, TrainPurpose
+from fleetfed.shared.wire.metric import Score
 
 _log = logging.getLogger(__name__)
 

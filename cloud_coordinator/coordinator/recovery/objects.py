@@ -13,7 +13,7 @@ from fleetfed.cloud_coordinator.coordinator.storage.store import own_message
 from fleetfed.cloud_coordinator.coordinator.training.versions import REACH, SourceModel
 from fleetfed.shared.errors import ConfigError, CorruptStateError, RejectReason, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.patch import apply_patch
+from fleetfed.shared.patch.delta import apply_patch
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.wire.messages import Manifest
 

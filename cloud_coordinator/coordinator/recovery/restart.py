@@ -9,7 +9,7 @@ from fleetfed.cloud_coordinator.coordinator.round.active import ActiveRound
 from fleetfed.cloud_coordinator.coordinator.storage.history import HISTORY
 from fleetfed.cloud_coordinator.coordinator.storage.store import RUN, CoordinatorStore
 from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
-from fleetfed.shared.model.metric import Score
+from fleetfed.shared.wire.metric import Score
 
 
 def restore_machine(

@@ -27,11 +27,11 @@ from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
 from fleetfed.shared.aggregate.analytics import Comparison
 from fleetfed.shared.errors import HeldBack
-from fleetfed.shared.model.metric import Metric, Score, worse_by
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire.devices import DeviceList
 from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.messages import MemberState, Release
+from fleetfed.shared.wire.metric import Metric, Score, worse_by
 from fleetfed.shared.wire.selection import is_for
 
 _log = logging.getLogger(__name__)

@@ -10,10 +10,10 @@ from fleetfed.cloud_coordinator.coordinator.release.log import RELEASES, Release
 from fleetfed.cloud_coordinator.coordinator.storage.ownership import Ownership
 from fleetfed.cloud_coordinator.coordinator.storage.tables import VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.versions import Versions, manifest_of
-from fleetfed.shared.model.metric import UNCONFIRMED, Score
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.messages import Release
+from fleetfed.shared.wire.metric import UNCONFIRMED, Score
 
 
 @dataclass(kw_only=True, eq=False)

@@ -11,19 +11,19 @@ import numpy as np
 from fleetfed.cloud_coordinator.coordinator.config import CoordinatorConfig
 from fleetfed.cloud_coordinator.coordinator.training.custom_evaluator import CustomEvaluator
 from fleetfed.shared.data import dataset
-from fleetfed.shared.data.arrays import part_of
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import DataError
+from fleetfed.shared.model.arrays import part_of
 from fleetfed.shared.model.card import INFERENCE, ModelCard, Task
 from fleetfed.shared.model.counts import Counts, count_predictions, count_query, countable
 from fleetfed.shared.model.interpreter import Model
 from fleetfed.shared.model.measurement import Measurement, measure
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.model.runtime import load_torch_module
 from fleetfed.shared.model.scores import counted, score_examples
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.analytics import MAX_SCORE_BINS
+from fleetfed.shared.wire.metric import Metric
 
 _log = logging.getLogger(__name__)
 

@@ -28,11 +28,11 @@ from fleetfed.cloud_coordinator.coordinator.training.versions import RoundVersio
 from fleetfed.shared.aggregate.meta import Report
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard, Task
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.schema import Length
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.fields import Count
 from fleetfed.shared.wire.messages import DeclineReason, Proposal
+from fleetfed.shared.wire.metric import Metric
 
 _log = logging.getLogger(__name__)
 

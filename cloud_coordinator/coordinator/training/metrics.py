@@ -16,9 +16,9 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.counts import check_metrics, count_query, countable
 from fleetfed.shared.model.measurement import Measurement, measure
-from fleetfed.shared.model.metric import MONITOR, NOISE, UNCONFIRMED, Metric
 from fleetfed.shared.wire.analytics import CountQuery
 from fleetfed.shared.wire.messages import Mode
+from fleetfed.shared.wire.metric import MONITOR, NOISE, UNCONFIRMED, Metric
 
 METRICS: Final = "metrics"
 """Name of the stored document with the latest `MetricReport`."""

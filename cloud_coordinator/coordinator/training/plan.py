@@ -16,9 +16,9 @@ from fleetfed.cloud_coordinator.coordinator.training.sketch import choose_slots
 from fleetfed.shared.aggregate.analytics import COMPARISON_WORDS
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.meta import meta_words
+from fleetfed.shared.data.class_weights import class_weights
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import INFERENCE, ModelCard
-from fleetfed.shared.model.class_weights import class_weights
 from fleetfed.shared.wire.analytics import AnalyticsQuery
 from fleetfed.shared.wire.messages import (
     TRAINING_MARGIN,

@@ -30,11 +30,11 @@ from fleetfed.shared.aggregate.counts import count_words
 from fleetfed.shared.aggregate.lanes import Values
 from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.quantize import Grid, mean_delta
-from fleetfed.shared.aggregate.scheme import Scheme, derive_ring, derive_scheme
 from fleetfed.shared.errors import FleetFedError, StorageError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.patch import PatchResult, Weights, make_patch
 from fleetfed.shared.model.step import step_rms
+from fleetfed.shared.patch.delta import PatchResult, Weights, make_patch
+from fleetfed.shared.round_scheme import Scheme, derive_ring, derive_scheme
 from fleetfed.shared.secure.masking import body_size
 from fleetfed.shared.wire.messages import Plan
 

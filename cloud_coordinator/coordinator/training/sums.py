@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum, Ring
 from fleetfed.shared.aggregate.meta import MetaSum, Report
 from fleetfed.shared.aggregate.robust import FEWEST, RobustMean
-from fleetfed.shared.model.metric import UNCONFIRMED, Metric
 from fleetfed.shared.wire.messages import Robust
+from fleetfed.shared.wire.metric import UNCONFIRMED, Metric
 
 
 class RoundSum:

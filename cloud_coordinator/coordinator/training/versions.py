@@ -22,17 +22,17 @@ from fleetfed.shared.aggregate.meta import MetaSum
 from fleetfed.shared.aggregate.robust import RobustMean
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError, StorageError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.file_patch import make_file_patch
 from fleetfed.shared.model.measurement import Measurement
-from fleetfed.shared.model.metric import COUNTED
-from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.model.step import step_bound, step_rms
 from fleetfed.shared.model.table import WeightTable, read_weights
+from fleetfed.shared.patch.delta import apply_patch
+from fleetfed.shared.patch.file_patch import make_file_patch
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.policy import OtherCards, Policy
 from fleetfed.shared.wire import limits
 from fleetfed.shared.wire.blobs import make_publishable, publishable_card
 from fleetfed.shared.wire.messages import BlobRef, Manifest, PatchRef, Plan, Release
+from fleetfed.shared.wire.metric import COUNTED
 
 _log = logging.getLogger(__name__)
 

@@ -11,12 +11,12 @@ from typing import Final
 
 import numpy as np
 
-from fleetfed.sdk.simulation import datasets
-from fleetfed.sdk.simulation.data import partition
+from fleetfed.sdk.data import datasets
+from fleetfed.sdk.data.sources import partition
 from fleetfed.shared.data import dataset
-from fleetfed.shared.data.arrays import Array
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array
 
 Examples = tuple[Array, ...]
 

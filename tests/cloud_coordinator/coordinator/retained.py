@@ -8,7 +8,7 @@ from fleetfed_testing.coordinator_harness import World
 
 from fleetfed.shared.control.states import State
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.patch import apply_patch
+from fleetfed.shared.patch.delta import apply_patch
 from fleetfed.shared.wire.blobs import part_count, unwrap
 from fleetfed.shared.wire.messages import BlobRef
 

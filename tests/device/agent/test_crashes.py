@@ -35,10 +35,10 @@ from fleetfed.device.training.trainer import Trained, TrainingTask
 from fleetfed.models import zoo
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import RemoteProtocolError
-from fleetfed.shared.model.patch import make_patch
 from fleetfed.shared.mqtt.diagnosis import CertificateWatch, ConnectionTrouble
 from fleetfed.shared.mqtt.meter import ByteMeter
 from fleetfed.shared.mqtt.quota import QuotaRejections
+from fleetfed.shared.patch.delta import make_patch
 from fleetfed.shared.system.files import Disk
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.policy import UNRESTRICTED

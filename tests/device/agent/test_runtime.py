@@ -24,9 +24,9 @@ from fleetfed.device.training.trainer import Trained, TrainingTask
 from fleetfed.shared.aggregate.accumulator import Accumulator, Ring
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.aggregate.lanes import levels
-from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import NotReadyError, RejectReason
+from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.system import on_demand
 from fleetfed.shared.trust.certificates import Role, issue
 from fleetfed.shared.trust.identity import Identity

@@ -13,7 +13,7 @@ from fleetfed_testing.functions import SECRET
 
 from fleetfed.device.faas.function import TrainingFunction
 from fleetfed.device.training.faas_messages import SECRET_HEADER, Action, Call, Reply
-from fleetfed.sdk.simulation import datasets
+from fleetfed.sdk.data import datasets
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.wire import codec
 from tests.device.training.test_faas_trainer import MODEL

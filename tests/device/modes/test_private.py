@@ -23,10 +23,10 @@ from fleetfed.device.update import make_update, prepare
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.quantize import NonFiniteDeltaError
-from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.privacy.clipping import squared_norm
 from fleetfed.shared.privacy.cost import spent_epsilon
 from fleetfed.shared.privacy.mechanism import device_sigma, ring_noise
+from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.system.files import Disk
 from fleetfed.shared.trust.policy import PrivacyFloor
 from fleetfed.shared.wire.envelope import Digest

@@ -21,9 +21,9 @@ from fleetfed.device.round.events import CosignArrived, PlanVerdict, PreparedUpd
 from fleetfed.device.training.trainer import Trained
 from fleetfed.models import zoo
 from fleetfed.shared.aggregate.body import decode_body
-from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.secure import masking
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.policy import UNRESTRICTED, Policy, PrivacyFloor

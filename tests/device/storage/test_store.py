@@ -19,8 +19,8 @@ from fleetfed.device.storage.records import Answer, AnswerKind, AnswerOutcome, H
 from fleetfed.device.storage.store import DeviceStore
 from fleetfed.models import zoo
 from fleetfed.shared.errors import ConfigError, LocalProtocolError, RejectReason, RemoteProtocolError
-from fleetfed.shared.model.patch import make_patch
 from fleetfed.shared.model.table import read_weights, write_weights
+from fleetfed.shared.patch.delta import make_patch
 from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire import blobs
 from fleetfed.shared.wire.blobs import Publishable

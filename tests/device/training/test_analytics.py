@@ -13,8 +13,8 @@ from fleetfed_testing.training_jobs import CARD, Fixed, job, trained
 
 from fleetfed.device.training.analytics import profile_data
 from fleetfed.device.update import make_update
-from fleetfed.shared.data.arrays import join
 from fleetfed.shared.data.dataset import Dataset
+from fleetfed.shared.model.arrays import join
 from fleetfed.shared.model.card import Input, Task
 from fleetfed.shared.wire.analytics import AnalyticsQuery, VersionRef
 

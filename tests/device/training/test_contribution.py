@@ -13,8 +13,8 @@ from fleetfed.device.purposes.statistics import Describe
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.trainer import Evaluated, Signals, Trained, TrainingDeclinedError, TrainingTask
 from fleetfed.device.update import TrainingJob, make_update
-from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.data.config import DataConfig
+from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.wire.analytics import AnalyticsQuery, CountQuery, StatisticsQuery
 from fleetfed.shared.wire.masking import SecureAggregation
 from fleetfed.shared.wire.messages import DeclineReason, Mode, Weighting

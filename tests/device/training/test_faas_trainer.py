@@ -19,7 +19,7 @@ from fleetfed.device.training.faas_trainer import FunctionTrainer
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import Trained, TrainingCancelledError, TrainingDeclinedError, TrainingTask
 from fleetfed.models import zoo
-from fleetfed.sdk.simulation import datasets
+from fleetfed.sdk.data import datasets
 from fleetfed.shared import config
 from fleetfed.shared.errors import ConfigError, DataError, DataProblem
 from fleetfed.shared.wire.messages import DeclineReason, Eligibility, Training

@@ -10,7 +10,7 @@ from fleetfed_testing.training_jobs import CARD, plan, trained
 
 from fleetfed import simulate
 from fleetfed.device.training.weighting import weigh
-from fleetfed.sdk.simulation.datasets import digits
+from fleetfed.sdk.data.datasets import digits
 from fleetfed.shared.model.card import TensorKind
 from fleetfed.shared.wire.messages import Training
 

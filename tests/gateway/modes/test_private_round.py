@@ -15,8 +15,8 @@ from fleetfed_testing.masked_gateway_round import MaskedGatewayRound
 from fleetfed_testing.signed_fleet import SignedFleet
 
 from fleetfed.shared.aggregate.meta import private_meta
-from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.privacy.mechanism import LEAST_SIGMA
+from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.wire.messages import Quantization, Weighting
 from fleetfed.shared.wire.privacy import Mechanism, Privacy
 

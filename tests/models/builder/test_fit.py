@@ -11,9 +11,9 @@ import fleetfed
 from fleetfed.models.export.compare import predict
 from fleetfed.models.export.inference import make_inference_file
 from fleetfed.shared.data import dataset
-from fleetfed.shared.data.arrays import part_of
+from fleetfed.shared.data.class_weights import class_weights, weighted
 from fleetfed.shared.data.config import DataConfig
-from fleetfed.shared.model.class_weights import class_weights, weighted
+from fleetfed.shared.model.arrays import part_of
 from fleetfed.shared.model.interpreter import Model, Sgd
 
 pytestmark = MARKS

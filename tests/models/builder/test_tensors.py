@@ -10,8 +10,8 @@ from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 from fleetfed.models.builder.tensors import build_from_tensors, read_arrays
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard, Task, TensorKind
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.model.tensors import flat_weights, read_tensors
+from fleetfed.shared.wire.metric import Metric
 
 WEIGHTS = {
     "net.0.weight": np.arange(6, dtype=np.float64).reshape(2, 3),

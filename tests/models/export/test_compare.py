@@ -12,7 +12,7 @@ from fleetfed.models import zoo
 from fleetfed.models.export.compare import Comparison, predict
 from fleetfed.models.export.graph import Operator, encode
 from fleetfed.shared.model.interpreter import Model
-from fleetfed.shared.model.metric import Metric, Score
+from fleetfed.shared.wire.metric import Metric, Score
 
 
 def test_a_score_pairs_each_example_with_its_own_label(tmp_path: Path) -> None:

@@ -9,8 +9,8 @@ from fleetfed.models.export.inference import inference_card, make_inference_file
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import ModelCard
 from fleetfed.shared.model.interpreter import Model
-from fleetfed.shared.model.patch import apply_patch, make_patch
 from fleetfed.shared.model.table import read_weights
+from fleetfed.shared.patch.delta import apply_patch, make_patch
 
 
 @pytest.mark.parametrize("name", zoo.NAMES)

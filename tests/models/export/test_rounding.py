@@ -8,8 +8,8 @@ from fleetfed_testing.small_models import small_model
 
 from fleetfed.models.export.rounding import round_to_patch
 from fleetfed.shared.errors import ConfigError
-from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.model.table import read_weights, write_weights
+from fleetfed.shared.patch.delta import apply_patch
 
 
 def test_the_error_of_rounding_does_not_grow_from_export_to_export() -> None:

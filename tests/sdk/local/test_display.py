@@ -6,7 +6,7 @@ import io
 
 from fleetfed.sdk.local.display import Screen
 from fleetfed.sdk.local.report import RoundFacts
-from fleetfed.shared.model.metric import Metric
+from fleetfed.shared.wire.metric import Metric
 
 
 class Terminal(io.StringIO):

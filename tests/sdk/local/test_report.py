@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fleetfed.sdk.local import report
-from fleetfed.shared.model.metric import Metric
+from fleetfed.shared.wire.metric import Metric
 
 REQUIRED = [
     "final_accuracy",

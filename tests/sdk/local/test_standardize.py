@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from fleetfed.models import zoo
+from fleetfed.sdk.data.datasets import Examples
 from fleetfed.sdk.local.standardize import needed
-from fleetfed.sdk.simulation.datasets import Examples
 from fleetfed.shared.model.card import Scaling
 
 

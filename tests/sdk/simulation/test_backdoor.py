@@ -14,7 +14,7 @@ from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.device.training.data import TrainingData
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import Trained, TrainingTask
-from fleetfed.sdk.simulation import datasets
+from fleetfed.sdk.data import datasets
 from fleetfed.shared.model.interpreter import Model
 
 DEVICE = DeviceConfig(identity=Path(), state=Path(), broker=DeviceEndpoint(host="none"))

@@ -16,7 +16,7 @@ from matplotlib.figure import Figure
 from fleetfed import Run, partition
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.model.card import Task
-from fleetfed.shared.model.metric import Metric
+from fleetfed.shared.wire.metric import Metric
 
 TEST = DIGITS.x[1200:], DIGITS.y[1200:]
 ALL = ["precision", "recall", "f1", "iou", "auc", "perplexity"]

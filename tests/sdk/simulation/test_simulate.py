@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 from fleetfed_testing.simulated_digits import DIGITS, PARTS, X, Y, run
 
+from fleetfed.sdk.data import datasets
 from fleetfed.sdk.models import as_run
-from fleetfed.sdk.simulation import datasets
 from fleetfed.sdk.simulation.simulate import simulate
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 
 from fleetfed.shared.aggregate.analytics import Comparison, analytics_words, decode_analytics, encode_analytics
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.wire.analytics import AnalyticsQuery, VersionRef
+from fleetfed.shared.wire.metric import Metric
 
 ANALYTICS = AnalyticsQuery(classes=2, channels=1, compare=(VersionRef(version=2, sha256=bytes(32)),) * 2)
 BETTER = Comparison(examples=10, newer=0.9, older=0.5, better=1, worse=0)

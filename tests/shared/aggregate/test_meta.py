@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from fleetfed.shared.aggregate.lanes import Words
 from fleetfed.shared.aggregate.meta import Contribution, MetaLayout, meta_words
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.model.metric import Metric
+from fleetfed.shared.wire.metric import Metric
 
 LAYOUT = MetaLayout(sizes=(10, 4), weight_cap=8)
 ONE = Contribution(

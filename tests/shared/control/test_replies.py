@@ -5,8 +5,8 @@ from __future__ import annotations
 from fleetfed_testing.replies import reply_table
 
 from fleetfed.shared.control.replies import RoundRow, history_of
-from fleetfed.shared.model.metric import Metric, Score
 from fleetfed.shared.wire.messages import Status
+from fleetfed.shared.wire.metric import Metric, Score
 
 
 def test_the_history_of_a_status_has_each_rounds_score() -> None:

@@ -166,7 +166,7 @@ def test_data_are_in_memory_once(tmp_path: Path, kind: str, monkeypatch: pytest.
             np.save(tmp_path / "y.npy", y)
         case "csv":
             # Parsing is slow while it is traced, so this table is small, and so are the blocks.
-            monkeypatch.setattr("fleetfed.shared.data.arrays.BLOCK_VALUES", 1000)
+            monkeypatch.setattr("fleetfed.shared.model.arrays.BLOCK_VALUES", 1000)
             monkeypatch.setattr("fleetfed.shared.data.inputs._SAMPLED", 1000)
             source, model = DataConfig(path=tmp_path / "d.csv"), with_output(model, task=Task.REGRESSION, shape=(1,))
             header = ",".join(f"p{n}" for n in range(256))

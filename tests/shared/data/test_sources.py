@@ -15,7 +15,7 @@ from fleetfed_testing.waiting import PATIENCE
 
 import fleetfed
 from fleetfed.device import CurrentModel, Examples
-from fleetfed.sdk.simulation import datasets
+from fleetfed.sdk.data import datasets
 from fleetfed.shared.data import sources
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.fingerprints import count_new

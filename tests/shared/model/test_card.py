@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 from fleetfed.models import zoo
 from fleetfed.shared.errors import ConfigError, RejectReason, RemoteProtocolError
 from fleetfed.shared.model.card import ModelCard, Output, Task
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.metric import Metric
 
 CARD = zoo.load_card("digits")
 RAW = CARD.encode()

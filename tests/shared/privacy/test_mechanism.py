@@ -23,7 +23,6 @@ from fleetfed.shared.aggregate.accumulator import (
 )
 from fleetfed.shared.aggregate.lanes import choose_lane_bits
 from fleetfed.shared.aggregate.meta import private_meta
-from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.errors import LocalProtocolError, RejectReason, RemoteProtocolError
 from fleetfed.shared.privacy.mechanism import (
     add_device_noise,
@@ -33,6 +32,7 @@ from fleetfed.shared.privacy.mechanism import (
     key_for,
     ring_noise,
 )
+from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.wire.masking import SecureAggregation
 from fleetfed.shared.wire.messages import Mode, Plan, Quantization, Quorum, Robust, Weighting
 from fleetfed.shared.wire.privacy import Mechanism, Privacy

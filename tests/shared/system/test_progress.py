@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numpy as np
 
-from fleetfed.shared.data.arrays import BLOCK_VALUES, blocks
+from fleetfed.shared.model.arrays import BLOCK_VALUES, blocks
 from fleetfed.shared.system import progress
 
 

@@ -22,7 +22,7 @@ from fleetfed.device.storage.store import DeviceStore
 from fleetfed.device.training.factory import make_trainer
 from fleetfed.device.training.supervisor import AnyTrainer
 from fleetfed.models import zoo
-from fleetfed.shared.model.patch import make_patch
+from fleetfed.shared.patch.delta import make_patch
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.blobs import Publishable, make_publishable

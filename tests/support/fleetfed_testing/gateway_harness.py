@@ -22,10 +22,10 @@ from fleetfed.gateway.relay import Relay
 from fleetfed.gateway.round_state import GatewayContext, RoundMachine
 from fleetfed.gateway.state_machine import GatewayMachine
 from fleetfed.gateway.work_queues import JournalWriter, WorkQueue
-from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.machine import TimerFired
 from fleetfed.shared.monitoring.counters import Counters
 from fleetfed.shared.mqtt.retained import Payload
+from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.chunks import split

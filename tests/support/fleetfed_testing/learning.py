@@ -17,7 +17,7 @@ from fleetfed.device import update
 from fleetfed.device.config import DeviceConfig, DeviceEndpoint
 from fleetfed.device.modes.plan import SignedPlan
 from fleetfed.device.training.tflite import TfliteTrainer
-from fleetfed.sdk.simulation import datasets
+from fleetfed.sdk.data import datasets
 from fleetfed.shared.aggregate.accumulator import Accumulator
 from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.data.config import DataConfig

@@ -22,10 +22,10 @@ from fleetfed.cloud_coordinator.coordinator.training.versions import read_model
 from fleetfed.models import zoo
 from fleetfed.sdk.client.control import ControlClient, OperatorConfig
 from fleetfed.sdk.client.models import upload_model
+from fleetfed.sdk.data import datasets
 from fleetfed.sdk.local import layout, topology
 from fleetfed.sdk.local.fleet import FleetProcesses
 from fleetfed.sdk.local.layout import BROKER, COORDINATOR, FleetDirectory, Settings
-from fleetfed.sdk.simulation import datasets
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.control.tables import to_table
 from fleetfed.shared.model.card import ModelCard

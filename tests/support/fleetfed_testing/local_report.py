@@ -6,7 +6,7 @@ from typing import Any
 
 from fleetfed.sdk.local import report
 from fleetfed.shared.control.replies import RoundRow
-from fleetfed.shared.model.metric import Metric
+from fleetfed.shared.wire.metric import Metric
 from fleetfed_testing.replies import reply
 
 FACTS = {

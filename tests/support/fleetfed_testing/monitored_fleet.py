@@ -17,7 +17,7 @@ from fleetfed.cloud_coordinator.authority.keys.keyring import Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.owners import Owners
 from fleetfed.cloud_coordinator.authority.keys.provision import update_trust
 from fleetfed.models import zoo
-from fleetfed.sdk.simulation import datasets
+from fleetfed.sdk.data import datasets
 from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.wire.messages import Command
 from fleetfed_testing.local_fleet import LocalFleet

@@ -12,8 +12,8 @@ from fleetfed.shared.aggregate.accumulator import Accumulator, Ring, encode_word
 from fleetfed.shared.aggregate.body import encode_body
 from fleetfed.shared.aggregate.lanes import Values, Words
 from fleetfed.shared.aggregate.meta import Contribution, private_meta
-from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.privacy.clipping import clip_and_round
+from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.secure import masking as masked
 from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.signer import SignedMessage

@@ -24,8 +24,8 @@ from fleetfed.shared.aggregate.accumulator import Ring
 from fleetfed.shared.aggregate.body import encode_body
 from fleetfed.shared.aggregate.lanes import Values, Words, levels
 from fleetfed.shared.aggregate.meta import Contribution
-from fleetfed.shared.aggregate.scheme import widths
 from fleetfed.shared.clock import unix_ms
+from fleetfed.shared.round_scheme import widths
 from fleetfed.shared.secure import masking as masked
 from fleetfed.shared.secure.box import Recipient, SealSecret
 from fleetfed.shared.secure.prg import add_masks

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from fleetfed import Run, partition, simulate
+from fleetfed.sdk.data import datasets
 from fleetfed.sdk.models import as_run
-from fleetfed.sdk.simulation import datasets
 from fleetfed.shared.model.table import read_weights
 
 DIGITS = datasets.digits()

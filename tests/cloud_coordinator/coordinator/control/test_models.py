@@ -18,9 +18,9 @@ from fleetfed.models.export.inference import inference_card, make_inference_file
 from fleetfed.shared.control.states import State
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.patch import make_patch
 from fleetfed.shared.model.step import step_rms
 from fleetfed.shared.model.table import read_weights, write_weights
+from fleetfed.shared.patch.delta import make_patch
 from fleetfed.shared.system.blobstore import BlobStore
 from fleetfed.shared.trust.policy import UNRESTRICTED, Policy
 from fleetfed.shared.wire.envelope import Digest

@@ -19,8 +19,8 @@ from fleetfed.cloud_coordinator.coordinator.machine.state_machine import Coordin
 from fleetfed.shared.control.states import State
 from fleetfed.shared.errors import IllegalTransitionError, RejectReason
 from fleetfed.shared.machine import TimerFired
-from fleetfed.shared.model.metric import Metric, Score
 from fleetfed.shared.system.on_demand import Workload
+from fleetfed.shared.wire.metric import Metric, Score
 from tests.cloud_coordinator.coordinator.verified import PLAN, commit_hash, proposal, reveal
 
 

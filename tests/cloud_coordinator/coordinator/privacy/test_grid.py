@@ -10,9 +10,9 @@ from fleetfed_testing.plans import flat_plan
 
 from fleetfed.cloud_coordinator.coordinator.privacy.grid import privacy_of, quantization_of
 from fleetfed.cloud_coordinator.coordinator.settings.privacy import PrivacyConfig
-from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.privacy.clipping import clip_and_round, squared_norm
+from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.wire.masking import SecureAggregation
 from fleetfed.shared.wire.messages import Mode, Plan, Quorum, Weighting
 from fleetfed.shared.wire.privacy import Mechanism

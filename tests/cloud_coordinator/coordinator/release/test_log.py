@@ -14,11 +14,11 @@ from hypothesis import strategies as st
 
 from fleetfed.cloud_coordinator.coordinator.release.log import ReleaseLog, ReleaseStage, Verdict, judge, judge_scores
 from fleetfed.shared.aggregate.analytics import Comparison
-from fleetfed.shared.model.metric import Metric, Score
 from fleetfed.shared.system.on_demand import Workload
 from fleetfed.shared.trust.policy import OtherCards
 from fleetfed.shared.wire.devices import DeviceList, DeviceSummary
 from fleetfed.shared.wire.messages import BlobRef, Command, MemberState, Release
+from fleetfed.shared.wire.metric import Metric, Score
 from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.releasing import named, started
 from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by, rounds

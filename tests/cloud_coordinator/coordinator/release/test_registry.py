@@ -7,8 +7,8 @@ from pathlib import Path
 
 from fleetfed_testing.coordinator_harness import World
 
-from fleetfed.shared.model.metric import UNCONFIRMED
 from fleetfed.shared.wire.messages import Command
+from fleetfed.shared.wire.metric import UNCONFIRMED
 from fleetfed.shared.wire.topics import Broadcast
 from tests.cloud_coordinator.coordinator.releasing import started
 

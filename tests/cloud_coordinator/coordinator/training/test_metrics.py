@@ -17,9 +17,9 @@ from fleetfed.sdk.client.pages import ask_metrics
 from fleetfed.shared.control.errors import RejectedError
 from fleetfed.shared.control.states import State
 from fleetfed.shared.model.card import ModelCard
-from fleetfed.shared.model.metric import Metric
 from fleetfed.shared.trust.policy import UNRESTRICTED
 from fleetfed.shared.wire.messages import Command
+from fleetfed.shared.wire.metric import Metric
 from tests.cloud_coordinator.coordinator.releasing import named, started
 from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by
 

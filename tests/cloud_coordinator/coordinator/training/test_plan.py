@@ -13,9 +13,9 @@ from fleetfed_testing.small_models import small_model
 from fleetfed.cloud_coordinator.coordinator.config import TrainingConfig
 from fleetfed.cloud_coordinator.coordinator.storage.tables import ClipState, History, Origin, VersionRecord
 from fleetfed.cloud_coordinator.coordinator.training.plan import make_plan, training_purpose
-from fleetfed.shared.aggregate.scheme import derive_scheme
 from fleetfed.shared.errors import ConfigError, RemoteProtocolError
 from fleetfed.shared.model.card import INFERENCE, SIGNATURES, TensorKind
+from fleetfed.shared.round_scheme import derive_scheme
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.messages import Mode, Plan, Robust
 

@@ -29,9 +29,9 @@ from fleetfed.cloud_coordinator.coordinator.training.step import ServerState, St
 from fleetfed.shared.aggregate.accumulator import Accumulator
 from fleetfed.shared.errors import StorageError
 from fleetfed.shared.model.card import ModelCard, TensorKind
-from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.mqtt.config import Endpoint
+from fleetfed.shared.patch.delta import apply_patch
 from fleetfed.shared.wire.blobs import make_publishable
 from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import Plan, Training

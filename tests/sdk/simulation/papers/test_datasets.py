@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fleetfed.sdk.simulation import datasets as sources
+from fleetfed.sdk.data import datasets as sources
 from fleetfed.sdk.simulation.papers import datasets
 from fleetfed.shared.errors import ConfigError
 

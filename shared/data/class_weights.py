@@ -7,10 +7,10 @@ from collections.abc import Mapping
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.shared.data.arrays import Array, join, part_of
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.data.targets import Targets
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array, join, part_of
 from fleetfed.shared.model.card import ModelCard, Task, weight_feeds
 from fleetfed.shared.model.feeds import weights_of
 from fleetfed.shared.model.scores import counted

@@ -10,11 +10,11 @@ import pytest
 from fleetfed_testing.small_models import small_model, with_output
 from sklearn.utils.class_weight import compute_sample_weight
 
-from fleetfed.shared.data.arrays import join
+from fleetfed.shared.data.class_weights import class_weights, weighted
 from fleetfed.shared.data.dataset import Dataset
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import join
 from fleetfed.shared.model.card import Output, Padding, Task
-from fleetfed.shared.model.class_weights import class_weights, weighted
 
 CARD = with_output(small_model(width=3)[1], class_names=tuple("abcde"))
 

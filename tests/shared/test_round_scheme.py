@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fleetfed.shared.aggregate.scheme import derive_ring, derive_scheme
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
+from fleetfed.shared.round_scheme import derive_ring, derive_scheme
 from fleetfed.shared.wire import codec, limits
 from fleetfed.shared.wire.analytics import StatisticsQuery
 from fleetfed.shared.wire.messages import EvaluatePurpose, Mode, Plan, Quorum

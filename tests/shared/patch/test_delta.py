@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from fleetfed.shared.aggregate.sketch import CountSketch
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
 from fleetfed.shared.model.card import TensorKind
-from fleetfed.shared.model.patch import PatchResult, apply_patch, make_patch
 from fleetfed.shared.model.table import TensorSlot, WeightTable, read_weights, write_weights
+from fleetfed.shared.patch.delta import PatchResult, apply_patch, make_patch
 from fleetfed.shared.wire.compression import compress
 
 

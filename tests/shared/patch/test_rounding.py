@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.extra.numpy import array_shapes, arrays
 
-from fleetfed.shared.model.rounding import Floats, round_balanced
+from fleetfed.shared.patch.rounding import Floats, round_balanced
 
 
 @given(arrays(np.float64, array_shapes(max_dims=5, max_side=5), elements=st.floats(-1e4, 1e4) | st.floats(-1, 1)))

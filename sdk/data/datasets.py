@@ -15,8 +15,8 @@ from typing import Any, Final
 import numpy as np
 from numpy.typing import NDArray
 
-from fleetfed.sdk.simulation import schemes
-from fleetfed.sdk.simulation.schemes import Indices
+from fleetfed.sdk.data import schemes
+from fleetfed.sdk.data.schemes import Indices
 from fleetfed.shared.data import dataset, media, sources, store
 from fleetfed.shared.data.config import SAMPLE_WEIGHT, DataConfig
 from fleetfed.shared.errors import ConfigError

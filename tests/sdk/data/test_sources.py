@@ -11,7 +11,7 @@ import pytest
 from fleetfed_testing.simulated_digits import X, Y
 
 from fleetfed import partition
-from fleetfed.sdk.simulation.data import DataSource, by_device
+from fleetfed.sdk.data.sources import DataSource, by_device
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load
 from fleetfed.shared.errors import ConfigError

@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.model.file_patch import apply_file_patch, make_file_patch
-from fleetfed.shared.model.patch import apply_patch
 from fleetfed.shared.model.table import TensorSlot, WeightTable
+from fleetfed.shared.patch.delta import apply_patch
+from fleetfed.shared.patch.file_patch import apply_file_patch, make_file_patch
 
 BEFORE = np.random.default_rng(1).normal(size=10_001).astype("<f4")
 BASE = b"head" + BEFORE.tobytes() + b"end"

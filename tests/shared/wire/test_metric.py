@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from fleetfed.shared.model.metric import Metric, Score
+from fleetfed.shared.wire.metric import Metric, Score
 
 
 @pytest.mark.parametrize(

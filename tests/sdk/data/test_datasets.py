@@ -12,8 +12,8 @@ from fleetfed_testing.real_datasets import real_dataset
 from fleetfed_testing.small_models import with_output
 
 from fleetfed.models import zoo
-from fleetfed.sdk.simulation import datasets
-from fleetfed.sdk.simulation.datasets import PartitionConfig
+from fleetfed.sdk.data import datasets
+from fleetfed.sdk.data.datasets import PartitionConfig
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.data.dataset import load as load_dataset
 from fleetfed.shared.errors import ConfigError

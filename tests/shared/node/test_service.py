@@ -19,8 +19,8 @@ from fleetfed.shared.errors import ConfigError
 from fleetfed.shared.monitoring.catalog import MetricSource
 from fleetfed.shared.monitoring.config import MonitoringConfig
 from fleetfed.shared.monitoring.samples import Samples
+from fleetfed.shared.node.service import STATUS_FILE, Service, run_program
 from fleetfed.shared.system.files import lock_directory, write_unsynced
-from fleetfed.shared.system.service import STATUS_FILE, Service, run_program
 from fleetfed.shared.trust.certificates import Role
 
 
@@ -101,7 +101,7 @@ async def test_the_last_status_follows_a_slow_write(tmp_path: Path, monkeypatch:
         write_unsynced(path, data)
         stories.append(json.loads(data)["story"])
 
-    monkeypatch.setattr("fleetfed.shared.system.service.write_unsynced", write)
+    monkeypatch.setattr("fleetfed.shared.node.service.write_unsynced", write)
     idler = Idler(tmp_path)
     running = asyncio.create_task(idler.run())
     await eventually(started.is_set)

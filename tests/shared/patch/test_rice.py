@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.model import rice
+from fleetfed.shared.patch import rice
 from tests.vectors import second_numbers
 
 

@@ -9,8 +9,8 @@ import pytest
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.models import zoo
+from fleetfed.sdk.scaffold import ControlVariates, Floats, check_scaffold
 from fleetfed.sdk.settings import rounds_table
-from fleetfed.sdk.simulation.scaffold import ControlVariates, Floats, check_scaffold
 from fleetfed.shared import config
 from fleetfed.shared.errors import ConfigError
 

@@ -38,10 +38,10 @@ from numpy.typing import NDArray
 from fleetfed.shared.aggregate.lanes import MAX_BITS, levels
 from fleetfed.shared.aggregate.sketch import CountSketch
 from fleetfed.shared.errors import RejectReason, RemoteProtocolError
-from fleetfed.shared.model import file_patch, rice
 from fleetfed.shared.model.card import TensorKind
-from fleetfed.shared.model.rounding import round_balanced
 from fleetfed.shared.model.table import TensorSlot, WeightTable
+from fleetfed.shared.patch import file_patch, rice
+from fleetfed.shared.patch.rounding import round_balanced
 from fleetfed.shared.wire.compression import compress, decompress_within
 
 DEFAULT_CLIP: Final = 14.0

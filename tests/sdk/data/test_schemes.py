@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fleetfed.sdk.simulation import schemes
-from fleetfed.sdk.simulation.schemes import Indices, Labels
+from fleetfed.sdk.data import schemes
+from fleetfed.sdk.data.schemes import Indices, Labels
 from fleetfed.shared.errors import ConfigError
 
 Scheme = Callable[[Labels, int, np.random.Generator, int], list[Indices]]

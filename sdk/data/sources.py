@@ -11,12 +11,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import ArrayLike
 
+from fleetfed.sdk.data import datasets, schemes
 from fleetfed.sdk.settings import as_toml
-from fleetfed.sdk.simulation import datasets, schemes
 from fleetfed.shared.config import build
-from fleetfed.shared.data.arrays import Array, by_position, join
 from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
+from fleetfed.shared.model.arrays import Array, by_position, join
 
 Data = tuple[Any, ...] | Array | str | Path | Mapping[str, Any]
 """Examples: ``(x, y)``, ``(x, y, sample_weight)``, ``x`` alone for an autoencoder, a path, or a ``[data]`` table."""

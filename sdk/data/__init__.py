@@ -1,0 +1,1 @@
+"""Load the examples that the Python API is given, and partition them among devices."""

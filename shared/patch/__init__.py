@@ -1,0 +1,1 @@
+"""Byte-exact patches from one model file to the next."""
