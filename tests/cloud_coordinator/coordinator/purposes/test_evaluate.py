@@ -40,7 +40,8 @@ async def test_an_evaluation_changes_neither_model_nor_run(tmp_path: Path, befor
     else:
         await (world.pass_time(1_000_000) if end == "expired" else world.ask(Command.ROUND_ABORT))
     row = (await status(world))["history"][-1]
-    assert (row["round"], row["evaluates"]) == (number, manifest.version)
+    assert (row["round"], row["purpose"]) == (number, "evaluate")
+    assert row.get("evaluates") == (manifest.version if end == "evaluated" else None)
     assert (row["outcome"], row.get("holdout_accuracy")) == ((end, 0.8) if end == "evaluated" else ("aborted", None))
     assert (world.state(), world.coordinator.machine.run, world.manifest()) == (before, run, manifest)
     await world.close()
