@@ -52,12 +52,12 @@ def _files(pattern: str) -> list[Path]:
 # --- Argument specs ---------------------------------------------------------------------------------------------------
 
 
-def test_all_roles_that_are_asked_for_are_there() -> None:
+def test_collection_contains_all_required_roles() -> None:
     assert {"common", "pki", "broker", "gateway", "device", "coordinator", "monitoring"} <= set(ROLES)
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_the_defaults_in_the_specs_are_the_defaults(role: str) -> None:
+def test_argument_spec_defaults_match_the_role_defaults(role: str) -> None:
     specified = {name: option["default"] for name, option in _options(role).items() if "default" in option}
     assert specified == _load(COLLECTION / "roles" / role / "defaults" / "main.yml")
 
@@ -69,7 +69,7 @@ def test_an_option_without_a_default_is_required(role: str) -> None:
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_every_option_is_the_roles_own_described_and_of_a_type_that_suits_its_default(role: str) -> None:
+def test_every_option_has_the_role_prefix_a_description_and_a_matching_type(role: str) -> None:
     kinds = {"str": str, "path": str, "int": int, "bool": bool, "list": list, "dict": dict}
     for name, option in _options(role).items():
         assert name.startswith(("enroller_" if role == "enroller" else f"{role}_",)), name
@@ -81,7 +81,7 @@ def test_every_option_is_the_roles_own_described_and_of_a_type_that_suits_its_de
 
 
 @pytest.mark.parametrize("role", ROLES)
-def test_every_option_does_something(role: str) -> None:
+def test_every_option_is_used_by_a_role_or_playbook(role: str) -> None:
     texts = [
         path.read_text()
         for path in [*(COLLECTION / "roles").rglob("*"), *(COLLECTION / "playbooks").iterdir()]
@@ -96,7 +96,7 @@ def test_every_option_does_something(role: str) -> None:
 # --- Safety -----------------------------------------------------------------------------------------------------------
 
 
-def test_every_unit_is_confined() -> None:
+def test_every_systemd_unit_template_has_the_sandboxing_directives() -> None:
     wanted = {
         "NoNewPrivileges=yes",
         "CapabilityBoundingSet=",
@@ -122,7 +122,7 @@ def test_every_unit_is_confined() -> None:
         assert "User=root" not in text
 
 
-def test_what_a_timer_starts_is_a_unit_that_a_role_writes_and_is_seen_to_fail() -> None:
+def test_every_timer_starts_a_oneshot_unit_with_a_timeout_and_no_restart() -> None:
     timers = _files("*/templates/*.timer.j2")
     assert timers
     for path in timers:
@@ -139,7 +139,7 @@ def test_what_a_timer_starts_is_a_unit_that_a_role_writes_and_is_seen_to_fail() 
         assert "Persistent=true" in path.read_text().splitlines()
 
 
-def test_what_handles_a_secret_is_not_logged() -> None:
+def test_tasks_that_handle_secrets_set_no_log() -> None:
     seen = 0
     for path in [*_files("*/tasks/*.yml"), *sorted((COLLECTION / "playbooks").glob("*.yml"))]:
         items = _load(path)
@@ -155,7 +155,7 @@ def test_what_handles_a_secret_is_not_logged() -> None:
     assert seen >= 6
 
 
-def test_no_secret_is_in_the_example() -> None:
+def test_example_inventory_contains_no_secrets() -> None:
     inventory = COLLECTION / "inventories" / "example"
     assert not (inventory / "group_vars" / "all" / "vault.yml").exists()
     for path in inventory.rglob("*.yml"):
@@ -186,24 +186,24 @@ _values = st.recursive(
 
 
 @given(st.dictionaries(_texts, _values, max_size=5))
-def test_settings_are_read_as_they_were_written(table: dict[str, Any]) -> None:
+def test_to_toml_output_round_trips_through_tomllib(table: dict[str, Any]) -> None:
     assert tomllib.loads(_toml.to_toml(table)) == table
 
 
-def test_a_policy_becomes_arguments() -> None:
+def test_to_assignments_converts_a_policy_to_key_value_arguments() -> None:
     policy = {"modes": ["plain"], "same_work": False, "privacy": {"max_epsilon": 8}}
     assert _toml.to_assignments(policy) == ['modes=["plain"]', "same_work=false", "privacy.max_epsilon=8"]
 
 
-def test_an_entry_that_is_none_is_left_out() -> None:
+def test_to_toml_omits_none_values() -> None:
     assert tomllib.loads(_toml.to_toml({"a": None, "b": {"c": None, "d": 1}})) == {"b": {"d": 1}}
 
 
-def test_an_infinite_number_is_written_as_toml_has_it() -> None:
+def test_to_toml_serializes_infinity() -> None:
     assert tomllib.loads(_toml.to_toml({"a": math.inf})) == {"a": math.inf}
 
 
 @pytest.mark.parametrize("value", [[1], "text", {"a": object()}, {"a": [None]}])
-def test_what_toml_cannot_say_is_rejected(value: Any) -> None:
+def test_to_toml_rejects_unrepresentable_values(value: Any) -> None:
     with pytest.raises(TypeError, match=r"to_toml needs|not TOML serializable"):
         _toml.to_toml(value)

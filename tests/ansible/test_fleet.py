@@ -129,7 +129,7 @@ def test_the_coordinators_host_may_not_enroll_or_aggregate(bed: Bed, group: str)
     assert not any(play.changed.values())
 
 
-def test_a_host_that_does_not_suit_is_rejected_before_anything_is_done_to_it(bed: Bed) -> None:
+def test_host_with_too_little_disk_space_is_rejected_before_any_change(bed: Bed) -> None:
     play = bed.play("site", common_minimum_free_mb=10**9)
     assert play.returncode
     assert "MB left on /" in play.output
@@ -148,7 +148,7 @@ def test_one_command_provisions_four_bare_hosts(bed: Bed) -> None:
             )
 
 
-def test_a_round_runs_through_it(bed: Bed) -> None:
+def test_provisioned_fleet_completes_a_round_with_all_devices(bed: Bed) -> None:
     assert _round(bed, 3)["contributors"] == 3
 
 
@@ -159,7 +159,7 @@ def test_the_policy_pins_the_model_and_rejects_a_plain_round(bed: Bed) -> None:
     assert (policy["cards"], policy["other_cards"]) == ([bed.fleetfed("model", "show")["card"]], "none")
 
 
-def test_an_application_is_told_of_each_release_and_reads_nothing_else(bed: Bed) -> None:
+def test_application_is_notified_of_releases_and_can_read_only_release_files(bed: Bed) -> None:
     device, home = DEVICES[0], "/var/lib/fleetfed-device"
     bed.shell(device, "cat > /etc/systemd/system/vision.service && systemctl start vision", stdin=APPLICATION)
     for _ in range(3):
@@ -177,15 +177,15 @@ def test_an_application_is_told_of_each_release_and_reads_nothing_else(bed: Bed)
     assert all(file.startswith(f"{home}/state/release/versions/") for file in found)
 
 
-def test_a_second_run_changes_nothing(bed: Bed) -> None:
+def test_site_playbook_is_idempotent(bed: Bed) -> None:
     _nothing(bed.play("site"))
 
 
-def test_a_dry_run_goes_through_and_finds_nothing_to_do(bed: Bed) -> None:
+def test_check_mode_succeeds_and_reports_no_changes(bed: Bed) -> None:
     _nothing(bed.play("site", "--check", "--diff"))
 
 
-def test_units_are_confined_and_run_as_users_of_their_own(bed: Bed) -> None:
+def test_services_are_sandboxed_and_do_not_run_as_root(bed: Bed) -> None:
     for host, services in SERVICES.items():
         for service in services:
             text = bed.shell(host, f"systemd-analyze security --no-pager {service} | tail -n 1")
@@ -196,7 +196,7 @@ def test_units_are_confined_and_run_as_users_of_their_own(bed: Bed) -> None:
             assert bed.shell(host, f"stat -c %u /proc/{pid}") != "0"
 
 
-def test_keys_of_a_device_are_on_it_alone_and_its_token_is_gone(bed: Bed) -> None:
+def test_device_keys_stay_on_the_device_and_its_token_is_deleted(bed: Bed) -> None:
     for device in DEVICES:
         home = "/var/lib/fleetfed-device"
         assert bed.shell(device, f"test -e {home}/token && echo there", check=False) == ""
@@ -207,7 +207,7 @@ def test_keys_of_a_device_are_on_it_alone_and_its_token_is_gone(bed: Bed) -> Non
         assert not list(bed.authority.rglob(f"{device}*"))
 
 
-def test_a_device_that_no_play_reaches_enrolls_with_a_token_once(bed: Bed) -> None:
+def test_unmanaged_device_enrolls_with_a_single_use_token(bed: Bed) -> None:
     file = bed.directory / "tokens.txt"
     asked: dict[str, Any] = {"enroll_tokens": 2, "enroll_owner": "ward-3", "enroll_site": SITE, "enroll_lifetime": "1h"}
     play = _good(bed.play("enroll", enroll_file=str(file), **asked))
@@ -231,7 +231,7 @@ def test_a_device_that_no_play_reaches_enrolls_with_a_token_once(bed: Bed) -> No
     bed.shell(DEVICES[0], "rm -r /tmp/one /tmp/two /tmp/thief")
 
 
-def test_the_enrollment_services_word_is_published_by_a_timer_and_a_failure_is_seen(bed: Bed) -> None:
+def test_timer_publishes_enrollment_metadata_and_its_unit_fails_on_error(bed: Bed) -> None:
     unit = "fleetfed-enroller-publish"
     assert bed.shell(HUB, f"systemctl is-active {unit}.timer; systemctl is-enabled {unit}.timer") == "active\nenabled"
     assert bed.shell(HUB, f"systemctl show -p NextElapseUSecRealtime --value {unit}.timer") != ""
@@ -253,7 +253,7 @@ def test_the_enrollment_services_word_is_published_by_a_timer_and_a_failure_is_s
     assert bed.shell(HUB, f"systemctl is-failed {unit}", check=False) == "inactive"
 
 
-def test_what_the_vault_holds_is_in_one_file_and_in_no_output(bed: Bed) -> None:
+def test_vault_secret_is_written_to_a_private_file_and_never_logged(bed: Bed) -> None:
     assert bed.shell(CLOUD, "stat -c '%U %a' /etc/fleetfed/pgpass") == "fleetfed-coordinator 600"
     # The format of that file escapes colons.
     assert bed.shell(CLOUD, "cat /etc/fleetfed/pgpass") == "*:*:*:*:" + SECRET.replace(":", "\\:")
@@ -262,7 +262,7 @@ def test_what_the_vault_holds_is_in_one_file_and_in_no_output(bed: Bed) -> None:
     assert SECRET not in (bed.directory / "inventory" / "group_vars" / "all" / "vault.yml").read_text()
 
 
-def test_the_connections_variables_reach_settings_access_list_and_a_private_file(bed: Bed) -> None:
+def test_broker_variables_are_applied_to_config_acl_and_password_file(bed: Bed) -> None:
     table = tomllib.loads(bed.shell(HUB, "cat /var/lib/fleetfed-gateway/gateway.toml"))["broker"]
     assert (table["topic_prefix"], table["client_id_prefix"], table["username"]) == ("lab", "bed-", GATEWAY)
     assert bed.shell(HUB, f"stat -c '%U %a' {table['password_file']}") == "fleetfed-gateway 600"
@@ -273,7 +273,7 @@ def test_the_connections_variables_reach_settings_access_list_and_a_private_file
         bed.shell(host, "/opt/fleetfed/current/bin/python -c 'import socks'")
 
 
-def test_prometheus_sees_every_host_and_knows_the_alerts(bed: Bed) -> None:
+def test_prometheus_scrapes_every_service_and_loads_the_alert_rules(bed: Bed) -> None:
     ask = "python3 -c 'import sys, urllib.request as u; print(u.urlopen(sys.argv[1]).read().decode())' "
     end = time.monotonic() + PATIENCE
     while True:
@@ -290,7 +290,7 @@ def test_prometheus_sees_every_host_and_knows_the_alerts(bed: Bed) -> None:
 # --- Upgrades ---------------------------------------------------------------------------------------------------------
 
 
-def test_an_upgrade_leaves_a_fleet_that_works(bed: Bed) -> None:
+def test_upgraded_fleet_runs_the_new_version_and_completes_a_round(bed: Bed) -> None:
     bed.source("0.2.0")
     play = _good(bed.play("upgrade", common_source=str(bed.directory / "source" / "0.2.0")))
     print(f"four hosts upgraded in {play.seconds:.0f} s")
@@ -299,7 +299,7 @@ def test_an_upgrade_leaves_a_fleet_that_works(bed: Bed) -> None:
     _nothing(bed.play("upgrade", common_source=str(bed.directory / "source" / "0.2.0")))
 
 
-def test_a_release_that_fails_stops_at_the_first_device_which_goes_back(bed: Bed) -> None:
+def test_failed_upgrade_stops_at_the_first_device_and_rolls_it_back(bed: Bed) -> None:
     bed.source("0.3.0", broken="raise SystemExit('broken on purpose')")
     play = bed.play(
         "upgrade", "--limit", ":".join(("localhost", *DEVICES)), common_source=str(bed.directory / "source" / "0.3.0")
@@ -313,7 +313,7 @@ def test_a_release_that_fails_stops_at_the_first_device_which_goes_back(bed: Bed
     assert _round(bed, 3)["contributors"] == 3
 
 
-def test_an_upgrade_is_taken_back_without_fetching_anything(bed: Bed) -> None:
+def test_upgrade_can_be_rolled_back_to_an_installed_release(bed: Bed) -> None:
     _good(bed.play("upgrade", "--limit", ":".join(("localhost", HUB)), common_release="0.1.0"))
     assert _version(bed, HUB) == "0.1.0"
     assert _round(bed, 3)["contributors"] == 3
@@ -335,7 +335,7 @@ def test_rotation_gives_a_gateway_new_keys(bed: Bed) -> None:
     ]
 
 
-def test_a_revoked_device_is_shut_out_of_broker_and_round(bed: Bed) -> None:
+def test_revoked_device_is_excluded_from_the_broker_and_from_rounds(bed: Bed) -> None:
     out = DEVICES[1]
     assert _probe(bed, out) == "in"
     _good(bed.play("revoke", revoke=out))
@@ -350,13 +350,13 @@ def test_a_revoked_device_is_shut_out_of_broker_and_round(bed: Bed) -> None:
     _nothing(bed.play("revoke", revoke=out))
 
 
-def test_one_variable_allows_plain_rounds(bed: Bed) -> None:
+def test_fleetfed_policy_variable_enables_plain_rounds(bed: Bed) -> None:
     _good(bed.play("site", "--limit", "localhost", fleetfed_policy={"modes": ["plain", "secure"]}))
     assert bed.fleetfed("round", "status")["policy_gaps"]
     assert _round(bed, 2, mode="plain")["contributors"] == 2
 
 
-def test_two_variables_add_a_task_whose_release_applications_can_read(bed: Bed) -> None:
+def test_task_variables_add_a_task_whose_release_applications_can_read(bed: Bed) -> None:
     device, model = DEVICES[0], Path(zoo.__file__).with_name("digits.tflite")
     added: dict[str, Any] = {
         "coordinator_task_models": {"b": str(model)},
@@ -371,7 +371,7 @@ def test_two_variables_add_a_task_whose_release_applications_can_read(bed: Bed) 
         time.sleep(1)
 
 
-def test_of_a_decommissioned_host_nothing_is_left(bed: Bed) -> None:
+def test_decommission_removes_all_files_users_and_units(bed: Bed) -> None:
     gone = DEVICES[1]
     _good(bed.play("decommission", decommission=gone))
     left = "ls -d /opt/fleetfed* /etc/fleetfed /var/lib/fleetfed* /etc/systemd/system/*fleetfed* 2>/dev/null"

@@ -31,7 +31,7 @@ def play(directory: Path, playbook: str, **variables: str) -> str:
     return done.stdout + done.stderr if done.returncode else ""
 
 
-async def test_the_playbooks_fail_until_the_fleet_has_the_change(tmp_path: Path) -> None:
+async def test_key_playbooks_fail_until_the_change_is_signed_and_published(tmp_path: Path) -> None:
     async with prepared(tmp_path, devices=5) as fleet:
         await fleet.start(without=fleet.devices)
         await fleet.ask(Command.ROUND_STATUS)

@@ -20,7 +20,7 @@ from tests.ansible.bed import ROOT, environment
 pytestmark = [pytest.mark.slow, pytest.mark.needs("crontab")]
 
 
-def test_the_scheduled_job_renews_the_lists_without_an_environment_and_reports_failures(tmp_path: Path) -> None:
+def test_scheduled_job_renews_crls_in_a_bare_environment_and_reports_failures(tmp_path: Path) -> None:
     shutil.copytree(ROOT / "ansible", tmp_path / "collections" / "ansible_collections" / "fleetfed" / "fleet")
     (tmp_path / "software").mkdir()
     (tmp_path / "software" / "current").symlink_to(sys.prefix)

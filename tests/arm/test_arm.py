@@ -39,7 +39,7 @@ async def start(fleet: LocalFleet, foreign: EmulatedSystem | None, *names: str) 
 
 
 @pytest.mark.smoke
-async def test_a_device_there_trains_and_is_counted(tmp_path: Path, arch: str) -> None:
+async def test_arm_device_trains_and_contributes_to_a_round(tmp_path: Path, arch: str) -> None:
     foreign = EmulatedSystem(arch)
     async with prepared(tmp_path / "fleet", devices=2, cohort=2, rounds=SECURE) as fleet:
         fleet.learn_digits()
@@ -66,7 +66,7 @@ def unpack(name: str, directory: Path) -> Path:
 
 
 @pytest.mark.parametrize("name", ["digits", "lstm", "depthwise"])
-def test_a_model_trains_there_to_the_same_numbers(tmp_path: Path, arch: str, name: str) -> None:
+def test_training_on_arm_matches_the_host_within_tolerance(tmp_path: Path, arch: str, name: str) -> None:
     model = unpack(name, tmp_path)
     EmulatedSystem(arch).run("-m", "fleetfed_testing.few_steps", model, tmp_path / "there.npz")
     card, here = ModelCard.decode(model.with_suffix(".card").read_bytes()), few_steps.updates(model)
@@ -94,12 +94,12 @@ async def models(path: Path, foreign: EmulatedSystem | None) -> list[str]:
         return digests
 
 
-async def test_a_gateway_there_makes_the_same_models(tmp_path: Path, arch: str) -> None:
+async def test_arm_gateway_produces_the_same_models_as_a_host_gateway(tmp_path: Path, arch: str) -> None:
     foreign = EmulatedSystem(arch)
     assert await models(tmp_path / "there", foreign) == await models(tmp_path / "here", None)
 
 
-def test_a_device_there_enrolls(tmp_path: Path, arch: str) -> None:
+def test_arm_device_enrolls_with_request_and_response_files(tmp_path: Path, arch: str) -> None:
     foreign = EmulatedSystem(arch)
     enrollment = EnrollmentHarness(tmp_path)
     command: tuple[str | Path, ...] = ("-m", "fleetfed.device", "enroll", "--identity", tmp_path / "identity")

@@ -89,14 +89,16 @@ ONLY_OPEN = [
 
 @pytest.mark.parametrize(("user", "topic", "write", "read"), MATRIX)
 @pytest.mark.parametrize("inventory", [LISTED, OPEN], ids=["listed", "open"])
-def test_matrix(inventory: Inventory, user: str, topic: str, write: bool, read: bool) -> None:
+def test_rendered_acl_matches_the_permission_matrix(
+    inventory: Inventory, user: str, topic: str, write: bool, read: bool
+) -> None:
     acl = parse_acl(render_acl(inventory))
     for access, expected in ((Access.WRITE, write), (Access.READ, read)):
         assert acl.allows(access, topic, username=user, client_id=user) is expected, access
 
 
 @pytest.mark.parametrize(("user", "topic", "write", "read"), ONLY_OPEN)
-def test_listed_members_have_less_than_patterns_give(user: str, topic: str, write: bool, read: bool) -> None:
+def test_exact_acl_denies_access_that_the_pattern_acl_grants(user: str, topic: str, write: bool, read: bool) -> None:
     patterns, exact = parse_acl(render_acl(OPEN)), parse_acl(render_acl(LISTED))
     for access, expected in ((Access.WRITE, write), (Access.READ, read)):
         assert patterns.allows(access, topic, username=user, client_id=user) is expected
@@ -115,7 +117,7 @@ def guarded(
         yield running
 
 
-async def test_both_brokers_enforce_the_matrix(guarded: Running) -> None:
+async def test_both_brokers_enforce_the_permission_matrix(guarded: Running) -> None:
     """Test live delivery, retained delivery and publishing under one file.
 
     A user with the right to write publishes a message; then every other user subscribes and must receive it or not.
@@ -154,7 +156,7 @@ async def test_both_brokers_enforce_the_matrix(guarded: Running) -> None:
     assert checks >= 25
 
 
-async def test_a_rejected_publish_looks_like_success_to_3_1_1_and_goes_nowhere(guarded: Running) -> None:
+async def test_denied_publish_on_mqtt_311_is_acknowledged_but_not_delivered(guarded: Running) -> None:
     watcher = await guarded.client("g-north")
     await watcher.subscribe("ff1/demo/north/d/+/up/+")
     device = await guarded.client("d-1")
@@ -166,7 +168,7 @@ async def test_a_rejected_publish_looks_like_success_to_3_1_1_and_goes_nowhere(g
     await device.disconnect()
 
 
-async def test_a_will_obeys_the_acl(guarded: Running) -> None:
+async def test_will_on_a_denied_topic_is_not_delivered(guarded: Running) -> None:
     from fleetfed_testing.mqtt.packets import WillMessage
 
     watcher = await guarded.client("g-north")
@@ -182,7 +184,7 @@ async def test_a_will_obeys_the_acl(guarded: Running) -> None:
     await watcher.disconnect()
 
 
-async def test_a_reload_holds_at_once(guarded: Running) -> None:
+async def test_acl_reload_applies_to_existing_connections(guarded: Running) -> None:
     config = guarded.broker._config
     assert config.acl_file is not None
     before = config.acl_file.read_text()
@@ -211,24 +213,24 @@ def allows(text: str, access: Access, topic: str, *, username: str | None = "u",
     return parse_acl(text).allows(access, topic, username=username, client_id=client_id)
 
 
-def test_nothing_is_granted_by_default() -> None:
+def test_acl_denies_access_by_default() -> None:
     assert not allows("", Access.READ, "a")
     assert not allows("user v\ntopic a\n", Access.READ, "a")
 
 
-def test_lines_before_any_user_are_for_nameless_clients() -> None:
+def test_rules_before_the_first_user_line_apply_only_to_anonymous_clients() -> None:
     text = "topic read a\nuser u\ntopic read b\n"
     assert allows(text, Access.READ, "a", username=None)
     assert not allows(text, Access.READ, "a")
     assert allows(text, Access.READ, "b")
 
 
-def test_a_topic_without_a_word_grants_both() -> None:
+def test_topic_rule_without_access_type_grants_read_and_write() -> None:
     assert allows("user u\ntopic a/b\n", Access.WRITE, "a/b")
     assert allows("user u\ntopic a/b\n", Access.READ, "a/b")
 
 
-def test_deny_wins_over_any_order_and_over_patterns() -> None:
+def test_deny_rule_overrides_earlier_grants_and_patterns() -> None:
     text = "user u\ntopic readwrite a/#\ntopic deny a/secret\npattern readwrite a/#\n"
     assert allows(text, Access.READ, "a/x")
     assert not allows(text, Access.READ, "a/secret")
@@ -239,14 +241,14 @@ def test_a_topic_may_contain_spaces() -> None:
     assert allows("user u\ntopic read a b/c\n", Access.READ, "a b/c")
 
 
-def test_patterns_put_the_names_in() -> None:
+def test_pattern_rules_substitute_username_and_client_id() -> None:
     text = "pattern write %u/%c/x\n"
     assert allows(text, Access.WRITE, "u/i/x", client_id="i")
     assert not allows(text, Access.WRITE, "u/u/x", client_id="i")
     assert not allows(text, Access.WRITE, "/i/x", username=None, client_id="i")
 
 
-def test_a_name_cannot_smuggle_a_wildcard_or_a_placeholder_into_a_pattern() -> None:
+def test_client_name_cannot_inject_wildcards_or_placeholders_into_a_pattern() -> None:
     text = "pattern read a/%u\npattern read b/%u/%c\n"
     assert not allows(text, Access.READ, "a/x", username="+", client_id="i")
     assert not allows(text, Access.READ, "a/x", username="x", client_id="#")
@@ -263,11 +265,11 @@ def test_system_topics_are_read_only_and_need_their_own_line() -> None:
     ("text", "line"),
     [("nonsense a\n", 1), ("user\n", 1), ("user u\ntopic\n", 2), ("\n# c\ntopic wrong a\n", 3), ("pattern\n", 1)],
 )
-def test_a_wrong_line_is_named(text: str, line: int) -> None:
+def test_invalid_acl_line_is_reported_with_its_line_number(text: str, line: int) -> None:
     with pytest.raises(ConfigError, match=f"acl:{line}:"):
         parse_acl(text)
 
 
-def test_a_missing_file_is_named(tmp_path: Path) -> None:
+def test_missing_acl_file_raises_config_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="ACL file"):
         load_acl(tmp_path / "none")

@@ -71,7 +71,7 @@ class Certificate:
 
 
 @pytest.mark.parametrize("name", ["c-main", "g-north", "g-south", "d-1", "d-12", "alice", "alice@2"])
-def test_a_policy_grants_what_the_access_list_grants(name: str) -> None:
+def test_aws_policy_grants_the_same_permissions_as_the_acl(name: str) -> None:
     inventory = fleet()
     certificate, acl = Certificate(name, inventory, render_policies(inventory, ARN)), parse_acl(render_acl(inventory))
     topics = {"b/plan": True, "b/blob/00/0": True} | {
@@ -110,7 +110,7 @@ def test_policies_stay_within_the_documented_limits(pad: int) -> None:
     ("arn", "prefix", "message"),
     [("", "", "ARN '' is invalid"), ("arn:aws:iot:*:*", "", "12-digit account"), (ARN, "a/b", "has 2 levels")],
 )
-def test_what_aws_would_reject_is_rejected(arn: str, prefix: str, message: str) -> None:
+def test_prefix_or_arn_that_is_invalid_on_aws_is_rejected(arn: str, prefix: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         render_policies(replace(fleet(), topic_prefix=prefix), arn)
 
@@ -147,7 +147,7 @@ class LoggingMosquitto(MosquittoBroker):
 
 @pytest.mark.slow
 @pytest.mark.needs("mosquitto")
-async def test_the_policies_allow_everything_that_a_running_fleet_does(tmp_path: Path) -> None:
+async def test_aws_policies_allow_every_request_of_a_running_fleet(tmp_path: Path) -> None:
     broker, rounds = LoggingMosquitto(), {"mode": "secure", "minimum_cohort": 2}
     async with prepared(tmp_path, devices=2, cohort=2, tiers=2, engine=broker, rounds=rounds) as running:
         running.settings = replace(running.settings, broker={"profile": "aws-iot", "topic_prefix": "lab"})

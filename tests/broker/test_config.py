@@ -15,7 +15,7 @@ def write(directory: Path, text: str) -> Path:
     return path
 
 
-def test_the_documented_example_is_read(tmp_path: Path) -> None:
+def test_documented_example_config_loads(tmp_path: Path) -> None:
     import fleetfed.broker.config as module
 
     assert module.__doc__ is not None
@@ -30,7 +30,7 @@ def test_the_documented_example_is_read(tmp_path: Path) -> None:
     )
 
 
-def test_everything_has_a_default(tmp_path: Path) -> None:
+def test_empty_config_file_yields_the_defaults(tmp_path: Path) -> None:
     assert load_config(write(tmp_path, "")) == BrokerConfig()
 
 
@@ -53,12 +53,12 @@ def test_everything_has_a_default(tmp_path: Path) -> None:
         ("port =", "broker.toml"),
     ],
 )
-def test_a_mistake_is_named_with_its_file(tmp_path: Path, text: str, message: str) -> None:
+def test_invalid_setting_error_includes_the_config_file_name(tmp_path: Path, text: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message) as caught:
         load_config(write(tmp_path, text))
     assert "broker.toml" in str(caught.value)
 
 
-def test_a_missing_file_is_named(tmp_path: Path) -> None:
+def test_missing_config_file_error_includes_the_file_name(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="none"):
         load_config(tmp_path / "none")

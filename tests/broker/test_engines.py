@@ -16,7 +16,7 @@ from tests.broker.small_fleet import FLEET
 
 
 @pytest.mark.parametrize("engine", [Engine.RABBITMQ, Engine.NATS])
-def test_who_is_not_listed_is_not_known(engine: Engine, tmp_path: Path) -> None:
+def test_unlisted_and_denied_members_are_omitted_from_permissions(engine: Engine, tmp_path: Path) -> None:
     without_devices = Inventory(fleet="demo", sites={"north": "g-north"})
     assert not any("d-1" in path.read_text() for path in render_permissions(engine, without_devices, tmp_path))
     assert not any(
@@ -24,7 +24,7 @@ def test_who_is_not_listed_is_not_known(engine: Engine, tmp_path: Path) -> None:
     )
 
 
-def test_the_prefixes_reach_every_topic_and_rabbitmqs_queues() -> None:
+def test_prefixes_apply_to_all_topics_and_rabbitmq_queues() -> None:
     shared = replace(FLEET, topic_prefix="lab/a", client_id_prefix="a_")
     assert render_users(shared) == render_users(FLEET).replace('"ff1.', '"lab.a.ff1.')
     assert render_definitions(shared) == {
@@ -39,7 +39,7 @@ def test_a_dot_in_the_topic_prefix_is_rejected(engine: Engine, tmp_path: Path) -
         render_permissions(engine, replace(FLEET, topic_prefix="example.org"), tmp_path)
 
 
-def test_the_file_may_be_read_by_the_broker(tmp_path: Path) -> None:
+def test_rendered_permission_files_have_mode_644(tmp_path: Path) -> None:
     for engine, names in (
         (Engine.NATS, ["users.conf"]),
         (Engine.RABBITMQ, ["definitions/1-topics.json", "definitions/2-access.json"]),

@@ -23,7 +23,7 @@ d-01 = { kind = "d", site = "north" }
 """
 
 
-def test_an_inventory_is_read(tmp_path: Path) -> None:
+def test_inventory_loads_sites_operators_and_members_from_toml(tmp_path: Path) -> None:
     path = tmp_path / "inventory.toml"
     path.write_text(EXAMPLE)
     assert load_inventory(path) == Inventory(
@@ -59,7 +59,7 @@ def test_an_inventory_is_read(tmp_path: Path) -> None:
         ("fleet = ", "inventory.toml"),
     ],
 )
-def test_a_wrong_inventory_is_rejected(tmp_path: Path, text: str, message: str) -> None:
+def test_invalid_inventory_is_rejected(tmp_path: Path, text: str, message: str) -> None:
     path = tmp_path / "inventory.toml"
     path.write_text(text)
     with pytest.raises(ConfigError, match=message):

@@ -14,7 +14,7 @@ from tests.broker.certificates import Authority
 from tests.broker.rawclient import RawClient
 
 
-def test_2_1_loads_the_acl_as_a_plugin_where_it_is_installed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_mosquitto_2_1_uses_the_acl_plugin_when_installed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     config = BrokerConfig(port=1883, acl_file=tmp_path / "acl")
     plugin = Path("/usr/lib/mosquitto_acl_file.so")
     monkeypatch.setattr(mosquitto, "find_acl_plugin", lambda: plugin)
@@ -27,7 +27,7 @@ def test_2_1_loads_the_acl_as_a_plugin_where_it_is_installed(monkeypatch: pytest
     assert f"acl_file {tmp_path}/acl" in render_config(config, version=(2, 1, 0)).splitlines()
 
 
-def test_the_plugin_beside_the_program_is_taken(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_acl_plugin_is_found_relative_to_the_mosquitto_binary(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(mosquitto, "find_mosquitto", lambda: str(tmp_path / "sbin" / "mosquitto"))
     plugin = tmp_path / "lib" / "x86_64-linux-gnu" / "mosquitto" / "mosquitto_acl_file.so"
     plugin.parent.mkdir(parents=True)
@@ -35,7 +35,7 @@ def test_the_plugin_beside_the_program_is_taken(monkeypatch: pytest.MonkeyPatch,
     assert mosquitto.find_acl_plugin() == plugin
 
 
-def test_persistence_saves_often_or_not_at_all(tmp_path: Path) -> None:
+def test_persistence_is_off_by_default_and_autosaves_when_enabled(tmp_path: Path) -> None:
     assert "persistence false" in render_config(BrokerConfig(port=1)).splitlines()
     lines = render_config(BrokerConfig(port=1, persistence_dir=tmp_path)).splitlines()
     assert "autosave_on_changes false" in lines
@@ -43,19 +43,19 @@ def test_persistence_saves_often_or_not_at_all(tmp_path: Path) -> None:
     assert f"persistence_location {tmp_path}/" in lines
 
 
-def test_without_the_program_the_error_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_mosquitto_error_names_the_package_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mosquitto, "find_mosquitto", lambda: None)
     with pytest.raises(ConfigError, match="install the `mosquitto` package"):
         probe()
 
 
 @pytest.mark.needs("mosquitto")
-def test_the_version_is_known() -> None:
+def test_probe_returns_the_installed_mosquitto_version() -> None:
     assert probe() >= (2, 0, 0)
 
 
 @pytest.mark.needs("mosquitto")
-async def test_it_starts_restarts_on_its_port_and_stops(authority: Authority) -> None:
+async def test_mosquitto_process_starts_restarts_on_the_same_port_and_stops(authority: Authority) -> None:
     broker = MosquittoProcess(BrokerConfig(tls=authority.server_files()))
     await broker.start()
     port, pid = broker.port, broker.pid
@@ -75,7 +75,7 @@ async def test_it_starts_restarts_on_its_port_and_stops(authority: Authority) ->
 
 
 @pytest.mark.needs("mosquitto")
-async def test_what_keeps_it_from_starting_is_quoted_from_its_log(tmp_path: Path) -> None:
+async def test_startup_failure_error_includes_the_mosquitto_log(tmp_path: Path) -> None:
     acl = tmp_path / "acl"
     acl.write_text("nonsense\n")
     broker = MosquittoProcess(BrokerConfig(acl_file=acl), tmp_path)

@@ -19,7 +19,7 @@ from tests.broker.small_fleet import FLEET, NAMES, TOPICS, granted
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_nats_grants_what_the_list_grants(name: str) -> None:
+def test_nats_grants_the_same_permissions_as_the_acl(name: str) -> None:
     users = nats_users()
     for access, key in ((Access.READ, "subscribe"), (Access.WRITE, "publish")):
         filters = [each.replace(".", "/").replace("*", "+").replace(">", "#") for each in users[name][key]]
@@ -38,7 +38,7 @@ def nats_users() -> dict[str, Any]:
     return {name: {"publish": json.loads(write), "subscribe": json.loads(read)} for name, write, read in found}
 
 
-def test_nats_knows_everybody_by_the_subject_of_the_certificate() -> None:
+def test_nats_identifies_users_by_certificate_subject() -> None:
     text = render_users(FLEET)
     for subject in ("CN=c-main,OU=coordinator", "CN=g-north,OU=gateway", "CN=d-1,OU=device", "CN=o-alice,OU=operator"):
         assert f'"{subject},O=demo"' in text

@@ -75,7 +75,7 @@ def compare(exact: set[Right], patterns: set[Right]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("inventory", INVENTORIES)
-def test_every_identity_keeps_its_permissions(inventory: Inventory) -> None:
+def test_pattern_acl_preserves_the_permissions_of_every_identity(inventory: Inventory) -> None:
     sample = set(identities(inventory))
 
     def granted(text: str) -> set[Right]:
@@ -95,7 +95,7 @@ def test_every_identity_keeps_its_permissions(inventory: Inventory) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("inventory", INVENTORIES)
-async def test_both_brokers_grant_the_same_under_both_lists(
+async def test_both_brokers_enforce_exact_and_pattern_acls_equivalently(
     inventory: Inventory, kind: str, authority: Authority, tmp_path: Path
 ) -> None:
     names = identities(inventory)
@@ -124,12 +124,12 @@ async def test_both_brokers_grant_the_same_under_both_lists(
 
 
 @pytest.mark.parametrize("inventory", INVENTORIES)
-def test_the_list_does_not_grow_with_the_large_site(inventory: Inventory) -> None:
+def test_pattern_acl_is_unchanged_by_adding_devices_to_the_large_site(inventory: Inventory) -> None:
     larger = replace(inventory, members={**inventory.members, **devices("north", 2000)})
     assert render_acl(larger) == render_acl(inventory)
 
 
-def test_an_unknown_certificate_is_a_device_of_the_large_site_and_the_operator_is_told() -> None:
+def test_pattern_acl_grants_unknown_certificates_device_access_and_warns() -> None:
     acl = parse_acl(render_acl(WHOLE_FLEET))
 
     def granted(name: str) -> list[tuple[Access, str]]:
@@ -153,7 +153,7 @@ def test_a_site_keeps_exact_blocks_where_patterns_would_not_help() -> None:
         assert acl_warnings(inventory) == []
 
 
-def test_a_second_large_site_keeps_exact_blocks_and_the_operator_is_told() -> None:
+def test_second_large_site_keeps_exact_rules_and_produces_a_warning() -> None:
     members = {**WHOLE_FLEET.members, **devices("north", 5001), **devices("south", 5000)}
     inventory = replace(WHOLE_FLEET, members=members)
     assert pattern_sites(inventory) == ["north"]

@@ -53,7 +53,7 @@ async def test_a_message_arrives_once_with_its_qos(
     await client.disconnect()
 
 
-async def test_the_lower_qos_wins(probed: Running, topic: str, name: str) -> None:
+async def test_delivery_uses_the_lower_of_publish_and_subscription_qos(probed: Running, topic: str, name: str) -> None:
     client = await probed.client(name)
     await client.subscribe(topic, qos=0)
     await client.publish(topic, qos=1)
@@ -61,7 +61,9 @@ async def test_the_lower_qos_wins(probed: Running, topic: str, name: str) -> Non
     await client.disconnect()
 
 
-async def test_retained_is_kept_replaced_and_cleared(probed: Running, topic: str, name: str, other: str) -> None:
+async def test_retained_message_is_stored_replaced_and_cleared(
+    probed: Running, topic: str, name: str, other: str
+) -> None:
     publisher = await probed.client(name)
     await publisher.publish(topic, b"one", retain=True)
     await publisher.publish(topic, b"two", retain=True)
@@ -78,7 +80,9 @@ async def test_retained_is_kept_replaced_and_cleared(probed: Running, topic: str
     await publisher.disconnect()
 
 
-async def test_a_live_retained_message_is_not_flagged(probed: Running, topic: str, name: str) -> None:
+async def test_live_delivery_of_a_retained_message_clears_the_retain_flag(
+    probed: Running, topic: str, name: str
+) -> None:
     client = await probed.client(name)
     await client.subscribe(topic)
     await client.publish(topic, b"now", retain=True)
@@ -87,7 +91,9 @@ async def test_a_live_retained_message_is_not_flagged(probed: Running, topic: st
     await client.disconnect()
 
 
-async def test_who_subscribes_nothing_receives_nothing(probed: Running, topic: str, name: str, other: str) -> None:
+async def test_client_without_subscriptions_receives_no_messages(
+    probed: Running, topic: str, name: str, other: str
+) -> None:
     publisher = await probed.client(name)
     await publisher.publish(topic, b"kept", retain=True)
     watcher = await probed.client(name + "-w")
@@ -101,7 +107,7 @@ async def test_who_subscribes_nothing_receives_nothing(probed: Running, topic: s
 
 
 @pytest.mark.parametrize("count", [100, 1500])
-async def test_messages_wait_for_an_offline_session(
+async def test_messages_are_queued_for_an_offline_persistent_session(
     probed: Running, topic: str, name: str, other: str, count: int
 ) -> None:
     sleeper = await probed.client(name, clean=False)
@@ -125,7 +131,7 @@ async def test_messages_wait_for_an_offline_session(
 
 
 @pytest.mark.parametrize("version", [V3, V5])
-async def test_what_was_not_acknowledged_comes_again(
+async def test_unacknowledged_messages_are_redelivered_after_reconnect(
     probed: Running, topic: str, name: str, other: str, version: int
 ) -> None:
     properties = {Property.SESSION_EXPIRY: 60} if version == V5 else {}
@@ -162,7 +168,7 @@ async def test_the_will_is_sent_when_the_connection_breaks(probed: Running, topi
     await watcher.disconnect()
 
 
-async def test_no_will_after_a_goodbye(probed: Running, topic: str, name: str, other: str) -> None:
+async def test_will_is_not_sent_after_a_clean_disconnect(probed: Running, topic: str, name: str, other: str) -> None:
     watcher = await probed.client(other)
     await watcher.subscribe(topic)
     leaving = await probed.client(name, will=WillMessage(topic=topic, payload=b"lost", qos=1))
@@ -171,7 +177,9 @@ async def test_no_will_after_a_goodbye(probed: Running, topic: str, name: str, o
     await watcher.disconnect()
 
 
-async def test_a_takeover_closes_the_old_and_sends_its_will(probed: Running, topic: str, name: str, other: str) -> None:
+async def test_session_takeover_closes_the_old_connection_and_sends_its_will(
+    probed: Running, topic: str, name: str, other: str
+) -> None:
     watcher = await probed.client(other)
     await watcher.subscribe(topic)
     old = await probed.client(name, will=WillMessage(topic=topic, payload=b"taken", qos=1))
@@ -183,7 +191,9 @@ async def test_a_takeover_closes_the_old_and_sends_its_will(probed: Running, top
     await watcher.disconnect()
 
 
-async def test_many_retained_reach_one_wildcard(probed: Running, topic: str, name: str, other: str) -> None:
+async def test_wildcard_subscription_receives_thousands_of_retained_messages(
+    probed: Running, topic: str, name: str, other: str
+) -> None:
     count = 3000
     publisher = await probed.client(name)
     packets = [
@@ -203,7 +213,7 @@ async def test_many_retained_reach_one_wildcard(probed: Running, topic: str, nam
     await taker.disconnect()
 
 
-async def test_overlapping_subscriptions_give_a_copy_each_at_most(probed: Running, topic: str, name: str) -> None:
+async def test_overlapping_subscriptions_deliver_at_most_one_copy_each(probed: Running, topic: str, name: str) -> None:
     """MQTT 3.1.1 section 3.3.5: Mosquitto sends one copy in total, and since 2.1 one per subscription."""
     client = await probed.client(name)
     await client.subscribe(f"{topic}/+", qos=0)
@@ -213,7 +223,9 @@ async def test_overlapping_subscriptions_give_a_copy_each_at_most(probed: Runnin
     await client.disconnect()
 
 
-async def test_hash_selects_the_parent_and_not_system_topics(probed: Running, topic: str, name: str) -> None:
+async def test_multi_level_wildcard_matches_the_parent_but_not_system_topics(
+    probed: Running, topic: str, name: str
+) -> None:
     client = await probed.client(name)
     await client.subscribe(f"{topic}/#")
     await client.publish(topic, b"parent")
@@ -224,7 +236,7 @@ async def test_hash_selects_the_parent_and_not_system_topics(probed: Running, to
     await client.disconnect()
 
 
-async def test_unsubscribed_means_silence(probed: Running, topic: str, name: str) -> None:
+async def test_client_receives_no_messages_after_unsubscribing(probed: Running, topic: str, name: str) -> None:
     client = await probed.client(name)
     await client.subscribe(topic)
     await client.unsubscribe(topic)
@@ -233,7 +245,7 @@ async def test_unsubscribed_means_silence(probed: Running, topic: str, name: str
     await client.disconnect()
 
 
-async def test_a_clean_session_forgets(probed: Running, topic: str, name: str) -> None:
+async def test_clean_session_discards_previous_subscriptions(probed: Running, topic: str, name: str) -> None:
     client = await probed.client(name, clean=False)
     await client.subscribe(topic)
     await client.disconnect()
@@ -245,7 +257,7 @@ async def test_a_clean_session_forgets(probed: Running, topic: str, name: str) -
     await client.disconnect()
 
 
-async def test_a_large_message_passes(probed: Running, topic: str, name: str) -> None:
+async def test_one_mebibyte_message_is_delivered_intact(probed: Running, topic: str, name: str) -> None:
     client = await probed.client(name)
     await client.subscribe(topic)
     payload = bytes(range(256)) * 4096
@@ -268,7 +280,9 @@ async def test_a_packet_over_the_limit_ends_the_connection(
 
 
 @pytest.mark.slow
-async def test_a_silent_client_is_dropped_and_its_will_sent(probed: Running, topic: str, name: str, other: str) -> None:
+async def test_keepalive_timeout_disconnects_the_client_and_sends_its_will(
+    probed: Running, topic: str, name: str, other: str
+) -> None:
     watcher = await probed.client(other)
     await watcher.subscribe(topic)
     await probed.client(name, keepalive=2, will=WillMessage(topic=topic, payload=b"lost", qos=1))
@@ -280,14 +294,14 @@ async def test_a_silent_client_is_dropped_and_its_will_sent(probed: Running, top
 # ---------------------------------------------------------------------------------------------- MQTT 5
 
 
-async def test_connack_says_what_the_broker_takes(probed: Running, name: str) -> None:
+async def test_connack_reports_the_maximum_packet_size(probed: Running, name: str) -> None:
     client = await probed.client(name, version=V5)
     assert client.connack is not None
     assert client.connack.properties[Property.MAXIMUM_PACKET_SIZE] == 2 * 2**20
     await client.disconnect()
 
 
-async def test_a_session_lives_as_long_as_it_asked(probed: Running, topic: str, name: str) -> None:
+async def test_session_persists_only_with_a_nonzero_expiry_interval(probed: Running, topic: str, name: str) -> None:
     client = await probed.client(name, version=V5, properties={Property.SESSION_EXPIRY: 60})
     await client.subscribe(topic)
     await client.disconnect()
@@ -304,7 +318,9 @@ async def test_a_session_lives_as_long_as_it_asked(probed: Running, topic: str, 
     await client.disconnect()
 
 
-async def test_the_clients_packet_limit_holds(probed: Running, topic: str, name: str, other: str) -> None:
+async def test_message_above_the_client_maximum_packet_size_is_dropped(
+    probed: Running, topic: str, name: str, other: str
+) -> None:
     client = await probed.client(name, version=V5, properties={Property.MAXIMUM_PACKET_SIZE: 1000})
     await client.subscribe(topic)
     publisher = await probed.client(other, version=V5)
@@ -315,7 +331,7 @@ async def test_the_clients_packet_limit_holds(probed: Running, topic: str, name:
     await publisher.disconnect()
 
 
-async def test_receive_maximum_bounds_what_is_in_flight(probed: Running, topic: str, name: str, other: str) -> None:
+async def test_receive_maximum_limits_inflight_messages(probed: Running, topic: str, name: str, other: str) -> None:
     client = await probed.client(name, version=V5, properties={Property.RECEIVE_MAXIMUM: 3})
     await client.subscribe(topic)
     publisher = await probed.client(other, version=V5)
@@ -330,7 +346,9 @@ async def test_receive_maximum_bounds_what_is_in_flight(probed: Running, topic: 
     await publisher.disconnect()
 
 
-async def test_disconnect_can_ask_for_the_will(probed: Running, topic: str, name: str, other: str) -> None:
+async def test_disconnect_with_will_reason_code_publishes_the_will(
+    probed: Running, topic: str, name: str, other: str
+) -> None:
     watcher = await probed.client(other)
     await watcher.subscribe(topic)
     leaving = await probed.client(name, version=V5, will=WillMessage(topic=topic, payload=b"lost", qos=1))
@@ -339,7 +357,9 @@ async def test_disconnect_can_ask_for_the_will(probed: Running, topic: str, name
     await watcher.disconnect()
 
 
-async def test_unsubscribing_nothing_is_told(probed: Running, topic: str, name: str) -> None:
+async def test_unsubscribing_an_unknown_filter_returns_no_subscription_existed(
+    probed: Running, topic: str, name: str
+) -> None:
     client = await probed.client(name, version=V5)
     assert await client.unsubscribe(topic) == (0x11,)
     await client.disconnect()

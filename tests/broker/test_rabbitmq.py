@@ -24,7 +24,7 @@ def definitions() -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_rabbitmq_grants_what_the_list_grants(name: str) -> None:
+def test_rabbitmq_grants_the_same_permissions_as_the_acl(name: str) -> None:
     tables = definitions()
     (permissions,) = [row for row in tables["topic_permissions"] if row["user"] == name]
     for access, key in ((Access.READ, "read"), (Access.WRITE, "write")):
@@ -32,7 +32,7 @@ def test_rabbitmq_grants_what_the_list_grants(name: str) -> None:
         assert {topic for topic in TOPICS if rule.search(topic.replace("/", "."))} == granted(name, access)
 
 
-def test_rabbitmq_lets_nobody_have_the_session_of_another() -> None:
+def test_rabbitmq_denies_access_to_session_queues_of_other_users() -> None:
     tables = definitions()
     rules = {row["user"]: row for row in tables["permissions"]}
     for name, other in itertools.product(("d-1", "g-north"), ("d-1", "d-2", "d-12", "g-north", "xd-1")):
@@ -43,7 +43,7 @@ def test_rabbitmq_lets_nobody_have_the_session_of_another() -> None:
     assert all(not row["password_hash"] for row in tables["users"]), "nobody logs in with a password"
 
 
-def test_rabbitmq_lets_nobody_in_before_it_knows_their_topics() -> None:
+def test_rabbitmq_loads_topic_permissions_before_granting_access() -> None:
     """RabbitMQ loads files by name, and allows every topic to a user without topic permissions."""
     first, second = (json.loads(text) for _, text in sorted(render_definitions(FLEET).items()))
     names = {*NAMES, *slot_names("o-alice")}
@@ -52,7 +52,7 @@ def test_rabbitmq_lets_nobody_in_before_it_knows_their_topics() -> None:
     assert {row["user"] for row in second["permissions"]} == names
 
 
-def test_a_wildcard_of_rabbitmq_in_the_middle_widens_nothing() -> None:
+def test_rabbitmq_denies_wildcard_filters_wider_than_the_grant() -> None:
     """A subscription is checked as written, and `#` matches any number of levels."""
     tables = definitions()
     (permissions,) = [row for row in tables["topic_permissions"] if row["user"] == "g-north"]

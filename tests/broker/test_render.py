@@ -13,7 +13,7 @@ from fleetfed.shared.mqtt.tls import TlsFiles
 from fleetfed.shared.wire.topics import MemberKind
 
 
-def test_the_rendered_file_is_the_one_in_the_documentation() -> None:
+def test_rendered_acl_matches_the_documented_example() -> None:
     inventory = Inventory(
         fleet="demo", sites={"north": "g-north"}, members={"d-1": BrokerMember(MemberKind.DEVICE, "north")}
     )
@@ -38,7 +38,7 @@ def test_the_rendered_file_is_the_one_in_the_documentation() -> None:
     )
 
 
-def test_render_writes_both_files(tmp_path: Path) -> None:
+def test_render_writes_the_acl_and_the_mosquitto_config(tmp_path: Path) -> None:
     config = BrokerConfig(port=8883, tls=TlsFiles(Path("/pki/ca"), Path("/pki/cert"), Path("/pki/key")))
     inventory = Inventory(fleet="demo", sites={"_": "c-main"})
     acl, conf = render(inventory, config, tmp_path / "out")
@@ -58,7 +58,7 @@ def test_render_writes_both_files(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("at", "directory"), [(None, "{here}/broker"), (Path("/etc/fleetfed"), "/etc/fleetfed")])
-def test_the_broker_may_be_started_in_any_directory_and_on_another_machine(
+def test_rendered_config_uses_absolute_paths_for_the_target_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, at: Path | None, directory: str
 ) -> None:
     monkeypatch.chdir(tmp_path)

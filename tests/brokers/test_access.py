@@ -115,7 +115,7 @@ def connected(fleet: LocalFleet, name: str, **changes: Any) -> Iterator[Seen]:
         client.on_connect = client.on_disconnect = client.on_subscribe = client.on_message = None
 
 
-async def test_a_device_speaks_and_hears_in_its_own_branch_alone(fleet: LocalFleet) -> None:
+async def test_device_can_publish_and_subscribe_only_on_its_own_topics(fleet: LocalFleet) -> None:
     for topic in (f"{OTHER}/dn/+", f"{OTHER}/up/state", "ff1/demo/north/d/+/dn/+", "#", "ff1/demo/_/b/plan"):
         with connected(fleet, "d-01") as sly:
             assert not sly.listen(topic), topic
@@ -135,7 +135,7 @@ async def test_a_device_speaks_and_hears_in_its_own_branch_alone(fleet: LocalFle
         assert sorted([witness.hear(), witness.hear()]) == [(PLAN, b"plan"), (f"{OTHER}/dn/receipt", b"receipt")]
 
 
-async def test_whoever_asks_again_is_given_what_is_retained_again(fleet: LocalFleet) -> None:
+async def test_resubscribing_redelivers_the_retained_message(fleet: LocalFleet) -> None:
     """Members do, where a grant took long: see `fleetfed.shared.mqtt.session`."""
     with connected(fleet, "g-north") as gateway, connected(fleet, "d-01") as device:
         assert device.listen(PLAN)
@@ -146,7 +146,7 @@ async def test_whoever_asks_again_is_given_what_is_retained_again(fleet: LocalFl
         assert device.hear() == (PLAN, b"plan")
 
 
-async def test_rabbitmq_that_speaks_mqtt_5_says_what_it_rejects(tmp_path: Path) -> None:
+async def test_rabbitmq_with_mqtt_5_reports_denied_subscribe_and_publish(tmp_path: Path) -> None:
     engine = RabbitMq()
     if engine.version < (3, 13):
         pytest.skip("RabbitMQ speaks MQTT 5 since 3.13")
@@ -165,7 +165,7 @@ async def test_rabbitmq_that_speaks_mqtt_5_says_what_it_rejects(tmp_path: Path) 
             assert honest.listen(f"{OWN}/dn/+")
 
 
-async def test_nobody_comes_in_without_a_certificate_of_the_fleet(fleet: LocalFleet, tmp_path: Path) -> None:
+async def test_connection_without_a_fleet_certificate_is_refused(fleet: LocalFleet, tmp_path: Path) -> None:
     directory = fleet.directory.keys / "identities" / "d-01" / "tls"
     bare = ssl.create_default_context(cafile=str(directory / "ca.pem"))
     with pytest.raises((OSError, ConnectionRefusedError)), connected(fleet, "d-01", context=bare):
@@ -177,11 +177,11 @@ async def test_nobody_comes_in_without_a_certificate_of_the_fleet(fleet: LocalFl
         pass
 
 
-async def test_a_name_given_beside_the_certificate_counts_for_nothing(fleet: LocalFleet) -> None:
+async def test_username_cannot_override_the_certificate_identity(fleet: LocalFleet) -> None:
     assert not listens_as(fleet, "d-01", "ff1/demo/_/g/+/up/state", username=COORDINATOR)
 
 
-async def test_the_client_id_of_another_brings_nothing_of_its_session(fleet: LocalFleet) -> None:
+async def test_spoofed_client_id_gives_no_access_to_another_session(fleet: LocalFleet) -> None:
     with connected(fleet, "d-01") as device:
         assert device.listen(f"{OWN}/dn/+")
     with connected(fleet, "g-north") as gateway:
@@ -195,7 +195,7 @@ async def test_the_client_id_of_another_brings_nothing_of_its_session(fleet: Loc
         assert device.hear() == (f"{OWN}/dn/receipt", b"for d-01")
 
 
-async def test_who_is_revoked_is_thrown_out(fleet: LocalFleet) -> None:
+async def test_revoked_member_is_disconnected_and_cannot_reconnect(fleet: LocalFleet) -> None:
     assert isinstance(fleet.engine, RabbitMq | Nats)
     with connected(fleet, "d-01") as gone, connected(fleet, "d-02") as other:
         await asyncio.to_thread(fleet.engine.throw_out, fleet, "d-01")
@@ -205,7 +205,7 @@ async def test_who_is_revoked_is_thrown_out(fleet: LocalFleet) -> None:
     assert not comes_in(fleet, "d-01")
 
 
-async def test_a_member_cannot_go_round_mqtt(tmp_path: Path) -> None:
+async def test_member_cannot_bypass_mqtt_with_the_native_nats_protocol(tmp_path: Path) -> None:
     """NATS hands out everybody's messages under names that its own protocol could listen to."""
     engine = Nats()
     async with prepared(tmp_path, devices=2, cohort=2, engine=engine) as fleet:

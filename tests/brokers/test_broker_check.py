@@ -14,7 +14,7 @@ from fleetfed.broker.check.target import open_targets
 pytestmark = pytest.mark.slow
 
 
-async def test_the_rendered_permissions_fail_no_check(tmp_path: Path, engine: Engine) -> None:
+async def test_broker_check_passes_with_the_rendered_permissions(tmp_path: Path, engine: Engine) -> None:
     stopped = ("g-north", "d-01")
     async with running(tmp_path, devices=1, engine=engine, without=stopped) as fleet:
         for name in stopped:

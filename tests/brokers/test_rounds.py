@@ -59,11 +59,15 @@ def plain(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
     return asyncio.run(models(tmp_path_factory.mktemp("plain"), LEARNING, None))
 
 
-async def test_plain_rounds_make_the_same_files(tmp_path: Path, engine: Engine, plain: list[str]) -> None:
+async def test_plain_rounds_produce_identical_models_on_every_broker(
+    tmp_path: Path, engine: Engine, plain: list[str]
+) -> None:
     assert await models(tmp_path, LEARNING, engine) == plain
 
 
-async def test_masked_rounds_of_two_tiers_make_the_same_files(tmp_path: Path, engine: Engine, plain: list[str]) -> None:
+async def test_two_tier_secure_rounds_produce_the_same_models_as_plain_rounds(
+    tmp_path: Path, engine: Engine, plain: list[str]
+) -> None:
     assert await models(tmp_path, SECURE, engine, gateways=2, tiers=2) == plain
 
 
@@ -79,7 +83,7 @@ async def assert_counted_once(fleet: LocalFleet, devices: int) -> None:
 
 
 @pytest.mark.parametrize("how", ["stopped", "killed", "wiped"])
-async def test_a_broker_that_ends_in_mid_round_loses_nothing_that_was_accepted(tmp_path: Path, how: str) -> None:
+async def test_broker_restart_during_a_round_loses_no_accepted_update(tmp_path: Path, how: str) -> None:
     """RabbitMQ, restarted in good order, cut off, and cut off with an empty disk afterward."""
     async with running(tmp_path, devices=4, cohort=2, gateways=2, engine=RabbitMq()) as fleet:
         fleet.hold("d-03", "d-04")
@@ -111,7 +115,7 @@ async def all_ready(fleet: LocalFleet, *, version: int) -> None:
 
 
 @pytest.mark.parametrize("whose", ["g-north", COORDINATOR])
-async def test_a_node_of_a_cluster_killed_in_mid_round_is_not_missed(tmp_path: Path, whose: str) -> None:
+async def test_rounds_complete_when_a_nats_cluster_node_is_killed(tmp_path: Path, whose: str) -> None:
     """NATS: a round goes on with two nodes of three, and so does the next; then the third comes back."""
     nats = Nats()
     async with running(tmp_path, devices=4, cohort=2, gateways=2, engine=nats) as fleet:
@@ -134,7 +138,7 @@ async def test_a_node_of_a_cluster_killed_in_mid_round_is_not_missed(tmp_path: P
         await fleet.held_by_all(4)
 
 
-async def test_a_coordinator_and_gateways_that_start_anew_find_each_other(tmp_path: Path, engine: Engine) -> None:
+async def test_rounds_complete_after_coordinator_and_gateway_restart(tmp_path: Path, engine: Engine) -> None:
     """RabbitMQ hands out nothing that it keeps to who listens with a wildcard: everybody says it again."""
     async with running(tmp_path, devices=4, cohort=2, gateways=2, engine=engine) as fleet:
         fleet.hold("d-04")

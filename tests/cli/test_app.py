@@ -19,7 +19,7 @@ ALL = dict(commands(cli))
 LEAVES = [path for path, command in ALL.items() if not isinstance(command, click.Group)]
 
 
-def test_the_commands_are_those_of_the_manual() -> None:
+def test_command_tree_matches_the_expected_commands() -> None:
     assert {path[0] for path in LEAVES} == {
         "quickstart",
         "data",
@@ -75,7 +75,7 @@ def test_help_has_an_example_that_names_the_command() -> None:
         assert "fleetfed " + " ".join(path) in example
 
 
-def test_every_command_speaks_json_but_those_that_run_forever() -> None:
+def test_all_commands_except_long_running_ones_have_a_json_option() -> None:
     for path in LEAVES:
         options = {name for parameter in ALL[path].params for name in parameter.opts}
         assert ("--json" in options) == (path[-1] not in {"run", "dashboard"}), path
@@ -90,7 +90,7 @@ def test_examples_name_options_that_exist() -> None:
                 assert {word for word in call.split() if word.startswith("--")} <= options, path
 
 
-def test_usage_errors_have_their_exit_code(capsys: pytest.CaptureFixture[str]) -> None:
+def test_usage_error_exits_with_code_2(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["keys", "issue"]) == 2
     assert "specify either an ID or --csv" in capsys.readouterr().err
     code, answer = call(capsys, "keys", "issue")
@@ -118,7 +118,7 @@ def failing(error: BaseException) -> click.Command:
         (OSError(errno.EADDRINUSE, "Address in use"), "os_error", 1, "Address in use"),
     ],
 )
-def test_a_failure_is_one_message_and_an_exit_code(
+def test_failure_prints_one_line_and_sets_the_exit_code(
     error: Exception, label: str, code: int, words: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert run([], command=failing(error)) == code
@@ -129,7 +129,7 @@ def test_a_failure_is_one_message_and_an_exit_code(
     assert (answer["error"], words in answer["detail"]) == (label, True)
 
 
-def test_ctrl_c_has_the_exit_code_of_a_shell(capsys: pytest.CaptureFixture[str]) -> None:
+def test_keyboard_interrupt_exits_with_code_130(capsys: pytest.CaptureFixture[str]) -> None:
     assert run([], command=failing(KeyboardInterrupt())) == 130
     assert capsys.readouterr().err.strip() == "interrupted"
 

@@ -40,7 +40,9 @@ def shown(capsys: pytest.CaptureFixture[str], *arguments: object) -> list[int]:
     return [entry["number"] for entry in json.loads(capsys.readouterr().out)["entries"]]
 
 
-def test_who_did_what_since_when(settings: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_audit_entries_are_filtered_by_time_operator_and_text(
+    settings: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run(["audit"]) == 0
     table = capsys.readouterr().out
     assert "2026-12-22 12:00:00  bob       model.rollback    rejected: no_such_version" in table
@@ -66,16 +68,16 @@ def test_who_did_what_since_when(settings: Path, capsys: pytest.CaptureFixture[s
         ("2026-12-21T09:53:00.123Z", "2026-12-21 09:53:00.123+00:00"),
     ],
 )
-def test_times_as_people_say_them(text: str, time: str) -> None:
+def test_parse_time_accepts_human_readable_times(text: str, time: str) -> None:
     assert parse_time(text, now=datetime.fromisoformat("2026-12-23T12:00")) == datetime.fromisoformat(time)
 
 
-def test_no_time_is_a_wrong_option(settings: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_since_value_is_a_usage_error(settings: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["audit", "--since", "christmas"]) == 2
     assert "expected a day" in capsys.readouterr().err
 
 
-def test_verify_says_who_signed_and_names_the_first_wrong_entry(
+def test_verify_reports_the_signer_and_the_first_tampered_entry(
     settings: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     path = settings.parent / "state" / LOG
@@ -90,7 +92,7 @@ def test_verify_says_who_signed_and_names_the_first_wrong_entry(
     assert json.loads(capsys.readouterr().out)["logs"][0]["problem"] == "entry 3 was changed"
 
 
-def test_a_log_that_is_not_there_is_said(settings: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_audit_log_or_config_is_reported(settings: Path, capsys: pytest.CaptureFixture[str]) -> None:
     for path in (settings.parent / "state").glob("audit.*"):
         path.unlink()
     assert run(["audit"]) == 1
@@ -106,7 +108,7 @@ def log_of(directory: Path, member: str = "coordinator") -> AuditLog:
     return AuditLog(directory, identity.key, identity.encoded_certificate)
 
 
-def test_a_break_that_the_program_noted_fails_the_check_until_since_is_later(
+def test_recorded_log_break_fails_audit_unless_since_is_later(
     settings: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     log, head = log_of(Path("state")), Path("state/audit.head").read_bytes()
@@ -118,9 +120,7 @@ def test_a_break_that_the_program_noted_fails_the_check_until_since_is_later(
     assert run(["audit", "--since", "2026-12-24"]) == 0
 
 
-def test_a_saved_anchor_finds_a_cut_that_no_program_has_seen(
-    settings: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_saved_anchor_detects_an_unrecorded_truncation(settings: Path, capsys: pytest.CaptureFixture[str]) -> None:
     check, head = ["audit", "--verify", "--anchors", "anchors"], Path("state/audit.head").read_bytes()
     assert run(check) == 0
     log_of(Path("state")).append(AuditEntry(who="mallory", what="round.start"), now=NOW + 1)
@@ -135,7 +135,7 @@ def test_a_saved_anchor_finds_a_cut_that_no_program_has_seen(
 
 @pytest.mark.parametrize("in_place", [False, True])
 @pytest.mark.parametrize("signer", ["nobody", "operator", "coordinator's certificate"])
-def test_a_log_that_another_key_signed_is_not_believed(
+def test_log_signed_by_another_key_is_rejected(
     settings: Path, capsys: pytest.CaptureFixture[str], signer: str, in_place: bool
 ) -> None:
     forged = log_of(Path("forged"), "operator")
@@ -150,7 +150,7 @@ def test_a_log_that_another_key_signed_is_not_believed(
     assert "framed" not in capsys.readouterr().out
 
 
-def test_the_log_of_an_earlier_key_is_believed_until_it_is_cut_or_removed(
+def test_log_of_an_earlier_key_is_accepted_unless_truncated_or_missing(
     settings: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     log = log_of(Path("state"))
@@ -171,7 +171,7 @@ def test_the_log_of_an_earlier_key_is_believed_until_it_is_cut_or_removed(
 
 
 @pytest.mark.parametrize("restart", [False, True])
-def test_a_pretended_change_of_the_key_hides_no_cut(settings: Path, restart: bool) -> None:
+def test_forged_key_rotation_does_not_hide_a_truncation(settings: Path, restart: bool) -> None:
     log = log_of(Path("state"))
     log.append(now=NOW)
     old = log.anchor
@@ -183,7 +183,7 @@ def test_a_pretended_change_of_the_key_hides_no_cut(settings: Path, restart: boo
     assert run(["audit"]) == 1
 
 
-def test_a_rejected_command_is_not_taken_for_the_programs_own_entry(settings: Path) -> None:
+def test_rejected_command_is_not_mistaken_for_a_system_entry(settings: Path) -> None:
     log = log_of(Path("state"))
     log.append(AuditEntry(who="fleetfed", what=BROKEN, rejected="unknown_command"), now=NOW)
     assert run(["audit"]) == 0
@@ -197,7 +197,7 @@ def test_a_rejected_command_is_not_taken_for_the_programs_own_entry(settings: Pa
 
 
 @pytest.mark.parametrize(("signer", "believed"), [("coordinator", True), ("operator", False)])
-def test_an_operator_believes_only_a_coordinators_log(settings: Path, signer: str, believed: bool) -> None:
+def test_operator_accepts_only_logs_signed_by_a_coordinator(settings: Path, signer: str, believed: bool) -> None:
     log_of(Path("copy"), signer).append(now=NOW)
     reader = Identity.load(Path("keys/identities/operator"))
     (report,) = read_logs(Path("copy") / LOG, reader, since=0, wanted=lambda _: True).values()

@@ -13,7 +13,7 @@ from tests.sdk.simulation.papers.test_datasets import write_mnist
 
 @pytest.mark.slow
 @pytest.mark.smoke
-def test_all_three_get_the_same_work_and_finished_rows_are_kept(
+def test_baselines_get_equal_work_and_finished_rows_are_cached(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     write_mnist(tmp_path / "mnist.npz")
@@ -31,7 +31,7 @@ def test_all_three_get_the_same_work_and_finished_rows_are_kept(
     assert (tmp_path / "baselines.png").read_bytes().startswith(b"\x89PNG")
 
 
-def test_missing_data_and_tables_are_named(capsys: pytest.CaptureFixture[str]) -> None:
+def test_missing_data_or_unknown_table_error_gives_a_remedy(capsys: pytest.CaptureFixture[str]) -> None:
     assert app.run(["bench", "wearables", "--data=nowhere.zip"]) == 2
     assert app.run(["bench", "flox", "--table=clients"]) == 2
     said = capsys.readouterr().err

@@ -14,7 +14,9 @@ from fleetfed.broker.config import load_config
 from fleetfed.cli.app import run
 
 
-def test_render_writes_what_a_broker_reads(keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_render_writes_the_config_files_for_each_broker(
+    keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     run(["keys", "issue", "broker", "--role", "broker", "--host", "localhost", "--dir", str(keys)])
     run(["keys", "issue", "g-north", "--role", "gateway", "--site", "north", "--dir", str(keys)])
     capsys.readouterr()
@@ -45,7 +47,7 @@ def test_render_writes_what_a_broker_reads(keys: Path, tmp_path: Path, capsys: p
     assert (code, answer["error"]) == (2, "usage")
 
 
-def test_the_prefixes_reach_the_access_list_and_both_settings_files(
+def test_prefixes_appear_in_the_acl_and_both_config_files(
     keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run(["keys", "issue", "broker", "--role", "broker", "--host", "localhost", "--dir", str(keys)])
@@ -84,7 +86,7 @@ def test_a_wrong_broker_file_is_a_configuration_error(tmp_path: Path, capsys: py
         ("--keys k --open --exact", "mutually exclusive"),
     ],
 )
-def test_options_that_contradict_each_other_write_nothing(
+def test_conflicting_render_options_fail_and_write_nothing(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], options: str, words: str
 ) -> None:
     code, answer = call(capsys, "broker", "render", *options.split(), "--out", tmp_path / "out")
@@ -93,7 +95,7 @@ def test_options_that_contradict_each_other_write_nothing(
 
 
 @pytest.mark.parametrize(("engine", "file"), [("mosquitto", "acl"), ("nats", "users.conf")])
-def test_an_inventory_file_takes_the_place_of_the_keys(
+def test_render_accepts_an_inventory_file_instead_of_keys(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], engine: str, file: str
 ) -> None:
     inventory = tmp_path / "inventory.toml"

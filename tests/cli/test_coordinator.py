@@ -16,7 +16,7 @@ from fleetfed.shared.clock import unix_ms
 from fleetfed.shared.wire.messages import Mode
 
 
-def test_a_fresh_coordinator_file_is_valid(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_init_writes_config_files_and_fails_when_repeated(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
     config = keys.parent / "coordinator.toml"
     code, answer = call(capsys, "coordinator", "init", "--config", config)
     assert code == 0
@@ -26,7 +26,7 @@ def test_a_fresh_coordinator_file_is_valid(keys: Path, capsys: pytest.CaptureFix
 
 
 @pytest.mark.parametrize("options", [(), ("--minimum-cohort", 3), ("--allow-plain",)])
-def test_a_new_coordinator_runs_masked_rounds_that_its_first_policy_allows(
+def test_default_config_uses_secure_rounds_allowed_by_initial_policy(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], options: tuple[object, ...]
 ) -> None:
     model = Path(zoo.__file__).with_name("digits.tflite")

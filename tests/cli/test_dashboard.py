@@ -20,7 +20,7 @@ async def start(*arguments: str | Path) -> asyncio.subprocess.Process:
 
 @pytest.mark.slow
 @pytest.mark.smoke
-async def test_it_serves_a_page_until_interrupted_and_saves_one_at_once(tmp_path: Path) -> None:
+async def test_dashboard_serves_until_interrupted_and_save_writes_html(tmp_path: Path) -> None:
     async with running(tmp_path / "fleet", devices=1) as fleet:
         config = ("--config", fleet.directory.path / "operator.toml")
         serving = await start(*config)

@@ -34,7 +34,7 @@ def while_it_waits(monkeypatch: pytest.MonkeyPatch, *steps: Step) -> None:
     monkeypatch.setattr(ControlClient, "watch", watch)
 
 
-async def test_it_waits_for_its_own_round_and_makes_no_version(
+async def test_evaluate_waits_for_its_round_and_creates_no_version(
     shell: Shell, world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
@@ -56,7 +56,7 @@ async def test_an_aborted_evaluation_fails(
     assert (code, answer["detail"].startswith("round 2 was aborted: not now")) == (1, True)
 
 
-def test_devices_without_held_out_examples_are_explained() -> None:
+def test_evaluation_reports_when_no_device_has_held_out_examples() -> None:
     (line,) = describe(reply(RoundRow, evaluates=4, contributors=3))
     assert line.startswith("version 4 on 3 devices: no device has held-out examples")
 

@@ -62,7 +62,7 @@ def test_the_trainable_file_is_copied_byte_for_byte(directory):
         assert (directory / f"copy.{end}").read_bytes() == (directory / "models" / f"digits.{end}").read_bytes()
 
 
-def test_an_export_after_another_comes_with_the_small_patch_that_makes_it(directory, capsys):
+def test_export_with_after_option_writes_a_small_matching_patch(directory, capsys):
     assert export("first.tflite") == 0
     model, card = (
         directory / "models" / "digits.tflite",
@@ -86,14 +86,14 @@ def test_an_export_after_another_comes_with_the_small_patch_that_makes_it(direct
     assert "not an earlier export of this model" in capsys.readouterr().err
 
 
-def test_weights_without_a_graph_are_rejected_with_the_way_out(directory, capsys):
+def test_export_of_weights_only_model_fails_and_suggests_trainable(directory, capsys):
     np.savez("weights.npz", kernel=np.ones((4, 3), np.float32))
     assert run(["model", "import", "weights.npz", "--name", "prices"]) == 0
     assert run(["model", "export", "models/prices.safetensors", "--out", "prices.tflite"]) == 2
     assert "--trainable" in capsys.readouterr().err
 
 
-def test_nothing_is_overwritten(directory, capsys):
+def test_export_does_not_overwrite_existing_files(directory, capsys):
     (directory / "small.card").write_text("mine")
     assert export("small.tflite") == 1
     assert "small.card already exists" in capsys.readouterr().err
@@ -109,7 +109,7 @@ def test_nothing_is_overwritten(directory, capsys):
         ("--keras net.keras", "--out must end in .keras"),
     ],
 )
-def test_options_that_make_no_sense_are_rejected(directory, capsys, options, message):
+def test_invalid_export_options_are_rejected(directory, capsys, options, message):
     assert export(f"new.tflite {options}") == 2
     assert message in capsys.readouterr().err
     assert not (directory / "new.tflite").exists()

@@ -24,7 +24,7 @@ async def test_a_quarantine_is_added_listed_and_lifted(shell: Shell) -> None:
     ("options", "matches"),
     [("--label class=pi5", 3), ("--label class=pi3", 0), ("--state lost", 0), ("--site north", 3), ("--site south", 0)],
 )
-async def test_devices_are_filtered(shell: Shell, options: str, matches: int) -> None:
+async def test_fleet_devices_lists_only_devices_matching_the_filters(shell: Shell, options: str, matches: int) -> None:
     shown = await shell(f"fleet devices {options}")
     assert shown.count("north ready") == matches
     assert (shown == "no device matches") == (not matches)
@@ -47,7 +47,7 @@ async def test_a_device_shows_its_last_round_its_speed_and_its_clock(shell: Shel
     assert "clock offset 2 min behind" in await shell("fleet show a")
 
 
-async def test_a_quarantine_says_how_to_undo_it(shell: Shell) -> None:
+async def test_quarantine_output_shows_the_unquarantine_command(shell: Shell) -> None:
     assert "`fleetfed fleet unquarantine a`" in await shell("fleet quarantine a --reason 'broken sensor'")
     (row,) = json.loads(await shell("fleet quarantine --json"))["quarantined"]
     assert (row["device"], row["reason"]) == ("a", "broken sensor")

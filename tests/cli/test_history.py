@@ -29,7 +29,7 @@ MADE: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("width", [60, 80, 100, 200])
-def test_a_table_of_rounds_fits_the_terminal_and_cuts_no_number(width: int) -> None:
+def test_round_table_fits_the_terminal_without_truncating_numbers(width: int) -> None:
     console = Console(width=width, record=True, file=io.StringIO())
     console.print(output.grid(*round_rows([reply(RoundRow, **MADE)]), width=width, spare=SPARE))
     lines = console.export_text().splitlines()

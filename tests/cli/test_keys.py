@@ -16,18 +16,18 @@ from fleetfed.shared.trust.certificates import Role
 from fleetfed.shared.trust.identity import Identity
 
 
-def test_init_makes_a_coordinator_and_an_operator(keys: Path) -> None:
+def test_init_creates_coordinator_and_operator_identities(keys: Path) -> None:
     for name, role in (("coordinator", Role.COORDINATOR), ("operator", Role.OPERATOR)):
         assert Identity.load(keys / "identities" / name, role=role).certificate.fleet == "demo"
 
 
-def test_init_twice_is_a_mistake_with_its_own_exit_code(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_second_init_fails_with_a_config_error(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
     code, answer = call(capsys, "keys", "init", "--fleet", "demo", "--dir", keys)
     assert (code, answer["error"]) == (2, "config")
     assert "never overwritten" in answer["detail"]
 
 
-def test_many_are_issued_at_once(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_issue_with_count_creates_numbered_identities(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
     code, answer = call(
         capsys, "keys", "issue", "d", "--role", "device", "--site", "north", "--count", 12, "--dir", keys
     )
@@ -36,7 +36,7 @@ def test_many_are_issued_at_once(keys: Path, capsys: pytest.CaptureFixture[str])
     assert all(Identity.load(Path(member["directory"]), role=Role.DEVICE) for member in answer["members"])
 
 
-def test_a_csv_names_them_with_the_options_as_defaults(
+def test_issue_from_csv_uses_options_as_defaults(
     keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     table = tmp_path / "fleet.csv"
@@ -48,7 +48,7 @@ def test_a_csv_names_them_with_the_options_as_defaults(
     assert rows["d-1"]["not_after"] - rows["d-1"]["not_before"] == 30 * 86_400_000
 
 
-def test_a_list_with_a_mistake_issues_nothing(keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_csv_with_an_invalid_row_issues_nothing(keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     table = tmp_path / "fleet.csv"
     table.write_text("id,role\nd-1,device\nd-2,robot\n")
     code, answer = call(capsys, "keys", "issue", "--csv", table, "--site", "north", "--dir", keys)
@@ -57,7 +57,7 @@ def test_a_list_with_a_mistake_issues_nothing(keys: Path, tmp_path: Path, capsys
     assert not (keys / "identities" / "d-1").exists()
 
 
-def test_revoking_without_a_coordinator_says_how_the_list_is_delivered(
+def test_revoke_without_a_coordinator_prints_delivery_instructions(
     keys: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     run(["keys", "issue", "d-1", "--role", "device", "--site", "north", "--dir", str(keys)])
@@ -71,7 +71,7 @@ def test_revoking_without_a_coordinator_says_how_the_list_is_delivered(
     assert answer["members"][0]["revoked"] > 0
 
 
-def test_revoking_keeps_the_list_when_nobody_listens(
+def test_revoke_saves_the_list_if_the_coordinator_is_unreachable(
     keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trust_exchange, "ControlClient", functools.partial(ControlClient, timeout=0.1))
@@ -89,7 +89,7 @@ def test_revoking_keeps_the_list_when_nobody_listens(
     assert (keys / "revocations.bin").read_bytes() == Keyring.load(keys).revocations()
 
 
-def test_people_get_tables(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_keys_list_prints_a_table_by_default(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["keys", "list", "--dir", str(keys)]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert any("coordinator" in line and "_" in line for line in lines)

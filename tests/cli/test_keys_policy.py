@@ -16,7 +16,9 @@ from fleetfed.shared.trust.policy import Policy
 from fleetfed.shared.wire.messages import Mode
 
 
-def test_a_policy_goes_round_over_machines(keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_policy_change_takes_effect_after_offline_signing(
+    keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     away = vault(keys)
     assert run(["keys", "policy", "show", "--dir", str(keys)]) == 0
     file, request = tmp_path / "policy.toml", tmp_path / "next.json"
@@ -53,7 +55,7 @@ def test_a_policy_goes_round_over_machines(keys: Path, tmp_path: Path, capsys: p
         ("= 3", "policy.toml"),
     ],
 )
-def test_a_policy_that_nobody_could_mean(
+def test_invalid_policy_file_is_a_config_error(
     keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], text: str, told: str
 ) -> None:
     file = tmp_path / "policy.toml"
@@ -63,7 +65,7 @@ def test_a_policy_that_nobody_could_mean(
     assert told in answer["detail"]
 
 
-def test_the_active_policy_is_not_signed_again(keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_unchanged_policy_is_not_signed_again(keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     run(["keys", "policy", "show", "--dir", str(keys)])
     file = tmp_path / "policy.toml"
     file.write_text(capsys.readouterr().out)
@@ -81,7 +83,7 @@ def test_the_active_policy_is_not_signed_again(keys: Path, tmp_path: Path, capsy
         ("cards=1", "hex"),
     ],
 )
-def test_a_wrong_setting_changes_nothing(
+def test_invalid_assignment_leaves_the_policy_unchanged(
     keys: Path, capsys: pytest.CaptureFixture[str], change: str, told: str
 ) -> None:
     code, answer = call(capsys, "keys", "policy", "set", "minimum_cohort=9", change, "--dir", keys)
@@ -89,7 +91,7 @@ def test_a_wrong_setting_changes_nothing(
     assert Owners(keys / "trust").next_policy == Policy(version=1)
 
 
-def test_a_model_is_allowed_once_and_the_unlisted_first_model_is_mentioned(
+def test_allow_model_is_idempotent_and_warns_of_unlisted_first_model(
     keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     model = write_model(tmp_path)
@@ -115,6 +117,8 @@ def test_a_change_without_signatures_is_neither_shown_nor_published(
     assert "waiting for signatures" in printed.err
 
 
-def test_a_word_without_a_value_is_taken_for_a_file(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_argument_that_is_neither_file_nor_assignment_is_rejected(
+    keys: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     code, answer = call(capsys, "keys", "policy", "set", "same_work", "--dir", keys)
     assert (code, "Specify a policy file or NAME=VALUE" in answer["detail"]) == (2, True)

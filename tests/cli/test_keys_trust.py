@@ -13,7 +13,7 @@ from fleetfed.cloud_coordinator.authority.keys.owners import Owners
 from fleetfed.shared.clock import DAY, unix_ms
 
 
-def test_init_says_which_keys_to_move_away(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_init_lists_the_keys_to_store_offline(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     code, answer = call(capsys, "keys", "init", "--fleet", "demo", "--dir", tmp_path / "keys", "--targets-keys", "3/4")
     assert code == 0
     assert [Path(each).stem for each in answer["offline_keys"]] == [
@@ -24,13 +24,15 @@ def test_init_says_which_keys_to_move_away(tmp_path: Path, capsys: pytest.Captur
 
 
 @pytest.mark.parametrize("threshold", ["3/2", "0/1", "two", "2/", "9/99"])
-def test_a_threshold_that_cannot_be_met(tmp_path: Path, threshold: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_init_rejects_an_unsatisfiable_key_threshold(
+    tmp_path: Path, threshold: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run(["keys", "init", "--fleet", "demo", "--dir", str(tmp_path / "k"), "--root-keys", threshold]) == 2
     assert "2/3" in capsys.readouterr().err
     assert not (tmp_path / "k").exists()
 
 
-def test_renewing_and_rotating_make_roots_that_say_so(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_reflects_key_renewal_and_rotation(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert call(capsys, "keys", "renew", "targets", "--days", 10, "--dir", keys)[1]["active"]
     code, answer = call(capsys, "keys", "status", "--dir", keys)
     assert (code, answer["soon"]) == (1, True), "ten days are soon"
@@ -48,9 +50,7 @@ def test_renewing_and_rotating_make_roots_that_say_so(keys: Path, capsys: pytest
     assert sorted(path.name for path in trust.glob("*.key")) == ["snapshot.key", "timestamp.4.key", "timestamp.key"]
 
 
-def test_brokers_lists_that_end_soon_are_told_until_they_are_written_again(
-    keys: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_status_warns_of_expiring_crls_until_they_are_renewed(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert call(capsys, "keys", "crl", "--days", 20, "--dir", keys)[0] == 0
     code, answer = call(capsys, "keys", "status", "--dir", keys)
     told = {row["role"]: row["warning"] for row in answer["roles"] if row["warning"]}
@@ -61,7 +61,7 @@ def test_brokers_lists_that_end_soon_are_told_until_they_are_written_again(
 
 
 @pytest.mark.parametrize("content", [None, b"", b"-----END X509 CRL-----"])
-def test_a_brokers_list_that_cannot_be_read_is_named(
+def test_unreadable_crl_error_names_the_file_and_remedy(
     keys: Path, capsys: pytest.CaptureFixture[str], content: bytes | None
 ) -> None:
     path = keys / "tls" / "crl-site.pem"
@@ -74,7 +74,7 @@ def test_a_brokers_list_that_cannot_be_read_is_named(
     assert "fleetfed keys crl" in answer["detail"]
 
 
-def test_what_cannot_be_replaced_is_named(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_rotate_or_sign_arguments_are_rejected(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
     code, answer = call(capsys, "keys", "rotate", "targets", "--replace", "nobody", "--dir", keys)
     assert code == 2
     assert "targets-1" in answer["detail"]
@@ -83,14 +83,14 @@ def test_what_cannot_be_replaced_is_named(keys: Path, capsys: pytest.CaptureFixt
     assert "no trust metadata is staged" in capsys.readouterr().err
 
 
-def test_what_waits_can_be_thrown_away(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_sign_with_discard_drops_staged_metadata(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
     vault(keys)
     call(capsys, "keys", "renew", "targets", "--dir", keys)
     assert call(capsys, "keys", "sign", "--discard", "--dir", keys)[0] == 0
     assert call(capsys, "keys", "status", "--dir", keys)[0] == 0
 
 
-def test_a_second_coordinator_waits_for_the_owners(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_second_coordinator_is_listed_only_after_owners_sign(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
     away = vault(keys)
     code, answer = call(capsys, "keys", "issue", "c-2", "--role", "coordinator", "--dir", keys)
     assert (code, answer["missing"][0]["role"]) == (1, "targets")
@@ -106,7 +106,7 @@ def test_a_second_coordinator_waits_for_the_owners(keys: Path, capsys: pytest.Ca
     assert (code, listed) == (0, [["coordinator"], ["c-2"]])
 
 
-def test_the_table_shows_every_role(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_keys_status_table_shows_every_role(keys: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["keys", "status", "--dir", str(keys)]) == 0
     out = capsys.readouterr().out
     assert all(
@@ -114,7 +114,9 @@ def test_the_table_shows_every_role(keys: Path, capsys: pytest.CaptureFixture[st
     )
 
 
-def test_a_bundle_can_be_carried_as_a_file(keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_publish_with_file_option_writes_the_trust_bundle(
+    keys: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert call(capsys, "keys", "publish", "--file", tmp_path / "bundle.bin", "--dir", keys)[0] == 0
     assert (tmp_path / "bundle.bin").read_bytes() == Owners(keys / "trust").bundle()
     code, answer = call(capsys, "keys", "publish", "--dir", keys)
@@ -167,7 +169,7 @@ def contents(keys: Path) -> dict[Path, bytes]:
 
 
 @pytest.mark.parametrize("line", ["renew root", "renew targets", "rotate root", "policy set minimum_cohort=9"])
-def test_a_change_that_lacks_signatures_fails_and_survives_its_repetition_and_a_renewal(
+def test_unsigned_change_stays_staged_after_retry_and_renewal(
     keys: Path, monkeypatch: pytest.MonkeyPatch, line: str
 ) -> None:
     vault(keys)

@@ -14,7 +14,7 @@ from fleetfed.cli.output import EXIT_INTERRUPTED
 from fleetfed.sdk.local.display import Screen
 
 
-def test_the_summary_compares_with_float32() -> None:
+def test_summary_compares_traffic_with_the_float32_baseline() -> None:
     text = "\n".join(summary(small_report(), Path("runs/demo"), [("fleetfed demo", "run it again")]))
     assert "0.9000" in text
     assert "40.0x" in text
@@ -24,7 +24,7 @@ def test_the_summary_compares_with_float32() -> None:
 
 @pytest.mark.parametrize("option", ["--devices=10", "--partition=iid", "--alpha=0.1", "--per-device=50"])
 @pytest.mark.parametrize("command", [("quickstart", "digits"), ("demo", "--data")], ids=["quickstart", "demo"])
-def test_a_directory_is_not_partitioned(
+def test_partition_options_are_rejected_for_a_data_directory(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], command: tuple[str, ...], option: str
 ) -> None:
     assert app.run([*command, str(tmp_path), option, f"--dir={tmp_path / 'fleet'}"]) == 2

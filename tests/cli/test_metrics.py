@@ -11,7 +11,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from tests.cloud_coordinator.coordinator.training.test_metrics import finding
 
 
-async def test_metrics_are_printed_once_devices_count(shell: Shell, world: World) -> None:
+async def test_model_metrics_are_printed_once_devices_report_counts(shell: Shell, world: World) -> None:
     assert "run `fleetfed round evaluate --metric recall`" in await shell("model metrics")
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     north.answers = finding(0.6)

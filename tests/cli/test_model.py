@@ -27,7 +27,7 @@ def directory(tmp_path, monkeypatch):
     (tmp_path / "nets.py").write_text(MODELS)
 
 
-def test_it_says_what_a_model_learns_and_how_much_of_it_is_trained(capsys):
+def test_model_check_reports_task_loss_and_parameter_counts(capsys):
     assert run(["model", "check", "nets.py:prices", "--loss", "mse", "--json"]) == 0
     said = json.loads(capsys.readouterr().out)
     assert said["problems"] == []
@@ -36,7 +36,7 @@ def test_it_says_what_a_model_learns_and_how_much_of_it_is_trained(capsys):
     assert said["weights_bytes"] == 4 * (25 + 16 + 48)
 
 
-def test_it_says_what_to_do_instead_and_fails(capsys):
+def test_model_check_fails_with_a_remedy_for_an_unbuildable_model(capsys):
     assert run(["model", "check", "nets.py:single"]) == 2
     said = capsys.readouterr().out
     assert "nets.py:single cannot be built:" in said

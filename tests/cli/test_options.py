@@ -28,6 +28,6 @@ def test_a_coordinator_is_asked_only_if_the_option_or_the_environment_names_one(
     assert CliRunner().invoke(command, arguments, env={"FLEETFED_CONFIG": variable}).output.strip() == printed
 
 
-def test_a_file_is_not_a_directory_and_a_directory_is_not_a_configuration(tmp_path: Path) -> None:
+def test_path_options_reject_the_wrong_file_type(tmp_path: Path) -> None:
     for arguments in (["--dir", __file__], ["--config", str(tmp_path)]):
         assert CliRunner().invoke(command, arguments).exit_code == 2

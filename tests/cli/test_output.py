@@ -21,9 +21,7 @@ from fleetfed.cli import output
     rows=st.lists(st.tuples(*[st.text("ab c-", max_size=40)] * 3, st.integers(0, 10**9)), min_size=1, max_size=5),
     width=st.integers(60, 200),
 )
-def test_a_table_fits_its_terminal_and_loses_nothing_but_spare_columns(
-    rows: list[tuple[object, ...]], width: int
-) -> None:
+def test_table_fits_the_terminal_by_dropping_only_optional_columns(rows: list[tuple[object, ...]], width: int) -> None:
     screen = Console(width=width, file=io.StringIO(), record=True)
     screen.print(output.grid(("id", "text", "spare", "number>"), rows, width=width, spare=("spare",)))
     shown = screen.export_text()
@@ -34,7 +32,7 @@ def test_a_table_fits_its_terminal_and_loses_nothing_but_spare_columns(
             assert not Counter(str(value).replace(" ", "")) - Counter(shown)
 
 
-def test_one_members_long_text_hides_no_column_of_the_others() -> None:
+def test_one_long_cell_does_not_hide_its_column() -> None:
     rows = [("a", "class=pi5", 1), ("b", "x" * 400, 2)]
     screen = Console(width=60, file=io.StringIO(), record=True)
     screen.print(output.grid(("id", "labels", "round>"), rows, width=60, spare=("labels",)))
@@ -49,12 +47,12 @@ def test_a_narrow_terminal_names_the_columns_that_it_omits() -> None:
     assert shown == f"id first d-01 {'a' * 20} Widen the terminal to also see: second"
 
 
-def test_a_table_in_a_pipe_is_neither_folded_nor_cut(capsys: pytest.CaptureFixture[str]) -> None:
+def test_piped_table_is_neither_wrapped_nor_truncated(capsys: pytest.CaptureFixture[str]) -> None:
     output.table(("text", "none", "bytes", "ratio>"), [("x" * 300, None, b"\xab", 2 / 3)], spare=("text",))
     assert capsys.readouterr().out.splitlines()[1].split() == ["x" * 300, "-", "ab", "0.6667"]
 
 
-def test_json_has_plain_values_and_rejects_what_has_none(capsys: pytest.CaptureFixture[str]) -> None:
+def test_print_json_converts_known_types_and_rejects_others(capsys: pytest.CaptureFixture[str]) -> None:
     class Color(Enum):
         RED = "red"
 

@@ -58,7 +58,7 @@ class Killer(display.Screen):
 
 @pytest.mark.slow
 @pytest.mark.smoke
-def test_a_fleet_trains_ones_model_and_goes_on_with_one_device_more(directory, monkeypatch):
+def test_quickstart_trains_and_resumes_with_an_added_device(directory, monkeypatch):
     done = fleetfed(directory, "quickstart", "digits", "recordings", "--rounds", "1", "--json")
     assert done.returncode == 0, done.stderr
     report = json.loads(done.stdout)
@@ -114,14 +114,14 @@ def test_a_wrong_setting_is_rejected_before_anything_is_written(directory, capsy
     assert not (directory / "fleet").exists()
 
 
-def test_a_fleet_that_is_there_is_not_replaced(directory, capsys):
+def test_existing_fleet_directory_is_not_replaced(directory, capsys):
     (directory / "fleet").mkdir()
     (directory / "fleet" / "mine").write_text("x")
     assert run(["quickstart", "digits", "recordings"]) == 2
     assert "fleet already exists" in capsys.readouterr().err
 
 
-def test_what_was_interrupted_before_it_was_whole_is_begun_anew(directory, capsys):
+def test_interrupted_setup_is_restarted_from_scratch(directory, capsys):
     unfinished = FleetDirectory(directory / "fleet")
     unfinished.prepare()
     unfinished.keys.mkdir()
@@ -132,13 +132,13 @@ def test_what_was_interrupted_before_it_was_whole_is_begun_anew(directory, capsy
     assert "the model expects (128, 3)" in capsys.readouterr().err
 
 
-def test_without_a_fleet_it_says_how_to_make_one(directory, capsys):
+def test_resume_without_a_fleet_prints_how_to_create_one(directory, capsys):
     assert run(["quickstart"]) == 2
     assert "Create one with `fleetfed quickstart MODEL DATA`" in capsys.readouterr().err
     assert not (directory / "fleet").exists()
 
 
-def test_a_wrong_name_is_told_before_anything_is_built(directory, capsys):
+def test_missing_path_is_reported_before_the_model_is_built(directory, capsys):
     (directory / "net.keras").write_text("Keras would take seconds to reject it")
     assert run(["quickstart", "net.keras", "recording"]) == 2
     assert "recording: no such file or directory" in capsys.readouterr().err
@@ -146,7 +146,7 @@ def test_a_wrong_name_is_told_before_anything_is_built(directory, capsys):
     assert "nett.keras: no such file" in capsys.readouterr().err
 
 
-def test_data_that_do_not_fit_stop_it_before_anything_is_written(directory, capsys):
+def test_mismatched_data_is_rejected_before_anything_is_written(directory, capsys):
     assert run(["quickstart", "wrist", "recordings"]) == 2
     assert "the model expects (128, 3)" in capsys.readouterr().err
     assert not (directory / "fleet").exists()

@@ -36,7 +36,7 @@ def running(config: Path, **progress: Any) -> Iterator[None]:
         yield
 
 
-async def test_a_backup_of_a_running_coordinator_is_restored_and_the_old_database_is_named(
+async def test_restore_of_a_live_backup_reports_the_replaced_database(
     world: World, config: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     file = config.with_name("fleet.tar")
@@ -72,7 +72,7 @@ def test_a_running_coordinator_reports_how_it_caught_up(config: Path, capsys: py
     ],
     ids=["unfinished", "version", "model"],
 )
-def test_a_catch_up_that_did_not_happen_fails(
+def test_catch_up_command_fails_if_coordinator_has_not_caught_up(
     config: Path, capsys: pytest.CaptureFixture[str], options: tuple[object, ...], code: int, words: str
 ) -> None:
     with running(config, waiting_for="g-north"):

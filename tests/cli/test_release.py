@@ -13,7 +13,7 @@ from fleetfed_testing.small_models import small_model, with_output, write_model
 from fleetfed.cli.app import run
 
 
-async def test_models_and_releases_are_changed(shell: Shell) -> None:
+async def test_promote_rollback_and_hold_commands_print_their_result(shell: Shell) -> None:
     assert "5% of devices, class=pi5" in await shell("release promote 1 --percent 5 --label class=pi5")
     assert "rolled back by an operator" in await shell("release rollback")
     assert json.loads(await shell("release hold --json"))["held"] is True

@@ -15,13 +15,13 @@ async def test_the_report_has_a_table_for_each_group(shell: Shell) -> None:
     assert (shown.count("total 3"), "(coordinator)" in shown) == (3, True)
 
 
-async def test_the_report_keeps_to_the_chosen_groups_and_rounds(shell: Shell) -> None:
+async def test_report_is_limited_to_the_selected_groups_and_rounds(shell: Shell) -> None:
     found = json.loads(await shell("report --by site --json"))
     assert found.keys() & {"rounds", "sites", "owners"} == {"sites"}
     assert (await shell("report --first 2")).startswith("no costs are recorded")
 
 
-async def test_the_report_says_what_it_does_not_know(shell: Shell) -> None:
+async def test_report_notes_missing_prices_and_usage_data(shell: Shell) -> None:
     shown = await shell("report --by round")
     assert "No prices are configured" in shown
     assert "3 updates have no usage data" in shown

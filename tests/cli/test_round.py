@@ -45,7 +45,7 @@ def full_status(state: str, history: list[dict[str, Any]]) -> RoundStatus:
     return reply(RoundStatus, state=state, history=[reply_table(RoundRow, **row) for row in history])
 
 
-def test_a_round_that_is_over_shows_the_devices_that_were_counted() -> None:
+def test_status_line_of_a_finished_round_shows_its_contributors() -> None:
     assert round.status_line(status(MADE)) == "finished: round 7, version 8, 2 of 2 devices, accuracy 0.9412 (held-out)"
 
 
@@ -53,7 +53,7 @@ def test_a_published_version_does_not_inherit_the_last_score() -> None:
     assert round.status_line(status(MADE, version=9)) == "finished: round 7, version 9, 2 of 2 devices"
 
 
-def test_a_model_that_gives_numbers_has_an_error_and_no_accuracy(capsys: pytest.CaptureFixture[str]) -> None:
+def test_regression_status_shows_error_instead_of_accuracy(capsys: pytest.CaptureFixture[str]) -> None:
     now = {name: value for name, value in MADE.items() if name != "holdout_accuracy"} | {"round": 8, "error": 2.34567}
     assert round.status_line(status(now)).endswith(", error 2.346")
     round._show(full_status("finished", [MADE, now]), as_json=False)
@@ -63,18 +63,18 @@ def test_a_model_that_gives_numbers_has_an_error_and_no_accuracy(capsys: pytest.
 
 
 @pytest.mark.parametrize(("state", "expected"), [("collecting", 0), ("stepping", 2)])
-def test_devices_are_left_out_where_their_number_is_not_known(state: str, expected: int) -> None:
+def test_status_line_omits_an_unknown_device_count(state: str, expected: int) -> None:
     shown = round.status_line(status(MADE, state=state, round=8, expected=expected))
     assert shown == f"{state}: round 8, version 8, accuracy 0.9412 (held-out)"
 
 
-def test_the_line_of_an_aborted_round_says_why() -> None:
+def test_status_line_of_an_aborted_round_shows_the_reason() -> None:
     shown = round.status_line(status(MADE, ABORTED | {"round": 8}, state="waiting", expected=8))
     assert shown.startswith("waiting: round 8, version 8, 0 of 8 devices; round 8 aborted: only 0 of 2")
     assert "8 declined: labels (8)" in shown
 
 
-def test_equal_aborts_are_told_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_identical_consecutive_aborts_are_reported_once(capsys: pytest.CaptureFixture[str]) -> None:
     history = [MADE, *(ABORTED | {"round": number} for number in (8, 9, 10))]
     round._show(full_status("waiting", history), as_json=False)
     shown = capsys.readouterr().out
@@ -85,14 +85,14 @@ def test_equal_aborts_are_told_once(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 @pytest.mark.parametrize("text", ["labels.floor=3", 'labels.floor="3"', "labels.floor='3'"])
-def test_a_label_is_text_although_it_looks_like_a_number(text: str) -> None:
+def test_numeric_label_value_is_parsed_as_a_string(text: str) -> None:
     arguments: dict[str, Any] = {}
     round.add_setting(arguments, text)
     round.add_setting(arguments, "training.epochs=3")
     assert arguments == {"labels": {"floor": "3"}, "training": {"epochs": 3}}
 
 
-def test_the_line_names_who_is_absent_where_a_round_lacked_devices() -> None:
+def test_status_line_names_absent_members_only_after_an_abort() -> None:
     missing = (MissingAnswer(member="g-south", site="_"),)
     shown = round.status_line(
         status(ABORTED | {"round": 8}, state="waiting", missing=missing, next_round=unix_ms() + 60_000)

@@ -13,7 +13,9 @@ from fleetfed.cli import app
 from fleetfed.sdk.models import as_run
 
 
-def test_the_shell_does_the_same(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_simulate_command_saves_the_model_whose_hash_it_reports(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     out = tmp_path / "out.tflite"
     assert app.run(["simulate", "digits", "digits", "--rounds=1", "--set=max_steps=1", f"--out={out}", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["sha256"] == as_run(out).sha256
@@ -26,13 +28,15 @@ def test_the_command_names_devices_after_their_files(tmp_path: Path, capsys: pyt
     assert json.loads(capsys.readouterr().out)["history"][0]["participants"] == ["attic", "bath"]
 
 
-def test_a_wrong_output_file_is_noticed_before_the_training(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_wrong_output_extension_is_rejected_before_training(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert app.run(["simulate", "digits", "digits", f"--out={tmp_path / 'out.keras'}"]) == 2
     printed = capsys.readouterr()
     assert (printed.out, "--out must end in .tflite" in printed.err) == ("", True)
 
 
 @pytest.mark.parametrize("option", ["--devices", "--partition"])
-def test_a_directory_is_not_partitioned(tmp_path: Path, capsys: pytest.CaptureFixture[str], option: str) -> None:
+def test_partition_options_are_rejected_for_a_data_directory(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], option: str
+) -> None:
     assert app.run(["simulate", "digits", str(tmp_path), option, "10" if option == "--devices" else "iid"]) == 2
     assert f"{option} applies only to a single data file" in capsys.readouterr().err

@@ -20,7 +20,7 @@ from fleetfed.shared.wire.messages import Command
 pytestmark = pytest.mark.slow
 
 
-async def test_rounds_and_releases_arrive_once(shell: Shell, world: World, mlflow_uri: str) -> None:
+async def test_rounds_and_releases_are_logged_to_mlflow_once(shell: Shell, world: World, mlflow_uri: str) -> None:
     from mlflow import MlflowClient
     from mlflow.artifacts import download_artifacts
 
@@ -61,7 +61,7 @@ async def test_rounds_and_releases_arrive_once(shell: Shell, world: World, mlflo
     assert await asyncio.to_thread(run, ["track", "mlflow", "wrist", "--tracking-uri", mlflow_uri, "--once"]) == 2
 
 
-async def test_it_outlasts_an_outage_of_the_coordinator(
+async def test_tracking_retries_after_a_coordinator_outage(
     shell: Shell, world: World, mlflow_uri: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def away(*_: Any, **__: Any) -> None:

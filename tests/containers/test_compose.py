@@ -21,7 +21,7 @@ WATCHED = ("cloud-broker", "coordinator", "north-broker", "north-gateway", "post
 
 
 @pytest.mark.smoke
-def test_up_leads_to_a_first_version(fleet: ComposeFleet) -> None:
+def test_compose_up_produces_a_first_trained_model_version(fleet: ComposeFleet) -> None:
     fleet.until("a first version", lambda: versions(fleet) >= 2)
     print(f"first finished round {time.monotonic() - fleet.began:.1f} s after `up`")
 
@@ -32,7 +32,7 @@ def versions(fleet: ComposeFleet) -> int:
     return int(json.loads(answer).get("version", 0)) if answer.startswith("{") else 0
 
 
-def test_everybody_takes_part(fleet: ComposeFleet) -> None:
+def test_all_six_devices_contribute_to_a_round(fleet: ComposeFleet) -> None:
     fleet.until("all devices in a round", lambda: any(r["contributors"] == 6 for r in fleet.round()["history"]))
 
 
@@ -54,7 +54,7 @@ def test_a_gateway_without_its_broker_is_not_healthy(fleet: ComposeFleet) -> Non
     fleet.until("it to be well", lambda: fleet.inside("south-gateway", *command, check=False) == "")
 
 
-def test_prometheus_sees_coordinator_and_gateways(fleet: ComposeFleet) -> None:
+def test_prometheus_scrapes_the_coordinator_and_gateways(fleet: ComposeFleet) -> None:
     up = {"coordinator:9464", "north-gateway:9465", "south-gateway:9465"}
     fleet.until("three targets", lambda: answered(fleet, 'up{job="fleetfed"} == 1') == up)
     fleet.until("samples", lambda: answered(fleet, 'fleetfed_rounds_total{job="fleetfed"} > 0'))
@@ -75,7 +75,7 @@ def asked(fleet: ComposeFleet, path: str) -> Any:
         return json.load(answer)["data"]
 
 
-def test_setting_up_again_changes_no_identity(fleet: ComposeFleet) -> None:
+def test_rerunning_key_setup_preserves_existing_identities(fleet: ComposeFleet) -> None:
     sums = "find /etc/fleetfed/identity -type f ! -name sequence ! -name crl.pem -exec sha256sum {} + | sort"
     before = fleet.inside("north-gateway", "sh", "-c", sums)
     fleet.compose("up", "--no-build", "--no-deps", "keys")
@@ -83,7 +83,7 @@ def test_setting_up_again_changes_no_identity(fleet: ComposeFleet) -> None:
     assert fleet.inside("north-gateway", "sh", "-c", sums) == before
 
 
-def test_grafanas_password_is_where_the_documentation_says(fleet: ComposeFleet) -> None:
+def test_grafana_password_is_at_the_documented_path(fleet: ComposeFleet) -> None:
     path = "/fleet/grafana/password"
     password = fleet.compose("run", "--rm", "--no-deps", "--entrypoint", "cat", "keys", path).strip()
     assert len(password) > 40

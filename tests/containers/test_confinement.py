@@ -15,7 +15,7 @@ ROLES = ("coordinator", "operator", "cloud-broker", "north-broker", "north-gatew
 
 
 @pytest.mark.parametrize("service", ROLES)
-def test_no_container_has_more_than_it_needs(fleet: ComposeFleet, service: str) -> None:
+def test_containers_run_read_only_as_non_root_without_capabilities(fleet: ComposeFleet, service: str) -> None:
     container = fleet.inspect(service)
     host = container["HostConfig"]
     assert host["ReadonlyRootfs"]
@@ -104,7 +104,7 @@ def test_a_secret_is_mounted_in_its_owners_container_alone(fleet: ComposeFleet) 
     assert modes.split() == ["600"]
 
 
-def test_the_device_has_nothing_of_the_operators(fleet: ComposeFleet) -> None:
+def test_device_image_contains_no_operator_code_or_dependencies(fleet: ComposeFleet) -> None:
     names = fleet.inside("north-device-1", "sh", "-c", "ls /opt/fleetfed/lib/python3*/site-packages/fleetfed").split()
     assert sorted(name for name in names if not name.startswith("_")) == ["device", "shared"]
     commands = fleet.inside("north-device-1", "sh", "-c", "ls /opt/fleetfed/bin/fleetfed*").split()

@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.docker, pytest.mark.timeout(3600)]
 OUTAGE = 60.0
 
 
-def test_the_edge_goes_on_without_the_cloud_and_nothing_is_lost_or_counted_twice(fleet: ComposeFleet) -> None:
+def test_site_continues_during_a_cloud_outage_and_each_update_counts_once(fleet: ComposeFleet) -> None:
     """1. a round is open, its plan is at the site; 2. the uplink is cut; 3. the site's devices train and hold receipts;
     4. the gateway is killed and started again; 5. after a minute the uplink is back; 6. the round has all six.
     """
@@ -68,7 +68,7 @@ def test_a_gateway_that_is_killed_in_a_round_keeps_what_it_accepted(fleet: Compo
     check_the_books(fleet)
 
 
-def test_no_round_waits_for_a_site_that_is_away(fleet: ComposeFleet) -> None:
+def test_rounds_do_not_wait_for_a_disconnected_site(fleet: ComposeFleet) -> None:
     fleet.pause()
     fleet.cut("south")
     noticed = fleet.until("the coordinator to know", lambda: fleet.round()["gateways_ready"] == 1)
@@ -87,7 +87,7 @@ def test_no_round_waits_for_a_site_that_is_away(fleet: ComposeFleet) -> None:
 
 
 @pytest.mark.parametrize("service", ["north-gateway", "north-broker", "cloud-broker", "coordinator", "postgres"])
-def test_a_container_that_is_killed_brings_everything_back(fleet: ComposeFleet, service: str) -> None:
+def test_fleet_resumes_full_rounds_after_a_container_is_killed(fleet: ComposeFleet, service: str) -> None:
     before = fleet.round()["round"]
     fleet.kill(service)
     taken = fleet.until("rounds of all", partial(all_take_part_after, fleet, before + 1))

@@ -26,7 +26,7 @@ def test_rounds_are_masked_and_a_weaker_round_is_rejected(fleet: ComposeFleet) -
     assert (signed["cards"], signed["other_cards"]) == ([fleet.operator("model", "show")["card"]], "none")
 
 
-def test_one_up_allows_plain_rounds_and_another_architecture(
+def test_single_compose_up_enables_plain_rounds_and_a_new_architecture(
     fleet: ComposeFleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other = zoo.load("wrist")

@@ -20,7 +20,9 @@ def path_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "path", list(sys.path))
 
 
-def test_check_before_the_first_model(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_without_a_model_reports_identity_data_and_release_state(
+    directory: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run("check", "--config", directory / "device.toml") == 0
     said = capsys.readouterr().out
     assert "d-1 of site north, fleet demo" in said
@@ -32,7 +34,7 @@ def test_check_before_the_first_model(directory: Path, capsys: pytest.CaptureFix
     assert "the group 'visoin' does not exist" in capsys.readouterr().err
 
 
-def test_check_trains_one_step_and_says_what_it_would_send(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_trains_one_step_and_reports_the_update_size(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     install_model(directory)
     assert run("check", "--config", directory / "device.toml") == 0
     said = capsys.readouterr().out
@@ -45,7 +47,7 @@ def test_check_trains_one_step_and_says_what_it_would_send(directory: Path, caps
     store.close()
 
 
-def test_check_works_beside_a_device_that_runs(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_check_succeeds_while_the_device_is_running(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with lock_directory(directory / "state"):
         assert run("check", "--config", directory / "device.toml") == 0
         said = capsys.readouterr().out
@@ -61,7 +63,7 @@ def test_check_works_beside_a_device_that_runs(directory: Path, capsys: pytest.C
     assert "1 step on 16 examples" in said
 
 
-def test_data_are_compared_with_a_model_before_there_is_an_identity(
+def test_check_validates_data_against_a_model_without_an_identity(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     ready = zoo.load("digits")

@@ -44,7 +44,9 @@ def path_unchanged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "path", list(sys.path))
 
 
-def test_status(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_command_prints_text_or_json_and_fails_on_a_bad_file(
+    directory: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert run("status", "--config", directory / "device.toml") == 2
     assert "does not exist yet" in capsys.readouterr().err
     status = {
@@ -123,7 +125,7 @@ def _append(text: str) -> Callable[[Path], None]:
         (_edit("data.npz", "text"), "not a readable .npz"),
     ],
 )
-def test_settings_that_are_wrong(
+def test_invalid_config_exits_2_with_a_message_and_no_traceback(
     directory: Path, capsys: pytest.CaptureFixture[str], change: Callable[[Path], None], says: str
 ) -> None:
     change(directory)
@@ -174,14 +176,14 @@ def whole_run(directory: Path, *commands: str, forbidden: tuple[str, ...], work:
     assert done.returncode == 0, done.stderr
 
 
-def test_a_device_imports_nothing_that_only_others_need(directory: Path) -> None:
+def test_device_run_imports_no_forbidden_modules(directory: Path) -> None:
     """A whole run: start, train on a model that is there, stop; then look at what was imported."""
     install_model(directory)
     runtime = "assert 'ai_edge_litert' in sys.modules or 'tflite_runtime' in sys.modules"
     whole_run(directory, "check", "run", forbidden=FORBIDDEN, work=runtime)
 
 
-def test_a_device_in_plain_rounds_carries_nothing_of_the_others(directory: Path) -> None:
+def test_plain_round_imports_no_modules_of_other_modes(directory: Path) -> None:
     """Start with a model, find no broker, stop; make what a plain round asks for."""
     manifest, card = install_model(directory)
     work = f"""

@@ -11,7 +11,7 @@ from fleetfed.device.config import ReadyConfig, StopAs
 from fleetfed.shared.errors import ConfigError
 
 
-def test_tls_is_off_only_on_this_machine(tmp_path: Path) -> None:
+def test_tls_cannot_be_disabled_for_a_remote_broker(tmp_path: Path) -> None:
     path = tmp_path / "device.toml"
     path.write_text('identity = "i"\nstate = "s"\n[broker]\nhost = "broker.example.org"\ntls = false\n')
     with pytest.raises(ConfigError, match="only for a broker on this machine"):
@@ -31,7 +31,7 @@ def test_settings_have_documented_defaults(tmp_path: Path) -> None:
     assert settings.data.holdout == 0.2
 
 
-def test_the_example_settings_say_the_defaults(tmp_path: Path) -> None:
+def test_example_config_matches_the_defaults(tmp_path: Path) -> None:
     """As they stand, and with every commented default switched on, they mean the same."""
     text = (Path(__file__).parents[2] / "examples" / "device.toml").read_text()
     lines = [line for line in text.splitlines() if not line.startswith("# function")]
@@ -51,7 +51,7 @@ def test_the_example_settings_say_the_defaults(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("settings", [{"hours": "22-6 o'clock"}, {"hours": "22:00"}, {"command": "test 'open"}])
-def test_settings_that_mean_nothing_are_rejected(settings: dict[str, str]) -> None:
+def test_invalid_ready_settings_are_rejected(settings: dict[str, str]) -> None:
     with pytest.raises(ConfigError):
         ReadyConfig(**settings)  # type: ignore[arg-type]
 
@@ -66,7 +66,7 @@ def test_an_owners_limit_that_would_have_no_effect_is_rejected(tmp_path: Path, t
         config.load(tmp_path / "device.toml", for_data=True)
 
 
-def test_a_task_keeps_the_ready_conditions_that_it_omits(tmp_path: Path) -> None:
+def test_task_inherits_the_ready_conditions_that_it_omits(tmp_path: Path) -> None:
     tables = '[ready]\nhours = "22:00-06:00"\nload = 0.5\n[tasks.camera]\ndata.path = "a.npz"\nready.load = 0.2'
     (tmp_path / "device.toml").write_text(tables)
     camera = config.load(tmp_path / "device.toml", for_data=True).joined()["camera"]

@@ -19,7 +19,7 @@ from fleetfed.models import zoo
 
 @pytest.mark.slow
 @pytest.mark.smoke
-async def test_devices_share_a_process_and_a_failing_function_and_make_the_simulated_file(tmp_path: Path) -> None:
+async def test_devices_in_one_process_with_a_flaky_function_match_the_simulation(tmp_path: Path) -> None:
     parts, ready = partition(X, Y, devices=3), zoo.load("digits", 1)
     model, broken = tmp_path / "digits.tflite", tmp_path / "broken.toml"
     model.write_bytes(ready.data)

@@ -14,7 +14,7 @@ from fleetfed.shared.errors import LocalProtocolError
 from fleetfed.shared.wire.messages import Quantization, Training, TrainingFor
 
 
-def test_a_device_trains_as_the_plan_asks_for_its_labels() -> None:
+def test_training_uses_the_first_plan_override_that_matches_the_labels() -> None:
     weak = TrainingFor(labels={"class": "pi3"}, epochs=1, samples=100)
     old = TrainingFor(labels={"class": "pi3", "site": "roof"}, epochs=9)
     cautious = TrainingFor(labels={"site": "roof"}, learning_rate=0.001)

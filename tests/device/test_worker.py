@@ -28,7 +28,7 @@ def said(monkeypatch: pytest.MonkeyPatch) -> queue.Queue[Any]:
     return queue.Queue()
 
 
-def test_data_are_looked_at_until_they_can_be_used(said: queue.Queue[Any]) -> None:
+def test_worker_retries_the_data_check_until_the_data_is_usable(said: queue.Queue[Any]) -> None:
     missing = DataError(DataProblem.MISSING, "no file")
     fault = ValueError("a fault of the user's code")
     wrong = [missing, missing, missing, ConfigError("no such function"), fault, SystemExit(1)]
@@ -50,7 +50,7 @@ def test_data_are_looked_at_until_they_can_be_used(said: queue.Queue[Any]) -> No
     assert said.empty()
 
 
-def test_looking_ends_when_it_is_cancelled(said: queue.Queue[Any]) -> None:
+def test_cancel_stops_the_data_check_retries(said: queue.Queue[Any]) -> None:
     def look(*_: object) -> None:
         raise DataError(DataProblem.MISSING, "no file")
 
@@ -87,13 +87,13 @@ def outcome(result: Any) -> Any:
         ("not a result", DeclineReason.TRAINING_FAILED),
     ],
 )
-def test_whatever_a_trainer_does_is_an_outcome(result: Any, reason: DeclineReason) -> None:
+def test_any_trainer_failure_becomes_a_decline_with_a_reason(result: Any, reason: DeclineReason) -> None:
     finished = outcome(result)
     assert isinstance(finished, TrainingDeclined)
     assert finished.reason is reason
 
 
-def test_a_cancelled_job_says_nothing() -> None:
+def test_superseded_job_reports_no_result_after_the_latest_job() -> None:
     done: list[Any] = []
     running = TrainingWorker(Fixed(trained()), done.append)
     running.start(job())
@@ -103,7 +103,7 @@ def test_a_cancelled_job_says_nothing() -> None:
     assert len(done) <= 2
 
 
-def test_data_that_do_not_fit_the_first_model_stay_a_problem_between_rounds(said: queue.Queue[Any]) -> None:
+def test_data_mismatch_with_the_first_model_stays_reported_between_rounds(said: queue.Queue[Any]) -> None:
     unfit = DataError(DataProblem.UNFIT, "9 classes, the model has 10")
     looked = queue.Queue[ModelCard]()
 
@@ -125,7 +125,7 @@ def test_data_that_do_not_fit_the_first_model_stay_a_problem_between_rounds(said
     assert said.empty(), "it is not ready"
 
 
-def test_a_trainer_that_never_returns_holds_up_one_thread_and_then_the_latest_round_trains() -> None:
+def test_blocked_trainer_uses_one_thread_and_only_the_latest_round_completes() -> None:
     done: list[Any] = []
     release, begun = threading.Event(), []
 
@@ -145,7 +145,7 @@ def test_a_trainer_that_never_returns_holds_up_one_thread_and_then_the_latest_ro
     assert len(begun) <= 2
 
 
-def test_work_for_idle_time_waits_until_the_update_is_sent() -> None:
+def test_idle_work_waits_until_the_update_is_sent() -> None:
     done: list[Any] = []
     running, threads = TrainingWorker(Fixed(trained()), done.append), threading.active_count()
     running.start(job())

@@ -173,7 +173,7 @@ def test_repeated_and_cleared_messages_do_not_disturb_a_download(follow: Followe
     assert got.file == TWO
 
 
-def test_a_later_release_ends_a_download(follow: Follower) -> None:
+def test_later_release_replaces_the_download_in_progress(follow: Follower) -> None:
     begun = release(ONE, 2, 2)[:3]
     assert follow(*begun, *release(TWO, 3, 3)).file == TWO
     got = follow(*release(TWO, 1, 1), *begun, header(TWO, 4, 4), header(ONE, 2, 3))
@@ -187,7 +187,7 @@ def test_a_file_that_cannot_be_stored_is_not_installed(follow: Follower) -> None
     assert (got.results[-1], got.version) == ("WRITE_FAILED", 0)
 
 
-def test_the_caller_chooses_the_prefix_up_to_the_size_of_a_topic(follow: Follower) -> None:
+def test_custom_topic_prefix_is_accepted_up_to_the_topic_length_limit(follow: Follower) -> None:
     prefix = PREFIX.rjust(209, "p")
     messages = [(topic.replace(PREFIX, prefix), payload) for topic, payload in release(ONE, 1, 1)]
     assert follow(*release(TWO, 2, 2), *messages, prefix=prefix).file == ONE

@@ -42,7 +42,7 @@ def example(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
     [("linear", "numpy", 0.85), ("sklearn_net", "sklearn", 0.85)],
     indirect=["example"],
 )
-def test_a_trainer_of_ones_own_learns_without_a_tflite(
+def test_example_custom_trainer_learns_without_a_tflite_model(
     example: str, needs: str, reaches: float, tmp_path: Path
 ) -> None:
     pytest.importorskip(needs)

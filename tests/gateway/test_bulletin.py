@@ -13,7 +13,7 @@ from fleetfed.shared.wire.messages import MemberState, Presence, Receipt
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
 
 
-async def test_earlier_changes_share_the_bulletin_of_the_next_plan(gateway: GatewayHarness) -> None:
+async def test_pending_broadcasts_are_batched_into_the_bulletin_of_the_next_plan(gateway: GatewayHarness) -> None:
     topic, manifest = gateway.site.broadcast(Broadcast.BULLETIN), gateway.fleet.manifest(1)
     gateway.bulletin.publish(Broadcast.MODEL, manifest, patch=b"patch")
     assert (gateway.bulletin.is_holding, gateway.below.on(topic)) == (True, [])

@@ -89,7 +89,7 @@ async def world(mosquitto_broker: Callable[..., Any], tmp_path: Path) -> AsyncIt
 @pytest.mark.slow
 @pytest.mark.smoke
 @pytest.mark.needs("mosquitto")
-async def test_killed_in_mid_round_twice_it_ends_the_round_with_everything_it_promised(
+async def test_gateway_killed_twice_mid_round_keeps_all_acknowledged_updates(
     world: tuple[Everybody, Path],
 ) -> None:
     everybody, config = world

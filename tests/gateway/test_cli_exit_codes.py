@@ -31,7 +31,7 @@ def test_a_configuration_error_is_exit_code_2_without_a_traceback(
     assert "missing.toml" in capsys.readouterr().err
 
 
-def test_status_before_the_first_says_so(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_status_command_explains_a_missing_status_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     path = write(tmp_path, SHORT)
     assert cli.main(["status", "--config", str(path)]) == BAD_CONFIG
     assert "creates this file when it starts" in capsys.readouterr().err
@@ -61,7 +61,7 @@ def test_two_processes_cannot_use_one_state_directory(tmp_path: Path, capsys: py
     assert "in use by another process" in capsys.readouterr().err
 
 
-def test_a_full_disk_is_named_wherever_it_shows(
+def test_disk_full_error_in_exception_group_exits_with_storage_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     SignedFleet().identity("g-north", Role.GATEWAY, "north").save(tmp_path / "identity")

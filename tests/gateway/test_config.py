@@ -25,7 +25,7 @@ def write(directory: Path, text: str) -> Path:
     return path
 
 
-def test_the_shortest_file_shares_one_connection(tmp_path: Path) -> None:
+def test_minimal_config_shares_one_connection_for_site_and_upstream(tmp_path: Path) -> None:
     config = load(write(tmp_path, SHORT))
     assert config.shared
     assert config.upstream.site == "_"
@@ -33,7 +33,7 @@ def test_the_shortest_file_shares_one_connection(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("port", "shared"), [(1, True), (2, False)])
-def test_the_same_host_and_port_is_one_connection(tmp_path: Path, port: int, shared: bool) -> None:
+def test_connection_is_shared_only_if_host_and_port_match(tmp_path: Path, port: int, shared: bool) -> None:
     text = SHORT + f'[upstream.broker]\nhost = "127.0.0.1"\nport = {port}\ntls = false\n'
     assert load(write(tmp_path, text)).shared is shared
 
@@ -47,7 +47,7 @@ def test_the_same_host_and_port_is_one_connection(tmp_path: Path, port: int, sha
         ('log_level = "loud"\n' + SHORT, "log_level: 'loud' is not one of"),
     ],
 )
-def test_a_wrong_file_says_what_to_do(tmp_path: Path, text: str, message: str) -> None:
+def test_invalid_config_raises_an_error_with_a_remedy(tmp_path: Path, text: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         load(write(tmp_path, text))
 

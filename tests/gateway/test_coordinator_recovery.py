@@ -49,15 +49,15 @@ async def test_an_offer_has_the_latest_messages_that_the_gateway_holds(gateway: 
     assert CLOUD.broadcast(Broadcast.REVOKED) not in found
 
 
-async def test_a_request_for_an_unknown_object_gets_the_latest_messages(gateway: GatewayHarness) -> None:
+async def test_request_for_an_unknown_object_returns_the_latest_messages(gateway: GatewayHarness) -> None:
     found = await returned(gateway, lambda held: held.fetch(Need(digest=bytes(32), missing=(0,))))
     assert found == await returned(gateway, HeldMessages.offer) != {}
 
 
-async def test_a_gateway_below_another_one_offers_nothing(gateway: GatewayHarness) -> None:
+async def test_child_gateway_sends_no_recovery_offer(gateway: GatewayHarness) -> None:
     assert await returned(gateway, HeldMessages.offer, upstream=SiteTopics("demo", "region")) == {}
 
 
-async def test_an_offer_that_was_lost_is_made_again_only_on_request(gateway: GatewayHarness) -> None:
+async def test_lost_recovery_offer_is_resent_only_on_request(gateway: GatewayHarness) -> None:
     assert await returned(gateway, HeldMessages.offer, lost=1) == {}
     assert await returned(gateway, HeldMessages.offer, HeldMessages.offer, lost=1) != {}

@@ -27,7 +27,7 @@ def plan() -> Plan:
     return SignedFleet().plan(1)[0]
 
 
-def test_a_device_has_its_last_round_and_its_labels() -> None:
+def test_device_list_entry_includes_last_round_outcome_and_labels() -> None:
     _, listing = site(2, labels={"class": "pi5"}, software="device 1", held_back="model_worse")
     listing.record_answer("d-00000", NOW + 5_999)
     outcomes: Outcomes = {"d-00000": (DeviceOutcome.DECLINED, "busy"), "gone": (DeviceOutcome.SILENT, "")}
@@ -39,7 +39,7 @@ def test_a_device_has_its_last_round_and_its_labels() -> None:
     assert (second.round, second.outcome) == (0, DeviceOutcome.NONE)
 
 
-def test_labels_are_passed_on_as_far_as_they_fit() -> None:
+def test_labels_beyond_the_size_limit_are_omitted() -> None:
     _, listing = site(1, labels={"a": "x" * 300, "b": "y" * 300})
     listing.schedule(NOW)
     (device,) = listing.make(NOW + 10_000).devices
@@ -47,7 +47,7 @@ def test_labels_are_passed_on_as_far_as_they_fit() -> None:
     assert sum(map(len, (*device.labels, *device.labels.values()))) <= MAX_LABELS
 
 
-def test_however_much_changes_the_uplink_has_its_allowance() -> None:
+def test_device_list_traffic_stays_within_the_uplink_rate_limit() -> None:
     _, listing = site(500)
     sent, end = 0, NOW + 3_600_000
     now = NOW
@@ -60,7 +60,7 @@ def test_however_much_changes_the_uplink_has_its_allowance() -> None:
     assert sent <= SAVED + 3600 * RATE
 
 
-def test_a_small_site_tells_of_a_change_within_a_second() -> None:
+def test_small_site_reports_a_change_within_a_second() -> None:
     _, listing = site(10)
     for now in range(NOW, NOW + 20_000, 1_000):
         listing.schedule(now)
@@ -68,7 +68,7 @@ def test_a_small_site_tells_of_a_change_within_a_second() -> None:
         listing.make(now + 1_000)
 
 
-def test_a_clock_that_is_set_back_does_not_put_off_the_list() -> None:
+def test_backward_clock_jump_does_not_delay_the_device_list() -> None:
     _, listing = site(10)
     wrong = NOW + 72_000_000
     listing.schedule(wrong)
@@ -78,7 +78,7 @@ def test_a_clock_that_is_set_back_does_not_put_off_the_list() -> None:
     assert listing.next_deadline() == NOW + 1_000
 
 
-def test_a_large_site_names_first_whom_an_operator_looks_for() -> None:
+def test_truncated_device_list_puts_devices_with_problems_first() -> None:
     _, listing = site(limits.MAX_LISTED + 10)
     everybody = {f"d-{each:05}": (DeviceOutcome.ACCEPTED, "") for each in range(limits.MAX_LISTED + 10)}
     listing.take_outcomes(plan(), everybody | {"d-04005": (DeviceOutcome.REJECTED, "late")}, NOW)
@@ -88,7 +88,7 @@ def test_a_large_site_names_first_whom_an_operator_looks_for() -> None:
     assert found.devices[0].id == "d-04005"
 
 
-def test_devices_behind_a_gateway_that_is_away_are_lost() -> None:
+def test_devices_behind_a_lost_gateway_are_listed_as_lost() -> None:
     members, listing = site(0)
     members.take_presence(MemberKind.GATEWAY, "g-south", Presence(state=MemberState.READY, session=1), now=NOW)
     listing.take(
@@ -98,7 +98,7 @@ def test_devices_behind_a_gateway_that_is_away_are_lost() -> None:
     assert [each.state for each in listing.make(NOW + 10_000).devices] == [MemberState.LOST]
 
 
-def test_lists_from_below_are_passed_on() -> None:
+def test_device_lists_of_child_gateways_are_forwarded() -> None:
     members, listing = site(1)
     members.take_presence(MemberKind.GATEWAY, "g-south", Presence(state=MemberState.READY, session=1), now=NOW)
     far = DeviceSummary(id="d-far", site="south", state=MemberState.LOST)

@@ -36,7 +36,7 @@ def frames(gateway: GatewayHarness, verb: Verb) -> set[bytes]:
     return set(gateway.above.on(gateway.upstream.up(MemberKind.GATEWAY, gateway.name, verb)))
 
 
-async def test_a_round_that_crashes_after_every_step(gateway: GatewayHarness) -> None:
+async def test_round_completes_with_a_gateway_crash_after_every_step(gateway: GatewayHarness) -> None:
     fleet = gateway.fleet
     gateway.settled = fleet.now + 500
     await restart(gateway)
@@ -95,7 +95,7 @@ async def test_a_round_that_crashes_after_every_step(gateway: GatewayHarness) ->
     assert gateway.receipts("d-9")[0].reason is RejectReason.LATE
 
 
-async def test_a_crash_before_the_disk_has_it_loses_an_update_that_nobody_was_promised(gateway: GatewayHarness) -> None:
+async def test_update_lost_before_the_journal_write_gets_no_receipt_and_can_be_resent(gateway: GatewayHarness) -> None:
     gateway.present(*DEVICES)
     plan, hash = gateway.open_round()
     await gateway.quiet()
@@ -111,7 +111,7 @@ async def test_a_crash_before_the_disk_has_it_loses_an_update_that_nobody_was_pr
     assert gateway.receipts("d-0")[0].reason is None
 
 
-async def test_who_leaves_right_after_its_update_is_counted(gateway: GatewayHarness) -> None:
+async def test_update_counts_if_the_device_disconnects_right_after_sending(gateway: GatewayHarness) -> None:
     gateway.present(*DEVICES)
     plan, hash = gateway.open_round()
     await gateway.quiet()
@@ -123,7 +123,7 @@ async def test_who_leaves_right_after_its_update_is_counted(gateway: GatewayHarn
     assert len(gateway.proposals()[0][1].headers) == len(DEVICES)
 
 
-async def test_a_round_that_ends_while_its_reveal_is_made_takes_nothing_down(gateway: GatewayHarness) -> None:
+async def test_round_end_during_reveal_computation_does_not_crash_the_gateway(gateway: GatewayHarness) -> None:
     site = await (await MaskedGatewayRound(gateway, 6).open()).answer()
     gate, waiting = threading.Event(), len(gateway.worker._queue)
     gateway.worker.do(gate.wait, lambda _: None, small=False)
@@ -151,7 +151,7 @@ async def test_many_updates_share_one_fsync(gateway: GatewayHarness) -> None:
     assert all(gateway.receipts(name)[0].reason is None for name in names)
 
 
-async def test_declines_survive(gateway: GatewayHarness) -> None:
+async def test_declines_survive_a_gateway_restart(gateway: GatewayHarness) -> None:
     gateway.present("d-0", "d-1")
     plan, hash = gateway.open_round()
     gateway.receiver.receive(
@@ -164,7 +164,7 @@ async def test_declines_survive(gateway: GatewayHarness) -> None:
     assert gateway.proposals()[0][1].declined == {"too_few_examples": 1}
 
 
-async def test_a_gateway_below_is_added_and_survives(gateway: GatewayHarness) -> None:
+async def test_child_gateway_sum_is_added_and_survives_a_restart(gateway: GatewayHarness) -> None:
     fleet = gateway.fleet
     gateway.present("d-0")
     gateway.present("g-low", kind=MemberKind.GATEWAY)
@@ -203,7 +203,7 @@ def meta_of(fleet: SignedFleet, number: int) -> Any:
     return decode_values(fleet.body(fleet.values(number)), fleet.ring)[1]
 
 
-async def test_a_reveal_with_another_count_word_is_rejected(gateway: GatewayHarness) -> None:
+async def test_child_reveal_with_a_mismatched_count_word_is_rejected(gateway: GatewayHarness) -> None:
     fleet = gateway.fleet
     gateway.present("g-low", kind=MemberKind.GATEWAY)
     plan, hash = gateway.open_round(tiers=2)
@@ -224,7 +224,7 @@ async def test_a_reveal_with_another_count_word_is_rejected(gateway: GatewayHarn
     assert gateway.receipts("g-low", MemberKind.GATEWAY)[-1].reason is RejectReason.OUT_OF_RANGE
 
 
-async def test_a_revoked_devices_update_is_taken_out_before_the_proposal(gateway: GatewayHarness) -> None:
+async def test_update_of_a_revoked_device_is_removed_before_the_proposal(gateway: GatewayHarness) -> None:
     from fleetfed.shared.trust.certificates import Role
     from fleetfed.shared.wire.topics import Broadcast
 
@@ -305,7 +305,7 @@ async def test_memory_does_not_grow_with_the_number_of_devices(tmp_path: Path, d
     assert (many - few) / (devices - 20) < 1500, "bytes per device beyond the first: an entry, not a body of 9,000"
 
 
-async def test_updates_that_wait_for_a_slow_disk_are_not_kept_in_memory_as_values(tmp_path: Path) -> None:
+async def test_updates_waiting_for_a_slow_disk_are_not_held_decoded_in_memory(tmp_path: Path) -> None:
     """A body of a few bytes may have a million values, so what waits must be as small as what is written."""
     values, devices = 1_000_000, 20
     fleet = SignedFleet(policy=UNRESTRICTED, sizes=(values,))
@@ -333,7 +333,7 @@ async def test_updates_that_wait_for_a_slow_disk_are_not_kept_in_memory_as_value
 # --- The journal alone -----------------------------------------------------------------------------------------------
 
 
-async def test_a_round_that_is_over_leaves_only_its_results(gateway: GatewayHarness) -> None:
+async def test_finished_round_leaves_only_its_results_in_the_journal(gateway: GatewayHarness) -> None:
     gateway.present("d-0", "d-1")
     plan, hash = gateway.open_round()
     message = gateway.fleet.update("d-0", plan, hash)

@@ -28,7 +28,7 @@ def _update(number: int, size: int = 10) -> Rows:
 
 
 @given(st.lists(st.booleans(), max_size=80))
-def test_any_number_of_updates_between_other_rows_is_stored_whole(
+def test_batch_mixing_updates_and_other_rows_stores_every_update(
     tmp_path_factory: pytest.TempPathFactory, kinds: list[bool]
 ) -> None:
     journal = Journal(tmp_path_factory.mktemp("journal") / "journal.db")
@@ -59,7 +59,7 @@ class _Held:
         self.asked.pop(0)[0].set_result(None)
 
 
-async def test_nothing_more_is_taken_in_while_the_disk_is_behind(tmp_path: Path) -> None:
+async def test_journal_writer_applies_backpressure_while_the_disk_is_slow(tmp_path: Path) -> None:
     disk = _Held()
     journal = Journal(tmp_path / "journal.db")
     writer = JournalWriter(journal, disk)  # type: ignore[arg-type]
@@ -76,7 +76,7 @@ async def test_nothing_more_is_taken_in_while_the_disk_is_behind(tmp_path: Path)
     journal.close()
 
 
-def test_nobody_else_reads_secrets_and_updates(tmp_path: Path) -> None:
+def test_journal_files_have_owner_only_permissions(tmp_path: Path) -> None:
     path = tmp_path / "journal.db"
     path.touch(0o644)
     journal = Journal(path)
@@ -89,7 +89,7 @@ def test_nobody_else_reads_secrets_and_updates(tmp_path: Path) -> None:
     journal.close()
 
 
-def test_a_torn_transaction_is_not_there(tmp_path: Path) -> None:
+def test_failed_journal_transaction_is_rolled_back(tmp_path: Path) -> None:
     journal = Journal(tmp_path / "journal.db")
     journal.write(decline_rows(declined("d-1")))
     with pytest.raises(StorageError):
@@ -102,7 +102,7 @@ def test_a_torn_transaction_is_not_there(tmp_path: Path) -> None:
     again.close()
 
 
-def test_what_was_written_survives_a_copy_of_the_files_without_a_close(tmp_path: Path) -> None:
+def test_committed_batch_is_recovered_from_the_wal_without_a_clean_close(tmp_path: Path) -> None:
     """The write-ahead log alone carries a committed batch: the database file need not have been touched."""
     import shutil
 
@@ -118,7 +118,7 @@ def test_what_was_written_survives_a_copy_of_the_files_without_a_close(tmp_path:
     copy.close()
 
 
-def test_a_corrupt_journal_is_named(tmp_path: Path) -> None:
+def test_corrupt_journal_raises_storage_error_with_the_file_name(tmp_path: Path) -> None:
     (tmp_path / "journal.db").write_bytes(b"this is no database" * 100)
     with pytest.raises(StorageError, match=r"journal\.db is corrupt"):
         Journal(tmp_path / "journal.db")

@@ -31,7 +31,7 @@ def lost(session: int = 1, serial: int = 0) -> Presence:
     return Presence(state=MemberState.LOST, session=session, serial=serial)
 
 
-def test_a_will_of_the_session_before_is_stale() -> None:
+def test_will_from_a_previous_session_is_rejected_as_replayed() -> None:
     members = Members()
     members.take_presence(MemberKind.DEVICE, "d", ready(1), now=0)
     members.take_presence(MemberKind.DEVICE, "d", ready(2), now=0)
@@ -62,7 +62,7 @@ def test_a_late_will_of_an_earlier_connection_of_the_same_process_is_stale() -> 
     assert take(second) is MemberState.LOST
 
 
-def test_a_will_keeps_what_the_birth_said() -> None:
+def test_will_preserves_the_software_version_from_the_ready_presence() -> None:
     members = Members()
     members.take_presence(MemberKind.DEVICE, "d", ready(), now=0)
     members.take_presence(MemberKind.DEVICE, "d", lost(), now=9)
@@ -75,7 +75,7 @@ def test_a_will_keeps_what_the_birth_said() -> None:
     )
 
 
-def test_the_device_count_says_whose_clock_is_off() -> None:
+def test_member_summary_keeps_the_clock_offset_of_a_lost_device() -> None:
     members = Members()
     members.take_presence(MemberKind.DEVICE, "d", replace(ready(), clock_offset=-1_200_000), now=0)
     members.take_presence(MemberKind.DEVICE, "d", lost(), now=9)
@@ -83,7 +83,7 @@ def test_the_device_count_says_whose_clock_is_off() -> None:
     assert summary.presence.clock_offset == -1_200_000
 
 
-def test_two_programs_with_one_identity_are_told_from_one_that_restarts() -> None:
+def test_duplicate_identity_is_distinguished_from_repeated_restarts() -> None:
     members = Members()
 
     def contested(*sessions: int) -> int:
@@ -98,7 +98,7 @@ def test_two_programs_with_one_identity_are_told_from_one_that_restarts() -> Non
     assert contested(7) == 1
 
 
-def test_a_device_with_a_problem_is_not_awaited_and_the_device_count_says_why() -> None:
+def test_not_ready_device_is_not_invited_and_its_problem_is_reported() -> None:
     members = Members()
     members.take_presence(MemberKind.DEVICE, "d", ready(), now=0)
     stuck = Presence(state=MemberState.NOT_READY, session=1, since=7, software="device 1", problem="data_missing")
@@ -112,7 +112,7 @@ def test_a_device_with_a_problem_is_not_awaited_and_the_device_count_says_why() 
     assert (summary.state, summary.presence.problem) == (MemberState.READY, "")
 
 
-def test_the_same_again_is_no_news() -> None:
+def test_repeated_presence_or_removal_is_not_reported_as_a_change() -> None:
     members = Members()
     assert members.take_presence(MemberKind.DEVICE, "d", ready(), now=0)
     assert not members.take_presence(MemberKind.DEVICE, "d", ready(), now=1)
@@ -120,7 +120,7 @@ def test_the_same_again_is_no_news() -> None:
     assert not members.remove(MemberKind.DEVICE, "d")
 
 
-def test_only_the_ready_and_the_sleeping_are_invited() -> None:
+def test_only_ready_and_sleeping_members_are_invited() -> None:
     members = Members()
     for state in MemberState:
         members.take_presence(MemberKind.DEVICE, str(state), Presence(state=state, session=1), now=0)
@@ -130,7 +130,7 @@ def test_only_the_ready_and_the_sleeping_are_invited() -> None:
 
 
 @pytest.mark.parametrize("list_first", [False, True])
-def test_who_names_a_revoked_certificate_is_not_there(list_first: bool) -> None:
+def test_member_with_a_revoked_certificate_is_neither_invited_nor_counted(list_first: bool) -> None:
     members = Members()
     if list_first:
         assert members.revoke(frozenset({7})) == []
@@ -146,7 +146,7 @@ def test_who_names_a_revoked_certificate_is_not_there(list_first: bool) -> None:
     assert members.revoke(frozenset({7})) == []
 
 
-def test_who_does_not_name_its_certificate_is_not_revoked() -> None:
+def test_presence_without_a_serial_is_unaffected_by_revocation() -> None:
     members = Members()
     members.take_presence(MemberKind.DEVICE, "d", ready(), now=0)
     assert members.revoke(frozenset({0, 7})) == []
@@ -154,7 +154,7 @@ def test_who_does_not_name_its_certificate_is_not_revoked() -> None:
     assert list(members.invited(MemberKind.DEVICE)) == ["d"]
 
 
-def test_a_revoked_member_comes_back_with_another_certificate() -> None:
+def test_revoked_member_can_rejoin_with_a_new_certificate() -> None:
     members = Members()
     members.take_presence(MemberKind.DEVICE, "d", ready(1, serial=7), now=0)
     members.revoke(frozenset({7}))
@@ -165,7 +165,7 @@ def test_a_revoked_member_comes_back_with_another_certificate() -> None:
     assert list(members.invited(MemberKind.DEVICE)) == ["d"]
 
 
-def test_a_will_is_of_the_certificate_that_its_device_has_renewed_since() -> None:
+def test_will_with_an_old_serial_does_not_undo_a_certificate_renewal() -> None:
     members = Members()
     members.take_presence(MemberKind.DEVICE, "d", ready(serial=7), now=0)
     assert members.take_presence(MemberKind.DEVICE, "d", ready(serial=8), now=1), "a new certificate is news"
@@ -174,7 +174,7 @@ def test_a_will_is_of_the_certificate_that_its_device_has_renewed_since() -> Non
     assert members.revoke(frozenset({7, 8})) == [(MemberKind.DEVICE, "d")]
 
 
-def test_the_revoked_take_nobodys_place() -> None:
+def test_revoked_members_do_not_count_toward_the_member_limit() -> None:
     members = Members(limit=1)
     members.revoke(frozenset({7}))
     members.take_presence(MemberKind.DEVICE, "a", ready(serial=7), now=0)
@@ -191,7 +191,7 @@ _SAID = st.builds(
 
 
 @given(st.lists(st.integers(0, 4) | st.tuples(st.sampled_from("ab"), st.none() | _SAID), max_size=20))
-def test_in_any_order_of_words_and_lists_nobody_waits_for_the_revoked(
+def test_revoked_members_are_never_invited_in_any_event_order(
     steps: list[int | tuple[str, Presence | None]],
 ) -> None:
     members, revoked, last = Members(), frozenset[int](), dict[str, Presence]()
@@ -227,7 +227,7 @@ def below(level: int = 0, **changes: Any) -> DeviceCount:
     return DeviceCount(site="south", level=level, **counts)
 
 
-def test_the_level_is_one_more_than_the_highest_below() -> None:
+def test_gateway_level_is_one_above_its_highest_child() -> None:
     members = Members()
     assert members.level == 0
     members.take_presence(MemberKind.GATEWAY, "g", ready(), now=0)
@@ -262,7 +262,7 @@ def test_the_device_count_counts_devices_that_rest_or_are_not_ready() -> None:
     assert (device_count.ready, device_count.resting, device_count.not_ready) == (2, 3, 2)
 
 
-def test_devices_behind_a_gateway_that_is_away_are_lost_and_it_is_named() -> None:
+def test_device_count_reports_a_lost_gateway_and_counts_its_devices_as_lost() -> None:
     members = Members()
     for name in ("g-1", "g-2"):
         members.take_presence(MemberKind.GATEWAY, name, ready(), now=0)

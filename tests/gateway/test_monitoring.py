@@ -11,7 +11,7 @@ from fleetfed.shared.wire.messages import MemberState
 from fleetfed.shared.wire.telemetry import Telemetry
 
 
-def test_no_more_devices_are_remembered_than_a_site_may_have() -> None:
+def test_telemetry_cache_rejects_excess_devices_and_oversized_messages() -> None:
     cache = TelemetryCache(limit=1)
     cache.take("d-0", codec.encode(Telemetry(sent=1)))
     cache.take("d-0", codec.encode(Telemetry(sent=2)))
@@ -25,7 +25,7 @@ def test_no_more_devices_are_remembered_than_a_site_may_have() -> None:
     assert rejected.value.reason is RejectReason.TOO_LARGE
 
 
-def test_only_a_device_that_rounds_wait_for_can_drop_out() -> None:
+def test_dropout_is_counted_only_when_a_ready_or_sleeping_device_is_lost() -> None:
     def dropouts(before: MemberState | None, after: MemberState) -> int:
         counters = GatewayCounters()
         counters.presence(before, after)

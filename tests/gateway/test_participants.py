@@ -30,7 +30,7 @@ def test_an_absent_member_is_invited_but_not_awaited_and_its_answer_counts() -> 
     assert not participants.absent
 
 
-def test_a_member_that_leaves_is_awaited_no_longer_unless_it_has_answered() -> None:
+def test_departed_member_is_not_awaited_and_stays_expected_only_if_it_answered() -> None:
     participants = Participants({"d-1", "d-2"}, {"d-1"}, Attendance())
     participants.leave("d-1")
     participants.leave("d-2")

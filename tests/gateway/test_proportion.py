@@ -29,38 +29,38 @@ def site(**fills: float) -> dict[str, UpdateLength]:
     return {device: UpdateLength(fills=each, weight=100) for device, each in fills.items()}
 
 
-def test_one_long_update_is_left_out() -> None:
+def test_update_with_a_disproportionate_norm_is_an_outlier() -> None:
     found = compare(site(a=0.06, b=0.07, c=6.0))
     assert found.outliers == {"c": pytest.approx(6.0 / 0.07)}
     assert found.longest == {"b": 1.0, "a": pytest.approx(0.06 / 0.07)}
 
 
-def test_of_two_the_long_one_is_left_out_and_alone_nobody_is() -> None:
+def test_large_update_is_an_outlier_in_a_pair_but_not_alone() -> None:
     assert compare(site(a=0.06, b=6.0)).outliers.keys() == {"b"}
     assert not compare(site(b=6.0)).outliers
 
 
-def test_a_device_with_ten_times_the_examples_may_go_further() -> None:
+def test_device_with_ten_times_the_examples_may_send_a_larger_update() -> None:
     lengths = site(a=0.06, b=0.07) | {"much": UpdateLength(fills=2.0, weight=1000)}
     assert not compare(lengths).outliers
 
 
-def test_where_the_others_hardly_move_a_usual_update_counts() -> None:
+def test_normal_update_is_not_an_outlier_among_near_zero_updates() -> None:
     assert not compare(site(a=0.001, b=0.001, c=0.07)).outliers
 
 
-def test_where_all_grow_because_the_learning_rate_did_all_count() -> None:
+def test_uniformly_large_updates_are_not_outliers() -> None:
     assert not compare(site(a=40.0, b=70.0, c=90.0)).outliers
 
 
 @given(st.lists(st.floats(0, 1e6), max_size=12))
-def test_at_least_half_of_a_site_counts(fills: list[float]) -> None:
+def test_at_most_half_of_the_updates_are_outliers(fills: list[float]) -> None:
     found = compare(site(**{f"d{number}": each for number, each in enumerate(fills)}))
     assert 2 * len(found.outliers) <= len(fills)
 
 
 @pytest.mark.parametrize(("told", "fills"), [(-20.0, 1.0), (0.0, 10.0)])
-def test_an_update_is_as_long_as_it_shows_or_says(told: float, fills: float) -> None:
+def test_update_norm_is_the_larger_of_the_measured_and_reported_values(told: float, fills: float) -> None:
     """Clipped values hide how far a delta went; a liar may say less than its values show."""
     meta = MetaSum(
         count=1,
@@ -78,7 +78,7 @@ def test_an_update_is_as_long_as_it_shows_or_says(told: float, fills: float) -> 
     assert length.weight == 7
 
 
-async def test_a_plain_round_rejects_it_by_default(gateway: GatewayHarness) -> None:
+async def test_plain_round_rejects_a_disproportionate_update_by_default(gateway: GatewayHarness) -> None:
     rng = np.random.default_rng(7)
     matrix = rng.integers(-9, 10, (5, sum(SIZES))).astype(np.int8)
     matrix[3] = 127

@@ -58,7 +58,7 @@ async def scene(gateway: GatewayHarness) -> Scene:
     return Scene(gateway, plan, hash)
 
 
-async def test_an_honest_update_is_accepted_so_that_the_rest_means_something(scene: Scene) -> None:
+async def test_valid_update_is_accepted(scene: Scene) -> None:
     gateway = scene.gateway
     gateway.update(DEVICE, gateway.fleet.update(DEVICE, scene.plan, scene.hash, number=1))
     await gateway.quiet()
@@ -66,26 +66,26 @@ async def test_an_honest_update_is_accepted_so_that_the_rest_means_something(sce
     assert gateway.facts() != scene.before
 
 
-async def test_a_truncated_update(scene: Scene) -> None:
+async def test_truncated_update_is_rejected(scene: Scene) -> None:
     message = scene.gateway.fleet.update(DEVICE, scene.plan, scene.hash)
     for frame in split(message.id, message.encode()[:-5]):
         scene.gateway.receiver.receive(scene.gateway.site.up(MemberKind.DEVICE, DEVICE, Verb.UPDATE), frame)
     await scene.rejected(RejectReason.TRUNCATED, receipt=False)
 
 
-async def test_a_chunk_cut_off_in_its_frame(scene: Scene) -> None:
+async def test_chunk_with_a_truncated_frame_header_is_rejected(scene: Scene) -> None:
     scene.gateway.receiver.receive(scene.gateway.site.up(MemberKind.DEVICE, DEVICE, Verb.UPDATE), b"FFC1\0")
     await scene.rejected(RejectReason.TRUNCATED, receipt=False)
 
 
-async def test_bytes_after_the_body(scene: Scene) -> None:
+async def test_update_with_trailing_bytes_is_rejected_as_malformed(scene: Scene) -> None:
     message = scene.gateway.fleet.update(DEVICE, scene.plan, scene.hash)
     for frame in split(message.id, message.encode() + b"more"):
         scene.gateway.receiver.receive(scene.gateway.site.up(MemberKind.DEVICE, DEVICE, Verb.UPDATE), frame)
     await scene.rejected(RejectReason.MALFORMED, receipt=False)
 
 
-async def test_an_update_larger_than_any_message_of_its_kind(scene: Scene) -> None:
+async def test_update_above_the_protocol_size_limit_is_rejected(scene: Scene) -> None:
     message = scene.gateway.fleet.update(DEVICE, scene.plan, scene.hash)
     fields = replace(message.header.fields, body_size=limits.MAX_UPDATE + 1, raw_size=limits.MAX_UPDATE + 1)
     header = replace(message.header, fields=fields, signed=fields.encode() + message.header.extension)
@@ -93,13 +93,13 @@ async def test_an_update_larger_than_any_message_of_its_kind(scene: Scene) -> No
     await scene.rejected(RejectReason.TOO_LARGE, receipt=False)
 
 
-async def test_an_update_larger_than_the_plan_can_need(scene: Scene) -> None:
+async def test_update_larger_than_the_plan_allows_is_rejected(scene: Scene) -> None:
     body = secrets.token_bytes(200_000)
     scene.gateway.update(DEVICE, scene.gateway.fleet.update(DEVICE, scene.plan, scene.hash, body=body))
     await scene.rejected(RejectReason.TOO_LARGE)
 
 
-async def test_a_size_before_compression_that_the_plan_cannot_need(scene: Scene) -> None:
+async def test_update_with_an_excessive_uncompressed_size_is_rejected(scene: Scene) -> None:
     message = scene.gateway.fleet.update(
         DEVICE, scene.plan, scene.hash, body=compress(bytes(10_000_000)), raw_size=10_000_000, compressed=True
     )
@@ -107,14 +107,14 @@ async def test_a_size_before_compression_that_the_plan_cannot_need(scene: Scene)
     await scene.rejected(RejectReason.TOO_LARGE)
 
 
-async def test_a_bad_signature(scene: Scene) -> None:
+async def test_update_with_an_invalid_signature_is_rejected(scene: Scene) -> None:
     message = scene.gateway.fleet.update(DEVICE, scene.plan, scene.hash)
     broken = bytes([message.header.signature[0] ^ 1]) + message.header.signature[1:]
     scene.gateway.update(DEVICE, SignedMessage(replace(message.header, signature=broken), message.body))
     await scene.rejected(RejectReason.BAD_SIGNATURE, receipt=False)
 
 
-async def test_a_header_changed_after_it_was_signed(scene: Scene) -> None:
+async def test_header_modified_after_signing_is_rejected(scene: Scene) -> None:
     message = scene.gateway.fleet.update(DEVICE, scene.plan, scene.hash)
     fields = replace(message.header.fields, expires_at=0)
     header = replace(message.header, fields=fields, signed=fields.encode() + message.header.extension)
@@ -122,37 +122,37 @@ async def test_a_header_changed_after_it_was_signed(scene: Scene) -> None:
     await scene.rejected(RejectReason.BAD_SIGNATURE, receipt=False)
 
 
-async def test_a_certificate_of_another_authority(scene: Scene) -> None:
+async def test_update_certified_by_another_authority_is_rejected(scene: Scene) -> None:
     stranger = SignedFleet()
     scene.gateway.update(DEVICE, stranger.update(DEVICE, scene.plan, scene.hash))
     await scene.rejected(RejectReason.BAD_CERTIFICATE, receipt=False)
 
 
-async def test_a_message_of_another_fleet(scene: Scene) -> None:
+async def test_update_from_another_fleet_is_rejected(scene: Scene) -> None:
     other = SignedFleet(name="other", authority=scene.gateway.fleet.authority)
     scene.gateway.update(DEVICE, other.update(DEVICE, scene.plan, scene.hash))
     await scene.rejected(RejectReason.WRONG_FLEET, receipt=False)
 
 
-async def test_a_device_of_another_site(scene: Scene) -> None:
+async def test_update_from_another_site_is_rejected(scene: Scene) -> None:
     scene.gateway.update("d-south", scene.gateway.fleet.update("d-south", scene.plan, scene.hash, site="south"))
     await scene.rejected(RejectReason.WRONG_SITE, device="d-south")
 
 
-async def test_a_gateway_that_sends_a_devices_update(scene: Scene) -> None:
+async def test_update_signed_by_a_gateway_is_rejected_as_wrong_role(scene: Scene) -> None:
     fleet = scene.gateway.fleet
     fleet.identity(DEVICE, Role.GATEWAY, "south")
     scene.gateway.update(DEVICE, fleet.update(DEVICE, scene.plan, scene.hash))
     await scene.rejected(RejectReason.WRONG_ROLE, receipt=False)
 
 
-async def test_an_update_on_the_topic_of_another_device(scene: Scene) -> None:
+async def test_update_on_the_topic_of_another_device_is_rejected(scene: Scene) -> None:
     message = scene.gateway.fleet.update("d-other", scene.plan, scene.hash)
     scene.gateway.update(DEVICE, message)
     await scene.rejected(RejectReason.WRONG_SENDER, receipt=False)
 
 
-async def test_a_revoked_device(scene: Scene) -> None:
+async def test_update_from_a_revoked_device_is_rejected(scene: Scene) -> None:
     fleet = scene.gateway.fleet
     message = fleet.update(DEVICE, scene.plan, scene.hash)
     serial = fleet.identity(DEVICE, Role.DEVICE, "north").certificate.serial
@@ -162,7 +162,7 @@ async def test_a_revoked_device(scene: Scene) -> None:
     await scene.rejected(RejectReason.REVOKED, receipt=False)
 
 
-async def test_a_revoked_device_is_told_alone_and_again_after_its_next_presence(gateway: GatewayHarness) -> None:
+async def test_only_the_revoked_device_is_notified_and_again_on_its_next_presence(gateway: GatewayHarness) -> None:
     gateway.present("d-good", serial=6)
     gateway.present(DEVICE, serial=7)
     gateway.receiver.receive(gateway.upstream.broadcast(Broadcast.REVOKED), gateway.fleet.revocations(2, (7,)))
@@ -172,7 +172,7 @@ async def test_a_revoked_device_is_told_alone_and_again_after_its_next_presence(
     assert not gateway.receipts("d-good")
 
 
-async def test_the_short_revocation_list_is_not_enough_for_a_gateway(gateway: GatewayHarness) -> None:
+async def test_gateway_rejects_the_short_revocation_list_as_truncated(gateway: GatewayHarness) -> None:
     short = short_list(gateway.fleet.revocations(2, (7,)))
     gateway.receiver.receive(gateway.upstream.broadcast(Broadcast.REVOKED), short)
     assert gateway.rejections.snapshot() == {"truncated": 1}
@@ -200,7 +200,7 @@ async def test_a_round_does_not_wait_for_a_revoked_device(gateway: GatewayHarnes
 
 
 @pytest.mark.parametrize("state", [MemberState.READY, MemberState.SLEEPING])
-async def test_a_gateway_that_starts_anew_waits_for_nobody_whose_certificate_has_ended(
+async def test_new_gateway_does_not_await_a_device_with_an_expired_certificate(
     gateway: GatewayHarness, state: MemberState
 ) -> None:
     # No list names it any more, and its broker keeps its last word forever.
@@ -213,7 +213,7 @@ async def test_a_gateway_that_starts_anew_waits_for_nobody_whose_certificate_has
     assert [name for name, _ in gateway.machine.members.states(MemberKind.DEVICE)] == ["d-good"]
 
 
-async def test_a_will_that_is_older_than_its_devices_certificate_takes_nobody_away(gateway: GatewayHarness) -> None:
+async def test_will_with_an_outdated_certificate_expiry_does_not_remove_the_device(gateway: GatewayHarness) -> None:
     gateway.present(DEVICE, until=gateway.fleet.now + 1000)
     gateway.present(DEVICE, state=MemberState.LOST, until=gateway.fleet.now - 1)
     assert gateway.machine.members.state(MemberKind.DEVICE, DEVICE) is MemberState.LOST
@@ -237,7 +237,7 @@ async def test_a_revoked_device_that_hides_its_certificate_is_waited_for_until_i
 
 
 @pytest.mark.parametrize("own", [False, True], ids=["another fleet's", "its own"])
-async def test_an_untrusted_certificate_ends_the_wait_for_a_device_only_if_it_is_its_own(
+async def test_untrusted_certificate_ends_the_wait_only_if_it_matches_the_presence(
     gateway: GatewayHarness, own: bool
 ) -> None:
     stranger = SignedFleet()
@@ -252,7 +252,7 @@ async def test_an_untrusted_certificate_ends_the_wait_for_a_device_only_if_it_is
     assert bool(gateway.proposals()) is own
 
 
-async def test_an_older_revocation_list_brings_nobody_back(scene: Scene) -> None:
+async def test_older_revocation_list_does_not_reinstate_a_device(scene: Scene) -> None:
     fleet = scene.gateway.fleet
     message = fleet.update(DEVICE, scene.plan, scene.hash)
     serial = fleet.identity(DEVICE, Role.DEVICE, "north").certificate.serial
@@ -266,14 +266,14 @@ async def test_an_older_revocation_list_brings_nobody_back(scene: Scene) -> None
     await scene.rejected(RejectReason.REVOKED, receipt=False)
 
 
-async def test_an_expired_update(scene: Scene) -> None:
+async def test_expired_update_is_rejected(scene: Scene) -> None:
     message = scene.gateway.fleet.update(DEVICE, scene.plan, scene.hash, lifetime=1000)
     scene.gateway.fleet.now += 1001
     scene.gateway.update(DEVICE, message)
     await scene.rejected(RejectReason.EXPIRED)
 
 
-async def test_an_expired_certificate(scene: Scene) -> None:
+async def test_update_with_an_expired_certificate_is_rejected(scene: Scene) -> None:
     message = scene.gateway.fleet.update(DEVICE, scene.plan, scene.hash, lifetime=0)
     # The round closes as well, by its deadline, and that is not what this is about.
     scene.gateway.timer(20 * 366 * 86_400_000)
@@ -283,24 +283,24 @@ async def test_an_expired_certificate(scene: Scene) -> None:
     await scene.rejected(RejectReason.EXPIRED_CERTIFICATE, receipt=False)
 
 
-async def test_an_update_for_another_round(scene: Scene) -> None:
+async def test_update_for_another_round_is_rejected(scene: Scene) -> None:
     other, message = scene.gateway.fleet.plan(7)
     scene.gateway.update(DEVICE, scene.gateway.fleet.update(DEVICE, other, message.header.hash))
     await scene.rejected(RejectReason.WRONG_ROUND)
 
 
-async def test_an_update_for_another_plan_of_this_round(scene: Scene) -> None:
+async def test_update_for_another_plan_of_the_round_is_rejected(scene: Scene) -> None:
     other, message = scene.gateway.fleet.plan(1, quorum=0.5)
     scene.gateway.update(DEVICE, scene.gateway.fleet.update(DEVICE, other, message.header.hash))
     await scene.rejected(RejectReason.WRONG_PLAN)
 
 
-async def test_a_header_that_names_another_round_than_its_plan(scene: Scene) -> None:
+async def test_update_whose_header_round_differs_from_its_plan_is_rejected(scene: Scene) -> None:
     scene.gateway.update(DEVICE, scene.gateway.fleet.update(DEVICE, scene.plan, scene.hash, round=2))
     await scene.rejected(RejectReason.WRONG_ROUND)
 
 
-async def test_an_update_made_from_another_model(scene: Scene) -> None:
+async def test_update_trained_on_another_model_is_rejected(scene: Scene) -> None:
     message = scene.gateway.fleet.update(DEVICE, scene.plan, scene.hash, model_sha256=bytes(32))
     scene.gateway.update(DEVICE, message)
     await scene.rejected(RejectReason.WRONG_MODEL)
@@ -318,12 +318,12 @@ async def test_an_update_made_from_another_model(scene: Scene) -> None:
     ],
     ids=lambda change: next(iter(change)),
 )
-async def test_absurd_dimensions_reserve_nothing(scene: Scene, change: dict[str, Any]) -> None:
+async def test_update_with_invalid_dimensions_is_rejected_as_wrong_shape(scene: Scene, change: dict[str, Any]) -> None:
     scene.gateway.update(DEVICE, scene.gateway.fleet.update(DEVICE, scene.plan, scene.hash, **change))
     await scene.rejected(RejectReason.WRONG_SHAPE)
 
 
-async def test_a_device_that_the_plan_does_not_select(gateway: GatewayHarness) -> None:
+async def test_update_from_an_unselected_device_is_rejected(gateway: GatewayHarness) -> None:
     gateway.present(DEVICE)
     plan, hash = gateway.open_round(fraction=0.0)
     await gateway.quiet()
@@ -335,35 +335,35 @@ async def test_a_device_that_the_plan_does_not_select(gateway: GatewayHarness) -
     assert gateway.rejections.snapshot() == {"not_selected": 1}
 
 
-async def test_a_body_that_is_not_the_signed_one(scene: Scene) -> None:
+async def test_body_modified_after_signing_is_rejected(scene: Scene) -> None:
     message = scene.gateway.fleet.update(DEVICE, scene.plan, scene.hash)
     other = bytes([message.body[0] ^ 1]) + message.body[1:]
     scene.gateway.update(DEVICE, SignedMessage(message.header, other))
     await scene.rejected(RejectReason.BODY_MISMATCH)
 
 
-async def test_a_decompression_bomb(scene: Scene) -> None:
+async def test_decompression_bomb_is_rejected(scene: Scene) -> None:
     bomb = (1).to_bytes(8, "little") + compress(bytes(1_000_000), level=19)
     assert len(bomb) < 150
     scene.gateway.update(DEVICE, scene.gateway.fleet.update(DEVICE, scene.plan, scene.hash, body=bomb))
     await scene.rejected(RejectReason.DECOMPRESSION)
 
 
-async def test_a_frame_that_does_not_decompress(scene: Scene) -> None:
+async def test_update_with_a_corrupt_compressed_frame_is_rejected(scene: Scene) -> None:
     good = scene.gateway.fleet.body(scene.gateway.fleet.values(1))
     body = good[:8] + bytes(len(good) - 8)
     scene.gateway.update(DEVICE, scene.gateway.fleet.update(DEVICE, scene.plan, scene.hash, body=body))
     await scene.rejected(RejectReason.DECOMPRESSION)
 
 
-async def test_values_out_of_the_plans_range(scene: Scene) -> None:
+async def test_update_with_values_outside_the_plan_range_is_rejected(scene: Scene) -> None:
     fleet = scene.gateway.fleet
     values = np.full(sum(fleet.sizes), 1000, dtype=np.int16)
     scene.gateway.update(DEVICE, fleet.update(DEVICE, scene.plan, scene.hash, body=fleet.body(values, limit=1000)))
     await scene.rejected(RejectReason.OUT_OF_RANGE)
 
 
-async def test_a_weight_beyond_the_plans_cap(scene: Scene) -> None:
+async def test_update_with_a_weight_above_the_plan_cap_is_rejected(scene: Scene) -> None:
     fleet = scene.gateway.fleet
     heavy = SignedFleet(authority=fleet.authority)
     body = heavy.body(heavy.values(1), weight=100)
@@ -379,7 +379,7 @@ def len_raw(fleet: SignedFleet) -> int:
     return 8 * fleet.ring.meta.words + -(-sum(fleet.sizes) // 5)
 
 
-async def test_a_second_different_update(scene: Scene) -> None:
+async def test_second_different_update_from_a_device_is_rejected_as_duplicate(scene: Scene) -> None:
     gateway = scene.gateway
     gateway.update("d-good", gateway.fleet.update("d-good", scene.plan, scene.hash, number=5))
     await gateway.quiet()
@@ -405,7 +405,7 @@ async def test_a_replayed_update_gets_the_same_receipt_and_counts_once(gateway: 
     assert gateway.rejections.snapshot() == {}
 
 
-async def test_an_update_of_the_round_before_is_replayed(scene: Scene) -> None:
+async def test_update_for_the_previous_round_is_rejected_as_late(scene: Scene) -> None:
     gateway = scene.gateway
     old = gateway.fleet.update(DEVICE, scene.plan, scene.hash)
     gateway.open_round(2)
@@ -416,7 +416,7 @@ async def test_an_update_of_the_round_before_is_replayed(scene: Scene) -> None:
     await scene.rejected(RejectReason.LATE)
 
 
-async def test_a_late_update(scene: Scene) -> None:
+async def test_update_after_the_deadline_is_rejected_as_late(scene: Scene) -> None:
     gateway = scene.gateway
     message = gateway.fleet.update(DEVICE, scene.plan, scene.hash)
     gateway.timer(60_000)
@@ -426,7 +426,7 @@ async def test_a_late_update(scene: Scene) -> None:
     await scene.rejected(RejectReason.LATE)
 
 
-async def test_more_contributors_than_the_lanes_are_sized_for(gateway: GatewayHarness) -> None:
+async def test_update_beyond_the_cohort_size_is_rejected_as_cohort_full(gateway: GatewayHarness) -> None:
     gateway.present("d-a", "d-b")
     plan, hash = gateway.open_round(cohort=2)
     gateway.present(DEVICE)
@@ -441,7 +441,7 @@ async def test_more_contributors_than_the_lanes_are_sized_for(gateway: GatewayHa
     assert gateway.rejections.snapshot() == {"cohort_full": 1}
 
 
-async def test_half_messages_cannot_take_more_memory_than_their_budget(fleet: SignedFleet, tmp_path: Path) -> None:
+async def test_partial_messages_cannot_exceed_the_memory_budget(fleet: SignedFleet, tmp_path: Path) -> None:
     fleet.sizes = (400_000,)
     fleet.bits = 16
     gateway = GatewayHarness(fleet, tmp_path / "state")
@@ -468,7 +468,7 @@ def planned(fleet: SignedFleet) -> tuple[Plan, Any]:
     return plan, message.header.hash
 
 
-async def test_a_full_journal_says_overloaded(fleet: SignedFleet, tmp_path: Path) -> None:
+async def test_update_is_rejected_as_overloaded_when_the_journal_is_full(fleet: SignedFleet, tmp_path: Path) -> None:
     gateway = GatewayHarness(fleet, tmp_path / "state")
     size = fleet.update("d-1", *planned(fleet)).header.message_size
     gateway.context = replace(gateway.context, journal_limit=2 * size + 10)
@@ -483,7 +483,7 @@ async def test_a_full_journal_says_overloaded(fleet: SignedFleet, tmp_path: Path
     await gateway.close()
 
 
-async def test_a_plan_that_the_coordinator_did_not_sign(gateway: GatewayHarness) -> None:
+async def test_plan_not_signed_by_the_coordinator_is_rejected(gateway: GatewayHarness) -> None:
     plan, _ = gateway.fleet.plan(1)
     forged = gateway.fleet.signer("g-other", Role.GATEWAY, "other").sign(MessageKind.PLAN, plan, now=gateway.fleet.now)
     before = gateway.facts()
@@ -493,7 +493,7 @@ async def test_a_plan_that_the_coordinator_did_not_sign(gateway: GatewayHarness)
     assert gateway.rejections.snapshot() == {"wrong_role": 1}
 
 
-async def test_an_old_plan_is_replayed(gateway: GatewayHarness) -> None:
+async def test_plan_of_an_earlier_round_is_rejected_as_replayed(gateway: GatewayHarness) -> None:
     _, old = gateway.fleet.plan(1)
     gateway.open_round(2)
     await gateway.quiet()
@@ -504,7 +504,7 @@ async def test_an_old_plan_is_replayed(gateway: GatewayHarness) -> None:
     assert gateway.rejections.snapshot() == {"replayed": 1}
 
 
-async def test_a_second_plan_of_the_same_round(gateway: GatewayHarness) -> None:
+async def test_second_plan_for_the_same_round_is_rejected_as_conflict(gateway: GatewayHarness) -> None:
     gateway.open_round(2)
     await gateway.quiet()
     before = gateway.facts()
@@ -514,7 +514,7 @@ async def test_a_second_plan_of_the_same_round(gateway: GatewayHarness) -> None:
     assert gateway.rejections.snapshot() == {"conflict": 1}
 
 
-async def test_a_plan_whose_lanes_could_overflow(gateway: GatewayHarness) -> None:
+async def test_plan_whose_lanes_could_overflow_is_rejected(gateway: GatewayHarness) -> None:
     gateway.fleet.lane_bits = 8
     gateway.open_round(1, cohort=1000)
     await gateway.quiet()
@@ -522,7 +522,7 @@ async def test_a_plan_whose_lanes_could_overflow(gateway: GatewayHarness) -> Non
     assert gateway.rejections.snapshot() == {"wrong_shape": 1}
 
 
-async def test_a_flood_of_declines_costs_a_bounded_number_of_answers_and_nobody_else(scene: Scene) -> None:
+async def test_decline_flood_is_rate_limited_without_affecting_other_devices(scene: Scene) -> None:
     gateway = scene.gateway
     decline = gateway.fleet.decline(DEVICE, scene.plan, scene.hash)
     for _ in range(5000):
@@ -537,7 +537,7 @@ async def test_a_flood_of_declines_costs_a_bounded_number_of_answers_and_nobody_
     assert gateway.receipts("d-silent")[0].reason is None
 
 
-async def test_a_round_does_not_wait_for_a_member_whose_last_word_was_one_too_many(gateway: GatewayHarness) -> None:
+async def test_member_whose_disconnect_was_rate_limited_does_not_stay_ready(gateway: GatewayHarness) -> None:
     gateway.present("d-good")
     for _ in range(BURST + 10):
         gateway.present(DEVICE)
@@ -545,7 +545,7 @@ async def test_a_round_does_not_wait_for_a_member_whose_last_word_was_one_too_ma
     assert gateway.machine.members.state(MemberKind.DEVICE, DEVICE) is not MemberState.READY
 
 
-async def test_a_member_that_flooded_is_known_again_when_it_is_quiet(gateway: GatewayHarness) -> None:
+async def test_rate_limited_member_is_restored_after_its_flood_ends(gateway: GatewayHarness) -> None:
     for _ in range(BURST + 10):
         gateway.present(DEVICE)
     assert gateway.machine.members.state(MemberKind.DEVICE, DEVICE) is None
@@ -554,7 +554,7 @@ async def test_a_member_that_flooded_is_known_again_when_it_is_quiet(gateway: Ga
     assert gateway.machine.members.state(MemberKind.DEVICE, DEVICE) is MemberState.READY
 
 
-async def test_bytes_that_mean_nothing(gateway: GatewayHarness) -> None:
+async def test_garbage_payloads_on_any_topic_leave_the_state_unchanged(gateway: GatewayHarness) -> None:
     before = gateway.facts()
     topics = [
         gateway.site.up(MemberKind.DEVICE, "d-1", verb) for verb in (Verb.UPDATE, Verb.DECLINE, Verb.STATE, Verb.NEED)
@@ -578,7 +578,7 @@ async def test_bytes_that_mean_nothing(gateway: GatewayHarness) -> None:
     assert sum(gateway.rejections.snapshot().values()) >= 4 * (len(topics) - unread)
 
 
-async def test_another_devices_message_id(scene: Scene) -> None:
+async def test_update_reusing_the_message_id_of_another_device_is_rejected(scene: Scene) -> None:
     gateway, taken = scene.gateway, next(iter(scene.gateway.round().record.accepted.values())).message_id
     gateway.fleet.signer(DEVICE)._randomness = lambda size: taken
     gateway.update(DEVICE, gateway.fleet.update(DEVICE, scene.plan, scene.hash, number=1))
@@ -586,7 +586,7 @@ async def test_another_devices_message_id(scene: Scene) -> None:
     gateway.machine.validate()
 
 
-async def test_a_proposal_that_decompresses_to_more_than_its_cohort_can_need(scene: Scene) -> None:
+async def test_proposal_with_an_excessive_uncompressed_size_is_rejected(scene: Scene) -> None:
     signer = scene.gateway.fleet.signer("g-below", Role.GATEWAY, "below")
     bomb = signer.sign(MessageKind.PROPOSE, bytes(10_000_000), now=scene.gateway.fleet.now, round=1)
     scene.gateway.say(MemberKind.GATEWAY, "g-below", Verb.PROPOSE, bomb)

@@ -20,9 +20,7 @@ from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 from tests.gateway.scripted_site import Site
 
 
-async def test_a_chunk_that_the_broker_lost_is_published_again_on_need(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_chunk_lost_by_the_broker_is_republished_on_request(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     fleet, north = site.fleet, SiteTopics("demo", "north")
     coordinator = await site.coordinator()
     await site.publish_model(coordinator, 1)
@@ -64,7 +62,7 @@ async def test_a_new_model_replaces_the_old_ones_chunks(site: Site) -> None:
     assert watcher.last(topics[2]) != stale
 
 
-async def test_the_file_of_a_release_stays_while_it_is_in_use(site: Site) -> None:
+async def test_release_chunks_stay_retained_while_the_manifest_lists_the_release(site: Site) -> None:
     fleet, north = site.fleet, SiteTopics("demo", "north")
     coordinator = await site.coordinator()
     await site.publish_model(coordinator, 1)
@@ -92,7 +90,7 @@ async def test_the_file_of_a_release_stays_while_it_is_in_use(site: Site) -> Non
     await eventually(lambda: watcher.last(topics[0]) == b"")
 
 
-async def test_a_model_that_was_cut_again_is_relayed_again(site: Site) -> None:
+async def test_model_with_a_new_chunk_size_is_relayed_again(site: Site) -> None:
     north, coordinator = SiteTopics("demo", "north"), await site.coordinator()
     device = await site.peer("d-0", [f"{north.root}/b/#"])
     await site.publish_model(coordinator, 1)

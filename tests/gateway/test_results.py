@@ -53,7 +53,7 @@ async def revealed(gateway: GatewayHarness, *left_out: str) -> tuple[Any, dict[s
     return hash, updates
 
 
-async def test_all_that_was_accepted_counts(gateway: GatewayHarness) -> None:
+async def test_results_published_at_round_end_count_all_accepted_updates(gateway: GatewayHarness) -> None:
     hash, updates = await revealed(gateway)
     hear(gateway, RoundResult(round=1, plan=short_id(hash), version=2))
     assert published(gateway) == Results(), "the round is not over here"
@@ -65,7 +65,7 @@ async def test_all_that_was_accepted_counts(gateway: GatewayHarness) -> None:
     assert published(gateway).rounds[0].reason_against(updates["d-1"].id) == ""
 
 
-async def test_whom_the_commit_excludes_is_told_why(gateway: GatewayHarness) -> None:
+async def test_results_include_the_reason_for_an_update_excluded_by_the_commit(gateway: GatewayHarness) -> None:
     hash, updates = await revealed(gateway, "d-1")
     gateway.end_round(1, hash)
     hear(gateway, RoundResult(round=1, plan=short_id(hash), version=2))
@@ -74,7 +74,7 @@ async def test_whom_the_commit_excludes_is_told_why(gateway: GatewayHarness) -> 
     assert [result.reason_against(updates[device].id) for device in DEVICES] == ["", "duplicate", ""]
 
 
-async def test_many_updates_that_do_not_count_make_no_list_and_each_device_can_ask(
+async def test_results_with_many_exclusions_are_abridged_and_served_per_device(
     gateway: GatewayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("fleetfed.gateway.results.MOST_LISTED", 1)
@@ -103,7 +103,9 @@ async def test_a_device_whose_update_was_left_out_above_is_told(gateway: Gateway
 
 
 @pytest.mark.parametrize("committed", [False, True])
-async def test_a_gateway_whose_sum_came_too_late(gateway: GatewayHarness, committed: bool) -> None:
+async def test_results_report_late_when_the_gateway_sum_missed_the_round(
+    gateway: GatewayHarness, committed: bool
+) -> None:
     hash, _ = await (revealed(gateway) if committed else accepted(gateway))
     proposal = gateway.proposals()[-1][0].fields.message_id
     gateway.end_round(1, hash)
@@ -113,7 +115,7 @@ async def test_a_gateway_whose_sum_came_too_late(gateway: GatewayHarness, commit
     assert published(gateway).rounds == (RoundResult(round=1, plan=short_id(hash), reason="late"),)
 
 
-async def test_an_aborted_round_has_the_coordinators_reason(gateway: GatewayHarness) -> None:
+async def test_results_of_an_aborted_round_include_the_coordinator_reason(gateway: GatewayHarness) -> None:
     hash, _ = await accepted(gateway)
     gateway.end_round(1, hash)
     hear(gateway, RoundResult(round=1, plan=short_id(hash), reason="below_minimum: 3 of 5"))
@@ -121,7 +123,7 @@ async def test_an_aborted_round_has_the_coordinators_reason(gateway: GatewayHarn
     assert published(gateway).rounds == (RoundResult(round=1, plan=short_id(hash), reason="below_minimum: 3 of 5"),)
 
 
-async def test_a_gateway_that_missed_the_end_and_died_still_tells(gateway: GatewayHarness) -> None:
+async def test_results_are_published_after_a_missed_round_end_and_a_crash(gateway: GatewayHarness) -> None:
     hash, updates = await revealed(gateway, "d-0")
     await gateway.crash()
     await gateway.start()
@@ -139,7 +141,7 @@ async def test_a_gateway_that_missed_the_end_and_died_still_tells(gateway: Gatew
     assert published(gateway) == before, "the broker may have lost it"
 
 
-async def test_a_receipt_is_given_again_long_after_the_round(gateway: GatewayHarness) -> None:
+async def test_receipt_is_resent_for_an_update_from_many_rounds_ago(gateway: GatewayHarness) -> None:
     _, updates = await accepted(gateway)
     for number in range(2, KEPT_ROUNDS + 1):
         await accepted(gateway, number)
@@ -152,7 +154,7 @@ async def test_a_receipt_is_given_again_long_after_the_round(gateway: GatewayHar
     assert gateway.receipts("d-0")[-1].header == updates["d-0"].header.hash
 
 
-async def test_results_of_somebody_else_are_rejected(gateway: GatewayHarness) -> None:
+async def test_results_from_the_wrong_sender_are_rejected(gateway: GatewayHarness) -> None:
     hash, _ = await revealed(gateway)
     gateway.end_round(1, hash)
     liar = gateway.fleet.signer("g-other", Role.GATEWAY, "other")
@@ -164,7 +166,7 @@ async def test_results_of_somebody_else_are_rejected(gateway: GatewayHarness) ->
     assert gateway.rejections.snapshot() == {RejectReason.WRONG_SENDER: 1}
 
 
-async def test_a_gateway_below_learns_from_the_one_above(gateway: GatewayHarness) -> None:
+async def test_results_are_published_for_a_round_with_only_a_child_gateway(gateway: GatewayHarness) -> None:
     fleet = gateway.fleet
     gateway.present("g-below", kind=MemberKind.GATEWAY)
     plan, hash = gateway.open_round()

@@ -158,7 +158,9 @@ def sensible(events: list[Any]) -> list[Any]:
 @given(
     st.sampled_from([PLAN, MASKED]), st.lists(st.sampled_from(EVENTS), max_size=40), st.randoms(use_true_random=False)
 )
-def test_no_order_repetition_or_crash_changes_the_set_or_the_sum(plan: Plan, events: list[Any], random: Any) -> None:
+def test_members_and_sum_are_unaffected_by_reordering_duplicates_and_crashes(
+    plan: Plan, events: list[Any], random: Any
+) -> None:
     """In any order, the first update of each device counts exactly once."""
     disk = Disk(SavedRound(plan=plan, hash=HASH))
     machine = disk.restart()

@@ -89,7 +89,7 @@ def proposed(machine: RoundMachine, *devices: str, now: int = T0) -> RoundMachin
 # --- Closing ---------------------------------------------------------------------------------------------------------
 
 
-def test_it_closes_when_all_expected_have_answered(make: Make) -> None:
+def test_round_closes_when_all_expected_devices_have_answered(make: Make) -> None:
     machine = make("a", "b")
     assert kinds(machine.handle(update("a"), T0)) == ["StoreUpdate"]
     instructions = machine.handle(update("b"), T0)
@@ -97,7 +97,7 @@ def test_it_closes_when_all_expected_have_answered(make: Make) -> None:
     assert kinds(machine.handle(MADE, T0)) == ["StoreProposal", "SendProposal"]
 
 
-def test_a_decline_is_an_answer_and_is_told_upward(make: Make) -> None:
+def test_decline_counts_as_an_answer_and_is_reported_in_the_proposal(make: Make) -> None:
     machine = make("a", "b")
     machine.handle(update("a"), T0)
     decline = ev.DeclineArrived(member="b", plan=HASH, message_id=name_of("x"), header=digest(b"x"), reason="labels")
@@ -116,7 +116,9 @@ def test_a_device_that_declined_may_still_send_an_update(make: Make) -> None:
 
 
 @pytest.mark.parametrize(("fraction", "devices", "needed"), [(0.7, 10, 7), (0.5, 3, 2), (0.01, 5, 1), (1.0, 4, 4)])
-def test_the_quorums_fraction_is_enough(make: Make, fraction: float, devices: int, needed: int) -> None:
+def test_round_closes_when_the_quorum_fraction_has_answered(
+    make: Make, fraction: float, devices: int, needed: int
+) -> None:
     plan, _ = FLEET.plan(1, quorum=fraction)
     machine = make(*map(str, range(devices)), plan=plan)
     for number in range(needed):
@@ -125,7 +127,7 @@ def test_the_quorums_fraction_is_enough(make: Make, fraction: float, devices: in
     assert machine.state is RoundState.PROPOSED
 
 
-def test_a_quorum_waits_until_slow_devices_have_had_the_plans_training_time(make: Make) -> None:
+def test_round_with_a_quorum_gives_stragglers_the_planned_training_time(make: Make) -> None:
     plan = changed_plan(FLEET.plan(1, quorum=0.5)[0], training=Training(seconds=2.0))
     slow, fast = make("a", "b", plan=plan), make("a", "b", plan=plan)
     for machine in (slow, fast):
@@ -137,7 +139,7 @@ def test_a_quorum_waits_until_slow_devices_have_had_the_plans_training_time(make
     assert kinds(slow.handle(TimerFired(), T0 + 2_400)) == ["MakeProposal"]
 
 
-def test_without_a_quorum_overdue_devices_are_given_up_and_sleeping_ones_are_not(make: Make) -> None:
+def test_round_without_a_quorum_stops_awaiting_overdue_but_not_sleeping_devices(make: Make) -> None:
     plan = changed_plan(PLAN, training=Training(seconds=2.0), quorum=replace(PLAN.quorum, fraction=0.8, overdue=0.5))
     machine = make("a", "b", "c", "d", plan=plan)
     machine.handle(update("a"), T0)
@@ -166,7 +168,7 @@ def masked_plan(seconds: float, **secure: Any) -> Plan:
 @pytest.mark.parametrize("seconds", [0.0, 2.0])
 @pytest.mark.parametrize("gateways", [(), ("below",)])
 @pytest.mark.parametrize("secure", [{"minimum_cohort": 5}, {"minimum_cohort": 2, "minimum_owners": 2}])
-def test_a_quorum_waits_for_a_device_without_which_the_site_has_no_sum(
+def test_round_with_a_quorum_awaits_a_device_needed_for_the_masked_sum(
     make: Make, seconds: float, gateways: tuple[str, ...], secure: dict[str, int]
 ) -> None:
     plan = masked_plan(seconds, **secure)
@@ -207,7 +209,7 @@ def test_without_a_training_time_a_quorum_waits_twice_as_long_as_its_devices_too
 
 
 @pytest.mark.parametrize(("seconds", "given"), [(2.0, 2_400), (0.0, 2_000)])
-def test_a_quorum_waits_for_devices_whose_timers_start_them_later(make: Make, seconds: float, given: int) -> None:
+def test_round_with_a_quorum_waits_for_devices_scheduled_to_wake_later(make: Make, seconds: float, given: int) -> None:
     plan = changed_plan(FLEET.plan(1, quorum=0.5)[0], training=Training(seconds=seconds))
     machine = make("a", "b", plan=plan, awake=T0 + 10_000)
     machine.handle(update("a"), T0 + 1_000)
@@ -241,7 +243,7 @@ def test_a_lost_device_stays_expected_and_one_that_withdraws_does_not(make: Make
     assert kinds(instructions) == ["MakeProposal"]
 
 
-def test_a_device_that_wakes_is_waited_for(make: Make) -> None:
+def test_device_that_becomes_ready_mid_round_is_awaited(make: Make) -> None:
     machine = make("a")
     machine.handle(ev.MemberChanged(kind=MemberKind.DEVICE, member="b", state=MemberState.READY), T0)
     assert kinds(machine.handle(update("a"), T0)) == ["StoreUpdate"]
@@ -249,7 +251,7 @@ def test_a_device_that_wakes_is_waited_for(make: Make) -> None:
     assert machine.state is RoundState.PROPOSED
 
 
-def test_a_gateway_below_that_comes_back_is_waited_for(make: Make) -> None:
+def test_child_gateway_that_reconnects_mid_round_is_awaited(make: Make) -> None:
     machine = make("a")
     machine.handle(ev.MemberChanged(kind=MemberKind.GATEWAY, member="g-1", state=MemberState.READY), T0)
     assert kinds(machine.handle(update("a"), T0)) == ["StoreUpdate"]
@@ -257,7 +259,7 @@ def test_a_gateway_below_that_comes_back_is_waited_for(make: Make) -> None:
     assert machine.state is RoundState.PROPOSED
 
 
-def test_it_waits_for_gateways_below_as_well(make: Make) -> None:
+def test_round_waits_for_the_proposals_of_all_child_gateways(make: Make) -> None:
     machine = make("a", gateways=("g-1", "g-2"))
     machine.handle(update("a"), T0)
     machine.handle(child("g-1", "x", "y"), T0)
@@ -265,7 +267,7 @@ def test_it_waits_for_gateways_below_as_well(make: Make) -> None:
     assert kinds(machine.handle(child("g-2"), T0)) == ["StoreChildProposal", "MakeProposal"]
 
 
-def test_the_deadline_ends_the_waiting(make: Make) -> None:
+def test_round_closes_at_the_deadline_despite_missing_answers(make: Make) -> None:
     machine = make("a", "b")
     machine.handle(update("a"), T0)
     assert machine.next_deadline() == PLAN.deadline
@@ -273,26 +275,26 @@ def test_the_deadline_ends_the_waiting(make: Make) -> None:
     assert kinds(machine.handle(TimerFired(), PLAN.deadline)) == ["MakeProposal"]
 
 
-def test_gateways_close_later_the_higher_they_stand() -> None:
+def test_higher_gateway_tiers_close_the_round_later() -> None:
     times = [close_time(PLAN, level) for level in range(PLAN.tiers)]
     assert times == [T0 + 60_000, T0 + 80_000]
     assert close_time(PLAN, 7) == PLAN.expires
 
 
-def test_where_nobody_is_expected_it_waits_a_moment(make: Make) -> None:
+def test_round_at_an_empty_site_closes_after_a_short_wait(make: Make) -> None:
     machine = make()
     assert machine.next_deadline() == T0 + EMPTY_SITE_WAIT
     assert kinds(machine.handle(TimerFired(), T0 + EMPTY_SITE_WAIT)) == ["MakeProposal"]
 
 
-def test_where_the_plan_selects_none_of_those_present_it_waits_for_nobody(make: Make) -> None:
+def test_round_closes_immediately_if_no_present_device_is_selected(make: Make) -> None:
     nobody = replace(PLAN, eligibility=replace(PLAN.eligibility, fraction=0.0))
     machine = make("a", "b", plan=nobody, settled=T0 - 1)
     assert machine.next_deadline() == T0 - 1
     assert kinds(machine.handle(TimerFired(), T0)) == ["MakeProposal"]
 
 
-def test_after_a_start_it_does_not_trust_presence_at_once(make: Make) -> None:
+def test_round_stays_open_until_presence_has_settled_after_startup(make: Make) -> None:
     machine = make("a", settled=T0 + 500)
     machine.handle(update("a"), T0)
     assert machine.next_deadline() == T0 + 500
@@ -300,7 +302,7 @@ def test_after_a_start_it_does_not_trust_presence_at_once(make: Make) -> None:
     assert machine.next_deadline() == PLAN.deadline
 
 
-def test_before_the_site_is_reached_it_waits_for_the_deadline(make: Make) -> None:
+def test_round_does_not_close_early_before_the_site_broker_is_connected(make: Make) -> None:
     machine = make("a", settled=NEVER)
     machine.handle(update("a"), T0)
     assert machine.next_deadline() == PLAN.deadline
@@ -335,7 +337,7 @@ def receipt(of: str, reason: RejectReason | None = None) -> ev.UpstreamReceiptAr
     return ev.UpstreamReceiptArrived(message_id=name_of(of), reason=reason)
 
 
-def test_a_childs_proposal_again_gets_the_commit_once_there_is_one(make: Make) -> None:
+def test_repeated_child_proposal_is_answered_with_the_commit_if_available(make: Make) -> None:
     machine = make(gateways=("g-1",))
     machine.handle(child("g-1", "x"), T0)
     machine.handle(MADE, T0)
@@ -365,7 +367,7 @@ def test_children_cannot_exceed_the_cohort(make: Make) -> None:
 # --- Commit and reveal -----------------------------------------------------------------------------------------------
 
 
-def test_what_the_commit_leaves_out_leaves_the_sum(make: Make) -> None:
+def test_updates_excluded_by_the_commit_are_dropped_from_the_sum(make: Make) -> None:
     machine = proposed(make("a", "b"), "a", "b")
     instructions = machine.handle(commit("b"), T0)
     assert kinds(instructions) == ["StoreCommit", "DropUpdates", "MakeReveal"]
@@ -373,7 +375,7 @@ def test_what_the_commit_leaves_out_leaves_the_sum(make: Make) -> None:
     assert only(ev.MakeReveal, instructions).count == 1
 
 
-def test_the_reveal_waits_for_the_children_that_are_in(make: Make) -> None:
+def test_reveal_waits_for_child_gateways_included_in_the_commit(make: Make) -> None:
     machine = make("a", gateways=("g-1", "g-2"))
     machine.handle(child("g-1", "x", "y"), T0)
     machine.handle(child("g-2", "z"), T0)
@@ -399,14 +401,14 @@ def test_a_second_commit_is_a_conflict_and_the_first_counts(make: Make) -> None:
     assert list(machine.record.own_part()) == [name_of("a/0")]
 
 
-def test_a_commit_of_what_was_never_proposed_changes_nothing(make: Make) -> None:
+def test_commit_that_does_not_match_the_proposal_is_rejected(make: Make) -> None:
     machine = proposed(make("a"), "a")
     for bad in (commit("a", "x"), commit("a", gateway="other"), commit("a", proposal=bytes(32))):
         assert only(ev.CountRejection, machine.handle(bad, T0)).reason is RejectReason.NOT_PROPOSED
     assert machine.state is RoundState.PROPOSED
 
 
-def test_below_another_gateway_a_commit_names_members_of_others(make: Make) -> None:
+def test_child_gateway_accepts_a_commit_that_lists_members_of_other_sites(make: Make) -> None:
     machine = proposed(make("a", direct=False), "a")
     assert kinds(machine.handle(commit("a", "x", gateway="above"), T0)) == ["StoreCommit", "MakeReveal"]
 
@@ -417,7 +419,7 @@ def test_an_empty_commit_needs_no_reveal(make: Make) -> None:
     assert machine.state is RoundState.CLOSED
 
 
-def test_proposal_and_reveal_are_sent_again_with_growing_pauses(make: Make) -> None:
+def test_proposal_and_reveal_are_resent_with_exponential_backoff(make: Make) -> None:
     machine = proposed(make("a"), "a")
     now, pauses = T0, []
     for _ in range(6):
@@ -432,7 +434,7 @@ def test_proposal_and_reveal_are_sent_again_with_growing_pauses(make: Make) -> N
     assert machine.next_deadline() == now + RETRY
 
 
-def test_while_the_cloud_is_away_nothing_is_sent_and_then_everything_is(make: Make) -> None:
+def test_proposal_is_held_during_an_upstream_outage_and_sent_on_reconnect(make: Make) -> None:
     machine = make("a")
     machine.handle(ev.UpstreamLost(), T0)
     machine.handle(update("a"), T0)
@@ -441,7 +443,7 @@ def test_while_the_cloud_is_away_nothing_is_sent_and_then_everything_is(make: Ma
     assert machine.handle(ev.UpstreamConnected(), T0) == [ev.SendProposal()]
 
 
-def test_a_receipt_ends_the_reveal_and_a_rejection_ends_the_round_here(make: Make) -> None:
+def test_reveal_receipt_or_proposal_rejection_closes_the_round(make: Make) -> None:
     machine = proposed(make("a"), "a")
     assert machine.handle(receipt("proposal", RejectReason.OVERLOADED), T0) == []
     assert machine.handle(receipt("proposal"), T0) == []
@@ -454,7 +456,7 @@ def test_a_receipt_ends_the_reveal_and_a_rejection_ends_the_round_here(make: Mak
     assert kinds(rejected.handle(receipt("proposal", RejectReason.LATE), T0)) == ["CountRejection", "StoreAnswered"]
 
 
-def test_what_waits_for_a_cloud_that_never_comes_back_is_given_up(make: Make) -> None:
+def test_round_is_abandoned_after_a_prolonged_upstream_outage(make: Make) -> None:
     proposal = proposed(make("a"), "a")
     waits = make("a", gateways=("g-1",))
     waits.handle(child("g-1", "x"), T0)
@@ -494,7 +496,7 @@ def test_the_outcome_of_every_invited_device_is_known(make: Make) -> None:
     }
 
 
-def test_an_update_that_the_commit_leaves_out_is_told_apart(make: Make) -> None:
+def test_update_excluded_by_the_commit_has_the_outcome_left_out(make: Make) -> None:
     machine = proposed(make("a", "b"), "a", "b")
     machine.handle(commit("a"), T0)
     assert machine.outcomes()["a"] == (DeviceOutcome.ACCEPTED, "")
@@ -502,7 +504,7 @@ def test_an_update_that_the_commit_leaves_out_is_told_apart(make: Make) -> None:
 
 
 @pytest.mark.parametrize("reason", list(DeclineReason))
-def test_in_a_private_round_no_reason_tells_of_a_devices_data(make: Make, reason: DeclineReason) -> None:
+def test_dp_round_outcomes_omit_data_dependent_decline_reasons(make: Make, reason: DeclineReason) -> None:
     machine = make("a", "b")
     machine.handle(declined("a", reason), T0)
     assert machine.outcomes()["a"] == (DeviceOutcome.DECLINED, reason)

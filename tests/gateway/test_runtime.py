@@ -28,7 +28,7 @@ from fleetfed.shared.wire.topics import Broadcast, MemberKind, SiteTopics, Verb
 from tests.gateway.scripted_site import Peer, Site, assemble, receipt_of, site_on
 
 
-async def test_a_round_from_the_manifest_to_the_receipt(site: Site) -> None:
+async def test_gateway_completes_a_round_from_manifest_to_receipt(site: Site) -> None:
     fleet, north = site.fleet, SiteTopics("demo", "north")
     coordinator = await site.coordinator()
     devices = [await site.device(f"d-{number}") for number in range(3)]
@@ -167,7 +167,7 @@ def ready_devices(coordinator: Peer, topic: str) -> int:
 
 
 @pytest.mark.parametrize(("kind", "settings"), [("embedded", {}), ("mosquitto", {}), ("mosquitto", {"durable": True})])
-async def test_what_comes_from_above_while_the_sites_broker_is_away_is_there_when_it_is_back(
+async def test_upstream_broadcasts_are_relayed_after_a_site_broker_outage(
     request: pytest.FixtureRequest, tmp_path: Path, kind: str, settings: dict[str, bool]
 ) -> None:
     start = request.getfixturevalue(f"{kind}_broker")
@@ -198,7 +198,7 @@ async def test_what_comes_from_above_while_the_sites_broker_is_away_is_there_whe
         assert gateway.machine.context.awake > lost, "the devices' time to reconnect starts when the broker is back"
 
 
-async def test_a_gateway_that_is_revoked_says_so(site: Site) -> None:
+async def test_revoked_gateway_reports_revocation_as_its_not_ready_reason(site: Site) -> None:
     gateway = site.gateway("g-north", "north")
     await site.start(gateway.run())
     coordinator = await site.coordinator()
@@ -207,7 +207,7 @@ async def test_a_gateway_that_is_revoked_says_so(site: Site) -> None:
     await eventually(lambda: "own certificate was revoked" in gateway.not_ready_reason())
 
 
-async def test_two_tiers_give_the_sum_that_one_tier_gives(site: Site) -> None:
+async def test_two_gateway_tiers_produce_the_same_sum_as_one(site: Site) -> None:
     fleet = site.fleet
     coordinator = await site.coordinator()
     await site.publish_model(coordinator, 1)
@@ -230,7 +230,7 @@ async def test_two_tiers_give_the_sum_that_one_tier_gives(site: Site) -> None:
     await eventually(lambda: lower.machine.round is not None and lower.machine.round.state == "closed")
 
 
-async def test_two_brokers_and_the_presence_of_a_gateway_that_dies(
+async def test_crashed_gateway_is_reported_lost_on_both_brokers(
     start_any_broker: Callable[..., Any], tmp_path: Path
 ) -> None:
     cloud, local = start_any_broker(tls=False), start_any_broker(tls=False)
@@ -298,7 +298,7 @@ async def test_a_restart_in_mid_round_clears_orphans_and_finishes_the_round(site
             pass
 
 
-async def test_it_serves_its_site_while_the_cloud_is_away_and_catches_up(
+async def test_gateway_serves_its_site_during_an_upstream_outage_and_catches_up(
     start_any_broker: Callable[..., Any], tmp_path: Path
 ) -> None:
     cloud, local = start_any_broker(tls=False), start_any_broker(tls=False)
@@ -334,7 +334,7 @@ async def test_it_serves_its_site_while_the_cloud_is_away_and_catches_up(
         assert codec.decode(Proposal, body, limit=len(body)).headers == (update.header.encode(),)
 
 
-async def test_a_coordinator_that_begins_to_listen_hears_again_what_was_retained(site: Site) -> None:
+async def test_presence_and_device_count_are_republished_when_the_coordinator_starts(site: Site) -> None:
     """Some brokers do not deliver retained messages to wildcard subscriptions, so they are published again."""
     await site.device("d-0")
     gateway = site.gateway("g-north", "north")

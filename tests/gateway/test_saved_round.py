@@ -18,7 +18,7 @@ from fleetfed.shared.wire.limits import MAX_TALLY
 FINAL = commit("d0", "d1", "d3", "x", "y")
 
 
-def test_facts_amount_to_states() -> None:
+def test_round_state_is_derived_from_the_saved_fields() -> None:
     record = SavedRound(plan=PLAN, hash=HASH)
     assert record.state() is RoundState.OPEN
     record.proposal = SentMessage(name_of("proposal"), Digest(b""))
@@ -35,7 +35,7 @@ def accepted(*devices: str) -> dict[str, AcceptedUpdate]:
     return {each: AcceptedUpdate(name_of(f"{each}/0"), Digest(b""), serial=1, size=1, owner=each) for each in devices}
 
 
-def test_a_commit_narrows_the_sites_part_and_that_of_each_gateway_below() -> None:
+def test_commit_restricts_local_and_child_members_to_those_it_lists() -> None:
     below = ChildContribution(name_of("proposal"), frozenset({name_of("x/0"), name_of("z/0")}))
     record = SavedRound(plan=PLAN, hash=HASH, accepted=accepted("d0", "d2"), children={"g-1": below})
     assert (set(record.own_part()), record.child_part("g-1")) == ({name_of("d0/0"), name_of("d2/0")}, frozenset())
@@ -51,7 +51,7 @@ def test_tallies_add_up_the_subtree_without_declines_that_an_update_replaced() -
     assert record.tallies(Counter(late=1)) == ({"busy": 3}, {"late": 4})
 
 
-def test_tallies_fit_a_proposal_whatever_a_gateway_below_reports() -> None:
+def test_tallies_stay_within_proposal_limits_for_any_child_report() -> None:
     below = ChildContribution(name_of("proposal"), frozenset(), rejected={str(n): MAX_TALLY for n in range(64)})
     _, rejected = SavedRound(plan=PLAN, hash=HASH, children={"g-1": below}).tallies(Counter({"0": 1, "late": 1}))
     assert rejected == below.rejected

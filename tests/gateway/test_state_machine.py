@@ -102,7 +102,7 @@ def test_a_later_plan_ends_the_round() -> None:
     machine.validate()
 
 
-def test_the_same_plan_again_is_ignored_and_so_is_its_end() -> None:
+def test_duplicate_plan_and_round_end_messages_are_ignored() -> None:
     machine = gateway()
     machine.handle(served(), T0)
     event = plan_event(1)
@@ -119,7 +119,7 @@ def test_the_same_plan_again_is_ignored_and_so_is_its_end() -> None:
     ("training", "awaited"),
     [(Training(seconds=2.0), False), (Training(live_statistics=False), False), (Training(epochs=2), True)],
 )
-def test_only_other_work_lets_a_round_wait_for_absent_devices_again(training: Training, awaited: bool) -> None:
+def test_absent_devices_are_awaited_again_only_if_the_training_work_changes(training: Training, awaited: bool) -> None:
     machine = gateway()
     machine.handle(served(), T0)
     for device in ("silent", "b", "c"):
@@ -169,7 +169,7 @@ def test_an_update_decoded_after_its_round_ended_is_late_even_if_another_is_open
     assert only(ev.Reject, machine.handle(update("a", plan=first.hash), T0)).reason is RejectReason.LATE
 
 
-def test_many_changes_share_one_device_count() -> None:
+def test_presence_changes_are_batched_into_one_device_count() -> None:
     machine = gateway()
     machine.handle(ev.UpstreamConnected(), T0)
     for number in range(5):
@@ -210,7 +210,7 @@ def with_round(*devices: str, gateways: tuple[str, ...] = ()) -> tuple[GatewayMa
     return machine, machine.round, event.hash
 
 
-def test_a_round_closes_with_the_list_that_revokes_all_who_are_still_awaited() -> None:
+def test_round_closes_when_all_awaited_members_are_revoked() -> None:
     machine, rnd, plan = with_round("a", "b", "c", gateways=("g-1",))
     machine.handle(update("a", plan=plan), T0)
     assert kinds(machine.handle(revoke("b"), T0)) == ["TellRevoked"]
@@ -238,7 +238,7 @@ def test_a_revoked_device_that_has_answered_stays_expected_and_its_update_is_not
     machine.validate()
 
 
-def test_a_presence_that_names_a_certificate_revoked_before_is_not_awaited() -> None:
+def test_member_announcing_an_already_revoked_certificate_is_not_awaited() -> None:
     machine, rnd, plan = with_round("a")
     machine.handle(revoke("b", "c"), T0)
     machine.handle(there("b"), T0)
@@ -253,7 +253,7 @@ def test_a_presence_that_names_a_certificate_revoked_before_is_not_awaited() -> 
     machine.validate()
 
 
-def test_a_site_of_revoked_devices_alone_proposes_nothing_at_once() -> None:
+def test_site_with_only_revoked_devices_sends_an_empty_proposal_immediately() -> None:
     machine, rnd, _ = with_round("a", "b")
     assert kinds(machine.handle(revoke("a", "b"), T0)) == ["TellRevoked", "TellRevoked", "MakeProposal"]
     assert (rnd.contributors, rnd.expected) == (0, set())
@@ -263,7 +263,7 @@ def closed_above(plan: ev.UpstreamPlanArrived) -> ev.UpstreamResultsArrived:
     return ev.UpstreamResultsArrived(results=Results(closed=pack_ids([plan.hash])))
 
 
-def test_a_round_that_the_gateway_above_has_closed_is_not_opened() -> None:
+def test_round_already_closed_upstream_is_not_opened() -> None:
     machine, plan = gateway(), plan_event(1)
     machine.handle(served(), T0)
     machine.handle(closed_above(plan), T0)
@@ -276,7 +276,7 @@ def test_a_round_that_the_gateway_above_has_closed_is_not_opened() -> None:
     machine.validate()
 
 
-def test_a_plan_that_waits_for_its_model_is_dropped_once_the_gateway_above_has_closed_the_round() -> None:
+def test_plan_waiting_for_its_model_is_dropped_when_upstream_closes_the_round() -> None:
     machine, plan = gateway(), plan_event(1)
     machine.handle(plan, T0)
     assert kinds(machine.handle(closed_above(plan), T0)) == ["PublishResults", "CountRejection"]
@@ -284,7 +284,7 @@ def test_a_plan_that_waits_for_its_model_is_dropped_once_the_gateway_above_has_c
     machine.validate()
 
 
-def test_a_gateway_takes_no_more_updates_once_the_one_above_has_closed_the_round() -> None:
+def test_updates_are_rejected_as_late_after_upstream_closes_the_round() -> None:
     machine, rnd, _ = with_round("d-0", "d-1")
     machine.handle(update("d-0", plan=rnd.record.hash), T0)
     closed = ev.UpstreamResultsArrived(results=Results(closed=pack_ids([rnd.record.hash])))
@@ -294,7 +294,7 @@ def test_a_gateway_takes_no_more_updates_once_the_one_above_has_closed_the_round
     machine.validate()
 
 
-def test_a_gateway_tells_those_below_that_they_come_too_late_and_nobody_else() -> None:
+def test_round_closure_is_announced_once_when_a_child_gateway_arrives_late() -> None:
     machine, rnd, _ = with_round("d-0")
     assert kinds(machine.handle(update("d-0", plan=rnd.record.hash), T0)) == ["StoreUpdate", "MakeProposal"]
     told = ev.PublishResults(Results(closed=pack_ids([rnd.record.hash])))
@@ -302,7 +302,7 @@ def test_a_gateway_tells_those_below_that_they_come_too_late_and_nobody_else() -
     assert told not in machine.handle(there("g-other", kind=MemberKind.GATEWAY), T0)
 
 
-def test_a_gateway_that_lost_its_journal_takes_no_updates_for_what_it_proposed_before() -> None:
+def test_gateway_with_a_lost_journal_rejects_updates_for_a_committed_round() -> None:
     machine, plan = gateway(), plan_event(1)
     ours = replace(commit("d-0", gateway="g"), plan=plan.hash)
     machine.handle(plan, T0)
@@ -379,17 +379,17 @@ def long_rounds(site: Site, *answer: str, rounds: int = 32) -> list[int]:
     return [number for number in range(1, rounds + 1) if site.round(*answer) > 10]
 
 
-def test_a_stopped_and_a_silent_device_hold_up_six_of_32_rounds() -> None:
+def test_sleeping_and_unresponsive_devices_delay_only_6_of_32_rounds() -> None:
     site = Site(*TEN)
     site.say("d-8", MemberState.SLEEPING)
     assert long_rounds(site, *TEN[:8]) == [1, 2, 4, 8, 16, 32]
 
 
-def test_a_silent_gateway_below_holds_up_six_of_32_rounds() -> None:
+def test_unresponsive_child_gateway_delays_only_6_of_32_rounds() -> None:
     assert long_rounds(Site("a", gateways=("g-1", "g-2")), "a", "g-1") == [1, 2, 4, 8, 16, 32]
 
 
-def test_other_settings_await_absent_devices_once_more() -> None:
+def test_changed_epochs_make_one_round_await_absent_devices_again() -> None:
     site = Site(*TEN)
     assert long_rounds(site, *TEN[:9], rounds=5) == [1, 2, 4]
     site.plan["training"] = Training(live_statistics=False)
@@ -399,7 +399,7 @@ def test_other_settings_await_absent_devices_once_more() -> None:
     assert site.round(*TEN[:9]) == 5
 
 
-def test_the_device_count_names_who_is_awaited_and_who_is_absent() -> None:
+def test_device_count_lists_awaited_and_absent_members() -> None:
     site = Site("a", "b", "c", "d", "e")
     long_rounds(site, "a", "b", "c", "d", rounds=2)
     seen: list[Any] = []
@@ -433,7 +433,7 @@ def test_a_device_that_comes_back_is_awaited_in_the_same_round() -> None:
 
 
 @pytest.mark.parametrize("goodbye", [MemberState.LOST, MemberState.DISCONNECTED, None])
-def test_a_device_that_restarts_forever_holds_up_few_rounds(goodbye: MemberState | None) -> None:
+def test_device_in_a_restart_loop_delays_at_most_7_of_32_rounds(goodbye: MemberState | None) -> None:
     site, session = Site(*TEN), 1
 
     def restart() -> None:
@@ -457,7 +457,7 @@ def test_a_device_that_leaves_just_before_the_deadline_has_missed_the_round() ->
     assert site.round(*TEN[:9]) == 5
 
 
-def test_a_slow_device_that_a_quorum_leaves_behind_is_not_marked_as_absent() -> None:
+def test_straggler_cut_off_by_the_quorum_is_not_marked_absent() -> None:
     site = Site(*TEN, quorum=0.8)
     for _ in range(9):
         site.round(*TEN[:8])
@@ -472,7 +472,7 @@ def test_absent_devices_may_complete_a_masked_sum_that_has_too_few_members() -> 
     assert site.round(*TEN[:3]) == 60, "two more are awaited"
 
 
-def test_a_crowded_site_gets_a_narrower_plan_that_outlives_a_restart(tmp_path: Path) -> None:
+def test_site_larger_than_the_cohort_gets_a_persisted_selection_fraction(tmp_path: Path) -> None:
     site, event = Site(*TEN), plan_event(1, cohort=4)
     out = site.machine.handle(event, T0)
     signed, fraction = split_fraction(next(each.raw for each in out if isinstance(each, ev.RelayPlan)))
@@ -488,7 +488,7 @@ def test_a_crowded_site_gets_a_narrower_plan_that_outlives_a_restart(tmp_path: P
     assert record.plan == site.machine.round.record.plan
 
 
-def test_a_round_that_latecomers_fill_tells_the_others_to_stop() -> None:
+def test_round_is_announced_closed_when_late_joiners_fill_the_cohort() -> None:
     site, event = Site("d-0"), plan_event(1, cohort=2)
     site.machine.handle(event, T0)
     for name in TEN:
@@ -523,7 +523,7 @@ def test_after_a_power_cut_the_round_waits_for_devices_that_start_more_slowly(tm
     assert restored.next_deadline() == record.plan.deadline
 
 
-def test_without_the_tier_above_no_device_count_is_due() -> None:
+def test_device_count_is_not_scheduled_while_upstream_is_disconnected() -> None:
     machine = GatewayMachine("north", GatewayContext(gateway="g-north", direct=True))
     machine.handle(ev.UpstreamConnected(), T0)
     machine.handle(ev.UpstreamLost(), T0 + 1)

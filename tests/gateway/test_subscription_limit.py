@@ -49,7 +49,7 @@ async def test_ten_subscriptions_suffice_for_downloads_and_the_quarantine_list(
 
 
 @pytest.mark.needs("mosquitto")
-async def test_a_gateway_that_died_during_a_download_ends_its_subscription(
+async def test_restart_after_a_crash_mid_download_removes_the_stale_subscription(
     managed_broker: ManagedBroker, tmp_path: Path
 ) -> None:
     managed_broker.listen()

@@ -37,7 +37,7 @@ def end(round: int, signer: bytes = HONEST) -> ev.RoundEndArrived:
     return ev.RoundEndArrived(round=round, plan=b"p" * 32, raw=f"end {round}".encode(), signer=signer)
 
 
-def test_rounds_that_a_thief_pushed_up_fall_when_the_key_is_listed_no_more() -> None:
+def test_round_number_raised_by_a_stolen_key_reverts_when_it_is_delisted() -> None:
     gateway = machine()
     gateway.handle(plan(4), NOW)
     gateway.handle(end(4), NOW)
@@ -54,7 +54,7 @@ def test_rounds_that_a_thief_pushed_up_fall_when_the_key_is_listed_no_more() -> 
     gateway.validate()
 
 
-def test_an_end_of_a_round_far_away_falls_too() -> None:
+def test_round_number_raised_by_a_forged_round_end_reverts_on_delisting() -> None:
     gateway = machine()
     gateway.handle(plan(4), NOW)
     gateway.handle(end(FAR, THIEF), NOW)
@@ -62,7 +62,7 @@ def test_an_end_of_a_round_far_away_falls_too() -> None:
     assert gateway.last_round == 4
 
 
-def test_an_open_round_of_a_coordinator_that_stays_goes_on() -> None:
+def test_open_round_of_a_still_listed_coordinator_continues() -> None:
     gateway = machine()
     gateway.handle(plan(3, THIEF), NOW)
     gateway.handle(plan(4), NOW)
@@ -72,7 +72,7 @@ def test_an_open_round_of_a_coordinator_that_stays_goes_on() -> None:
     assert gateway.handle(ev.CoordinatorsChanged(listed=frozenset({HONEST})), NOW) == []
 
 
-def test_a_plan_that_waits_for_its_model_is_dropped_with_its_coordinator() -> None:
+def test_waiting_plan_is_dropped_when_its_coordinator_is_delisted() -> None:
     gateway = GatewayMachine("north", GatewayContext(gateway="g", direct=True))
     gateway.handle(plan(FAR, THIEF), NOW)
     assert gateway.state is GatewayState.WAITING
@@ -81,7 +81,7 @@ def test_a_plan_that_waits_for_its_model_is_dropped_with_its_coordinator() -> No
     gateway.validate()
 
 
-def test_what_was_counted_before_keys_were_remembered_stays() -> None:
+def test_round_number_without_a_recorded_signer_is_never_lowered() -> None:
     gateway = machine(last_round=9)
     assert gateway.handle(ev.CoordinatorsChanged(listed=frozenset()), NOW) == []
     assert gateway.last_round == 9
@@ -92,7 +92,7 @@ def stored(round: int, fleet: SignedFleet) -> ev.StoreRound:
     return ev.StoreRound(round=round, hash=message.header.hash, raw=message.encode(), sizes=fleet.sizes)
 
 
-def test_the_journal_forgets_a_coordinator_as_the_machine_does(tmp_path: Path) -> None:
+def test_journal_discards_the_round_numbers_of_a_delisted_coordinator(tmp_path: Path) -> None:
     key = FLEET.coordinator.certificate.key_id
     journal = Journal(tmp_path / "journal.db")
     first = stored(4, FLEET)

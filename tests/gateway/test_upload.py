@@ -16,7 +16,7 @@ from fleetfed.shared.wire.chunks import inquiry, split
 from fleetfed.shared.wire.envelope import MessageKind
 
 
-async def test_an_unanswered_message_is_asked_for_and_only_its_lost_part_is_sent_again() -> None:
+async def test_unacknowledged_upload_sends_an_inquiry_and_resends_only_lost_chunks() -> None:
     message = SignedFleet().signer("d-1").sign(MessageKind.UPDATE, os.urandom(300_000), now=T0)
     raw, connection, tasks = message.encode(), RecordingConnection(), list[asyncio.Task[None]]()
 

@@ -43,7 +43,7 @@ async def rest(worker: WorkQueue) -> None:
     await done.wait()
 
 
-async def test_a_small_job_alone_stays_on_the_loop() -> None:
+async def test_single_small_job_runs_on_the_event_loop() -> None:
     executor, where = Counting(1), list[str]()
     worker = WorkQueue(executor)
     async with working(worker):
@@ -55,7 +55,7 @@ async def test_a_small_job_alone_stays_on_the_loop() -> None:
     assert executor.trips == 1
 
 
-async def test_many_jobs_share_a_trip_and_keep_their_order() -> None:
+async def test_jobs_are_batched_into_few_executor_calls_and_keep_their_order() -> None:
     executor, done = Counting(1), list[object]()
     worker = WorkQueue(executor)
     async with working(worker):
@@ -66,7 +66,7 @@ async def test_many_jobs_share_a_trip_and_keep_their_order() -> None:
     assert executor.trips <= 4
 
 
-async def test_a_rejection_is_handed_on_and_concerns_no_other_job() -> None:
+async def test_job_rejection_reaches_its_callback_without_affecting_other_jobs() -> None:
     def reject() -> None:
         raise RemoteProtocolError(RejectReason.OUT_OF_RANGE)
 
@@ -80,7 +80,7 @@ async def test_a_rejection_is_handed_on_and_concerns_no_other_job() -> None:
     assert done[1].reason is RejectReason.OUT_OF_RANGE
 
 
-async def test_whatever_else_goes_wrong_ends_it() -> None:
+async def test_unexpected_job_exception_terminates_the_work_queue() -> None:
     worker = WorkQueue(Counting(1))
     async with working(worker) as task:
         worker.do(lambda: 1 / 0, lambda _: None, small=True)
@@ -88,7 +88,7 @@ async def test_whatever_else_goes_wrong_ends_it() -> None:
             await task
 
 
-async def test_senders_wait_while_too_much_waits() -> None:
+async def test_full_work_queue_applies_backpressure_to_senders() -> None:
     worker, gate = WorkQueue(Counting(1)), threading.Event()
     async with working(worker):
         worker.do(gate.wait, lambda _: None, small=False, size=ROOM)

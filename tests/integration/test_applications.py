@@ -24,7 +24,7 @@ def follow(name: str, directory: Path) -> list[str]:
     return [text for line, text in output if line == "python app.py"]
 
 
-def test_watches_learn_activities_within_their_privacy_budget(tmp_path: Path) -> None:
+def test_wrist_example_learns_activities_within_its_privacy_budget(tmp_path: Path) -> None:
     pytest.importorskip("dp_accounting")
     (printed,) = follow("wrist.md", tmp_path)
     fleet = tmp_path / "fleet"
@@ -36,7 +36,7 @@ def test_watches_learn_activities_within_their_privacy_budget(tmp_path: Path) ->
     assert (ledger["participations"], ledger["left"]) == (10, 0)
 
 
-def test_a_robot_detects_an_obstacle_that_only_others_have_seen(tmp_path: Path) -> None:
+def test_robot_example_detects_an_obstacle_seen_only_by_other_robots(tmp_path: Path) -> None:
     before, after = (re.findall(r"\[(.*?)\] -> (\w+) \[(.*?)\]", text) for text in follow("robots.md", tmp_path))
     assert before[-1][1] != "cable"
     assert [label for _, label, _ in after] == ["crate", "pole", "cable"]

@@ -15,7 +15,7 @@ from fleetfed.shared.wire.messages import Command
 
 @pytest.mark.slow
 @pytest.mark.smoke
-async def test_a_log_that_is_put_back_while_the_coordinator_is_down_fails_the_check(tmp_path: Path) -> None:
+async def test_audit_check_detects_a_log_rolled_back_while_the_coordinator_is_down(tmp_path: Path) -> None:
     async with running(tmp_path, devices=1, without=["d-01", "g-north"]) as fleet:
         log, check = (
             fleet.directory.role("coordinator") / "state" / LOG,

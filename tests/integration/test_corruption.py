@@ -158,7 +158,9 @@ STARTS = {
 
 
 @pytest.mark.parametrize("name", STARTS)
-def test_a_role_starts_or_names_the_file_and_the_remedy(stopped: LocalFleet, tmp_path: Path, name: str) -> None:
+def test_role_with_a_corrupt_file_starts_or_reports_the_file_and_remedy(
+    stopped: LocalFleet, tmp_path: Path, name: str
+) -> None:
     role = stopped.directory.role(name)
     config, rejected = next(role.glob("*.toml")), dict[str, set[str]]()
     for path in corrupted(role / "state", tmp_path / "kept"):
@@ -171,7 +173,7 @@ def test_a_role_starts_or_names_the_file_and_the_remedy(stopped: LocalFleet, tmp
         assert not [error for error in errors if file not in error or KEPT_BY_OPERATORS[file] not in error]
 
 
-async def test_a_fleet_trains_on_after_every_role_had_corrupt_files(tmp_path: Path) -> None:
+async def test_training_continues_after_file_corruption_in_every_role(tmp_path: Path) -> None:
     async with prepared(tmp_path / "fleet", **FLEET) as fleet:
         await fleet.start()
         names = [COORDINATOR, GATEWAY, *fleet.devices, BROKER]
@@ -211,7 +213,7 @@ def has_intact_release(device: Path) -> bool:
     return False
 
 
-def test_the_enrollment_service_starts_or_names_the_file_and_the_remedy(tmp_path: Path) -> None:
+def test_enrollment_service_with_a_corrupt_file_starts_or_reports_the_remedy(tmp_path: Path) -> None:
     service = EnrollmentHarness(tmp_path)
     state, register = service.settings.state, service.settings.state / "enroll.sqlite"
     service.enroller.close()

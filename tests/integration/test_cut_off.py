@@ -40,7 +40,7 @@ def give_the_site_its_own_broker(fleet: LocalFleet, uplink: int) -> int:
 
 @pytest.mark.slow
 @pytest.mark.smoke
-async def test_a_site_that_is_cut_off_goes_on_and_delivers_afterward(tmp_path: Path) -> None:
+async def test_site_continues_during_an_uplink_outage_and_delivers_afterward(tmp_path: Path) -> None:
     async with prepared(tmp_path, devices=2, cohort=2) as fleet:
         fleet.lay_out()
         with Proxy(fleet.port) as uplink:

@@ -42,7 +42,7 @@ async def sign(fleet: LocalFleet, *words: object, code: int = 0) -> str:
     )
 
 
-async def test_an_operator_cannot_read_one_device(fleet: LocalFleet) -> None:
+async def test_default_policy_prevents_an_operator_from_isolating_one_update(fleet: LocalFleet) -> None:
     for settings, named in (
         ({"mode": "plain"}, "modes=plain,secure"),
         ({"minimum_cohort": 2}, "minimum_cohort=2"),
@@ -62,7 +62,7 @@ async def test_an_operator_cannot_read_one_device(fleet: LocalFleet) -> None:
     assert (await fleet.ask(Command.ROUND_STATUS))["version"] == 1
 
 
-async def test_a_far_rollback_and_a_large_step_need_no_owners(fleet: LocalFleet, tmp_path: Path) -> None:
+async def test_distant_rollback_and_large_step_need_no_policy_change(fleet: LocalFleet, tmp_path: Path) -> None:
     first, file, bound = await fleet.weights(), tmp_path / "moved.tflite", Policy().largest_step
     file.with_suffix(".card").write_bytes(fleet.card.encode())
     for version in (2, 3):
@@ -114,7 +114,7 @@ async def test_the_owners_allow_a_new_architecture_with_one_command(fleet: Local
     await fleet.held_by_all(2)
 
 
-async def test_operator_and_device_see_that_the_policy_allows_less(fleet: LocalFleet) -> None:
+async def test_weakened_policy_warning_appears_in_operator_and_device_status(fleet: LocalFleet) -> None:
     await sign(fleet, "set", "modes=plain,secure")
     await fleet.begin()
     await fleet.finished()

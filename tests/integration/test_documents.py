@@ -14,7 +14,7 @@ from fleetfed.sdk.local.layout import free_port
 
 @pytest.mark.slow
 @pytest.mark.smoke
-def test_the_guides_lead_from_nothing_to_a_trained_model_and_to_other_members(tmp_path: Path) -> None:
+def test_setup_rounds_and_members_guides_run_end_to_end(tmp_path: Path) -> None:
     pytest.importorskip("ai_edge_litert", reason="the device trains in LiteRT")
     guides = ROOT / "docs" / "how-to"
     with Reader(tmp_path, port=free_port()) as reader:

@@ -59,7 +59,7 @@ async def test_a_gateway_killed_after_it_gave_receipts_still_counts_what_it_acce
 
 
 @pytest.mark.slow
-async def test_a_coordinator_killed_in_mid_round_ends_the_same_round(tmp_path: Path) -> None:
+async def test_coordinator_killed_mid_round_completes_the_round_after_restart(tmp_path: Path) -> None:
     async with running(tmp_path, devices=4, cohort=2, gateways=2) as fleet:
         fleet.hold("d-04")
         await fleet.begin()
@@ -84,7 +84,7 @@ async def test_a_broker_killed_in_mid_round_loses_nothing_that_was_accepted(tmp_
         await assert_counted_once(fleet, 4)
 
 
-async def test_everybody_killed_at_once_ends_the_same_round(tmp_path: Path) -> None:
+async def test_round_completes_after_all_processes_are_killed_at_once(tmp_path: Path) -> None:
     async with running(tmp_path, devices=5) as fleet:
         fleet.hold("d-03")
         await fleet.begin()
@@ -113,7 +113,7 @@ async def test_a_device_asleep_during_the_announcement_joins_when_it_wakes(tmp_p
 
 
 @pytest.mark.slow
-async def test_a_round_without_a_lost_device_ends_at_the_deadline(tmp_path: Path) -> None:
+async def test_round_with_a_lost_device_completes_without_it_at_the_deadline(tmp_path: Path) -> None:
     async with running(tmp_path, devices=3, cohort=2, rounds={"deadline": 4.0, "expires": 8.0}) as fleet:
         fleet.hold("d-03")
         await fleet.begin()

@@ -34,7 +34,7 @@ async def noted(fleet: LocalFleet, command: Command, rows: str) -> str:
     return " ".join(found[0]["notes"])
 
 
-async def test_both_sides_name_another_format_and_rounds_do_not_wait(tmp_path: Path) -> None:
+async def test_wire_format_mismatch_is_reported_by_both_sides_and_delays_no_round(tmp_path: Path) -> None:
     async with running(tmp_path, devices=3, cohort=2, without=["d-02"], rounds={"start_when": 2}) as fleet:
         await start_next_version(fleet, "device", "d-02")
         assert "other_format: runs fleetfed-device 9.0.0" in await noted(fleet, Command.FLEET_DEVICES, "devices")

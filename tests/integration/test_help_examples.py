@@ -131,7 +131,7 @@ def outcome(line: str, directory: Path) -> str:
     return "" if began or not process.returncode else f"{process.returncode}: {error or said}"
 
 
-async def test_no_example_is_rejected_for_what_it_says(tmp_path: Path) -> None:
+async def test_help_examples_run_without_usage_errors(tmp_path: Path) -> None:
     failed = {}
     async with prepared(tmp_path / "fleet", devices=1, plain=True, policy={"exact_statistics": True}) as fleet:
         fleet.learn_digits()

@@ -54,7 +54,7 @@ async def test_rounds_stay_within_the_quotas(managed_broker: ManagedBroker, tmp_
 
 
 @pytest.mark.parametrize("service", ["aws-iot", "azure-event-grid", "emqx"])
-async def test_without_the_profile_the_quotas_are_exceeded_and_named(
+async def test_quota_violation_without_a_broker_profile_suggests_the_setting(
     managed_broker: ManagedBroker, tmp_path: Path, service: str
 ) -> None:
     """HiveMQ Cloud documents no quota that a fleet could exceed."""

@@ -16,7 +16,7 @@ from tests.sdk.test_callbacks import Recorder
 
 
 @pytest.mark.slow
-async def test_the_metrics_of_a_fleet_are_those_of_its_pooled_data(tmp_path: Path) -> None:
+async def test_fleet_metrics_match_the_metrics_of_the_pooled_data(tmp_path: Path) -> None:
     parts = partition(DIGITS.x, DIGITS.y, devices=4)
     rounds = {"mode": "secure", "minimum_cohort": 2, "minimum_sums": 1, "quorum_fraction": 1.0}
     async with prepared(

@@ -12,7 +12,7 @@ from fleetfed.sdk.local.layout import COORDINATOR
 
 
 @pytest.mark.slow
-async def test_a_coordinator_that_lost_its_objects_ends_the_round_and_makes_the_next(tmp_path: Path) -> None:
+async def test_coordinator_with_lost_local_blobs_completes_the_round_from_object_storage(tmp_path: Path) -> None:
     async with prepared(tmp_path / "fleet", devices=3, cohort=2) as fleet:
         fleet.settings.tables["storage"] = {"blobs": f"file://{tmp_path}/bucket"}
         await fleet.start()

@@ -54,7 +54,7 @@ async def test_every_device_counts_in_whichever_order_the_roles_start(tmp_path: 
             await fleet.held_by_all(number + 1)
 
 
-async def test_sites_take_turns_below_a_coordinator_that_runs_all_the_time(tmp_path: Path) -> None:
+async def test_round_counts_all_devices_when_on_demand_sites_run_in_sequence(tmp_path: Path) -> None:
     async with prepared(tmp_path, devices=4, cohort=2, gateways=2) as fleet:
         sites = [
             [*(device.id for device in fleet.tree.devices if device.site == gateway.site), gateway.id]

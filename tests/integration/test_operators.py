@@ -99,7 +99,7 @@ def connect(fleet: LocalFleet, member: str, *, slot: str = "", client_id: str = 
     return aiomqtt.Client("127.0.0.1", fleet.port, identifier=client_id, tls_context=context, timeout=PATIENCE)
 
 
-async def test_ten_commands_at_once_beside_a_dashboard(fleet: LocalFleet) -> None:
+async def test_ten_concurrent_commands_succeed_while_a_dashboard_is_connected(fleet: LocalFleet) -> None:
     options = ("--config", str(fleet.directory.path / "operator.toml"), "--timeout", str(PATIENCE))
     dashboard = await asyncio.create_subprocess_exec(*FLEETFED, "-v", "dashboard", *options, stdout=PIPE, stderr=PIPE)
     assert dashboard.stdout is not None

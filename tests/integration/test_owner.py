@@ -22,7 +22,7 @@ async def contributors(fleet: LocalFleet, number: int) -> list[str]:
     return list((await fleet.ask(Command.ROUND_CONTRIBUTORS, round=number))["devices"])
 
 
-async def test_floor_consent_pause_and_withdrawal(tmp_path: Path) -> None:
+async def test_device_owner_can_set_a_policy_floor_consent_pause_and_withdraw(tmp_path: Path) -> None:
     async with running(
         tmp_path / "fleet", devices=3, cohort=2, plain=True, without=["d-03"], rounds={"start_when": 2}
     ) as fleet:

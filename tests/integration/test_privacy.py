@@ -26,7 +26,7 @@ DEVICES, Z = 6, 40.0
     ],
     ids=["gateways", "devices"],
 )
-async def test_a_masked_fleet_makes_versions_with_everybodys_noise(
+async def test_secure_dp_rounds_add_the_expected_noise_until_the_budget_is_exhausted(
     tmp_path: Path, mechanism: dict[str, Any], variance: float
 ) -> None:
     privacy = {"noise_multiplier": Z, "participations": 2, "clip": 1.0, "epsilon": 8.0, **mechanism}

@@ -24,7 +24,7 @@ def improved(fleet: LocalFleet, path: Path, by: float) -> Path:
 
 @pytest.mark.slow
 @pytest.mark.smoke
-async def test_a_file_published_again_and_a_rollback_travel_as_patches(tmp_path: Path) -> None:
+async def test_republished_model_and_rollback_are_distributed_as_patches(tmp_path: Path) -> None:
     async with running(tmp_path / "fleet", devices=2, cohort=2, width=400) as fleet:
         first = await fleet.held_by_all(1)
         for version in (2, 3):

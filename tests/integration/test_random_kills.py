@@ -12,7 +12,7 @@ from fleetfed_testing.engines import MosquittoBroker
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("broker", ["embedded", "mosquitto"])
-async def test_every_device_is_told_what_became_of_its_update(tmp_path: Path, broker: str) -> None:
+async def test_every_device_receives_its_update_result_despite_random_kills(tmp_path: Path, broker: str) -> None:
     engine = MosquittoBroker() if broker == "mosquitto" else None
     report = await random_kills.run(tmp_path / "fleet", seconds=45, devices=4, cohort=2, engine=engine)
     assert report.wrong == []

@@ -16,7 +16,7 @@ from fleetfed.shared.wire.messages import Command
 pytestmark = pytest.mark.slow
 
 
-async def test_lists_and_trust_metadata_are_renewed_when_they_are_due(tmp_path: Path) -> None:
+async def test_crls_and_trust_metadata_are_renewed_when_due(tmp_path: Path) -> None:
     renew = runpy.run_path(str(Path(__file__).parents[2] / "deploy" / "compose" / "renew.py"))["renew"]
     fleet = LocalFleet(tmp_path, devices=1)
     try:

@@ -73,7 +73,7 @@ async def continues(fleet: LocalFleet, latest: str) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("rounds", "broker"), [({"mode": "plain"}, True), ({}, False), (PRIVATE, True)], ids=["plain", "masked", "private"]
 )
-async def test_the_next_round_starts_from_the_fleets_latest_model(
+async def test_restored_coordinator_continues_from_the_latest_model_of_the_fleet(
     tmp_path: Path, rounds: dict[str, Any], broker: bool
 ) -> None:
     plain = "mode" in rounds
@@ -90,7 +90,7 @@ async def test_the_next_round_starts_from_the_fleets_latest_model(
             assert (await fleet.ask(Command.ROUND_STATUS))["privacy"]["rounds"] == 5
 
 
-async def test_the_command_takes_trust_metadata_and_revocations_too(tmp_path: Path) -> None:
+async def test_catch_up_recovers_trust_metadata_and_revocations(tmp_path: Path) -> None:
     async with running(tmp_path / "fleet", devices=3, cohort=2, rounds={"start_when": 2}, without=["d-03"]) as fleet:
         fleet.tree = type(fleet.tree)(gateways=fleet.tree.gateways, devices=fleet.tree.devices[:2])
         state, keys = fleet.directory.role(COORDINATOR) / "state", ("--dir", fleet.directory.keys)
@@ -119,7 +119,7 @@ async def test_the_command_takes_trust_metadata_and_revocations_too(tmp_path: Pa
         assert (await fleet.finished(2))["outcome"] == "committed"
 
 
-async def test_a_model_that_only_devices_have_is_given_by_hand(tmp_path: Path) -> None:
+async def test_catch_up_accepts_a_model_file_copied_from_a_device(tmp_path: Path) -> None:
     async with running(tmp_path / "fleet", devices=2, cohort=2) as fleet:
         latest = await lose_three_rounds(fleet, tmp_path / "fleet.tar", broker=False)
         await lose_gateway_and_broker(fleet)
@@ -129,7 +129,7 @@ async def test_a_model_that_only_devices_have_is_given_by_hand(tmp_path: Path) -
         await continues(fleet, latest)
 
 
-async def test_devices_under_a_step_bound_go_back_to_the_model_of_the_backup(tmp_path: Path) -> None:
+async def test_devices_with_a_step_limit_revert_to_the_model_of_the_backup(tmp_path: Path) -> None:
     # Every round takes the largest step that is allowed.
     async with running(tmp_path / "fleet", devices=2, cohort=2, policy={"largest_step": 1e-3}) as fleet:
         await lose_three_rounds(fleet, tmp_path / "fleet.tar", broker=False)

@@ -51,13 +51,13 @@ def plain(tmp_path_factory: pytest.TempPathFactory) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.smoke
-async def test_masked_rounds_make_the_same_files_as_plain_ones(tmp_path: Path, plain: list[str]) -> None:
+async def test_secure_rounds_produce_the_same_models_as_plain_rounds(tmp_path: Path, plain: list[str]) -> None:
     assert await models(tmp_path / "flat") == plain
     assert await models(tmp_path / "two", gateways=2, tiers=2) == plain
 
 
 @pytest.mark.slow
-async def test_updates_within_a_budget_make_one_file_whatever_the_tree(tmp_path: Path) -> None:
+async def test_size_limited_updates_produce_the_same_model_in_any_topology(tmp_path: Path) -> None:
     small = {**SECURE, "update_bytes": 3000}
     made = await models(tmp_path / "two", small, gateways=2, tiers=2)
     assert await models(tmp_path / "flat", small) == made
@@ -74,7 +74,7 @@ async def assert_as_if_nothing_happened(fleet: LocalFleet, plain: list[str]) -> 
 
 
 @pytest.mark.slow
-async def test_a_gateway_killed_with_what_it_took_and_a_device_killed_twice(tmp_path: Path, plain: list[str]) -> None:
+async def test_secure_round_result_is_unaffected_by_gateway_and_device_kills(tmp_path: Path, plain: list[str]) -> None:
     async with fleet_of(tmp_path) as fleet:
         fleet.hold("d-04")
         await fleet.begin()
@@ -93,7 +93,9 @@ async def test_a_gateway_killed_with_what_it_took_and_a_device_killed_twice(tmp_
 
 
 @pytest.mark.slow
-async def test_a_gateway_killed_after_it_gave_receipts(tmp_path: Path, plain: list[str]) -> None:
+async def test_secure_round_result_is_unaffected_by_a_gateway_kill_after_receipts(
+    tmp_path: Path, plain: list[str]
+) -> None:
     """Its key of the round and what it took are on its disk."""
     async with fleet_of(tmp_path) as fleet:
         fleet.hold("d-03", "d-04")
@@ -108,7 +110,7 @@ async def test_a_gateway_killed_after_it_gave_receipts(tmp_path: Path, plain: li
 
 
 @pytest.mark.slow
-async def test_everybody_killed_at_once(tmp_path: Path, plain: list[str]) -> None:
+async def test_secure_round_result_is_unaffected_by_killing_all_processes(tmp_path: Path, plain: list[str]) -> None:
     async with fleet_of(tmp_path) as fleet:
         fleet.hold("d-04")
         await fleet.begin()

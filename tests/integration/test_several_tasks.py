@@ -187,7 +187,9 @@ async def train(path: Path, tasks: dict[str, dict[str, Any]]) -> dict[str, str]:
         return {name: await view.held_by_all(4) for name, view in views.items()}
 
 
-async def test_each_task_ends_in_the_same_file_as_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_tasks_produce_the_same_models_as_when_run_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "sitecustomize.py").write_text(_REPEATABLE_NOISE)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     tasks: dict[str, dict[str, Any]] = {"masked": {}, "private": {"privacy": PRIVATE | {"clip": 0.01}}}
@@ -229,7 +231,7 @@ async def test_a_task_whose_storage_fails_is_not_added(tmp_path: Path) -> None:
         assert len((await fleet.ask(Command.TASK_LIST))["tasks"]) == 1
 
 
-async def test_a_device_that_runs_once_answers_every_task_and_keeps_one_copy_of_the_trust(tmp_path: Path) -> None:
+async def test_run_once_answers_every_task_and_stores_trust_metadata_once(tmp_path: Path) -> None:
     async with prepared(tmp_path, devices=1, plain=True) as fleet:
         camera, (device,) = fleet.add_task("camera"), fleet.devices
         run_once = partial(

@@ -89,7 +89,7 @@ async def train(fleet: LocalFleet) -> None:
     await fleet.held_by_all(ROUNDS + 1)
 
 
-async def test_two_fleets_with_the_same_names_and_a_stranger_do_not_disturb_each_other(tmp_path: Path) -> None:
+async def test_identically_named_fleets_on_a_shared_broker_stay_isolated(tmp_path: Path) -> None:
     mosquitto = MosquittoProcess(BrokerConfig(port=free_port()), tmp_path / "mosquitto")
     async with contextlib.AsyncExitStack() as stack:
         await mosquitto.start()

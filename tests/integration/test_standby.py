@@ -33,7 +33,7 @@ def server() -> Iterator[PostgreSQL]:
         yield started
 
 
-async def test_rounds_and_audit_log_survive_a_takeover_and_the_one_back(tmp_path: Path, server: PostgreSQL) -> None:
+async def test_rounds_and_audit_log_survive_failover_and_failback(tmp_path: Path, server: PostgreSQL) -> None:
     assert (await takeovers.run(tmp_path, server.new_database(), kills=2)).wrong == []
 
 
@@ -95,7 +95,7 @@ async def test_a_standby_without_its_store_is_unhealthy_and_leaves_the_takeover_
         await eventually(lambda: not json.loads(status.read_text())["not_ready_reason"])
 
 
-async def test_readiness_checks_name_what_a_takeover_would_lack(tmp_path: Path, server: PostgreSQL) -> None:
+async def test_standby_readiness_checks_report_missing_prerequisites(tmp_path: Path, server: PostgreSQL) -> None:
     async with takeovers.pair(tmp_path, server.new_database(), members=False) as both:
         config = CoordinatorConfig.load(both.config(takeovers.NAMES[1]))
         read_only = str(

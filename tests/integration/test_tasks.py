@@ -74,7 +74,7 @@ def test_a_fleet_learns_each_task(name: str, metric: Metric, target: float, tmp_
 
 @pytest.mark.slow
 @pytest.mark.smoke
-def test_a_model_that_gives_numbers_stops_at_its_error(tmp_path: Path) -> None:
+def test_regression_run_stops_when_it_reaches_the_target_error(tmp_path: Path) -> None:
     """The whole way, with real processes: two inputs, a plan, masked sums, evaluation, tables."""
     source = model("number")
     (tmp_path / "number.tflite").write_bytes(source.file)

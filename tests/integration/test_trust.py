@@ -37,7 +37,7 @@ async def under(fleet: LocalFleet, version: int, names: Iterable[str]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.smoke
-async def test_a_policy_reaches_every_tier_and_outlives_whoever_is_killed(tmp_path: Path) -> None:
+async def test_new_policy_reaches_every_tier_and_survives_process_kills(tmp_path: Path) -> None:
     async with running(tmp_path, devices=2, cohort=2, gateways=1, tiers=2) as fleet:
         gateways = [gateway.id for gateway in fleet.tree.gateways]
         await fleet.begin()

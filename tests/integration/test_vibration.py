@@ -12,7 +12,7 @@ from fleetfed_testing.waiting import PATIENCE
 PAGE = ROOT / "docs" / "tutorials" / "vibration.md"
 
 
-def test_the_reader_writes_at_most_40_lines() -> None:
+def test_vibration_tutorial_needs_at_most_40_lines_of_code() -> None:
     lines = [line for step in steps(PAGE) for line in (step.text if isinstance(step, File) else step.line).splitlines()]
     assert sum(bool(line.partition("#")[0].strip()) for line in lines) <= 40
 

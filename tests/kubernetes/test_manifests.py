@@ -75,12 +75,12 @@ def selects(selector: Document, labels: dict[str, str]) -> bool:
 
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("name", FILES)
-def test_kubernetes_knows_every_field(name: str, version: str) -> None:
+def test_manifests_pass_strict_kubernetes_schema_validation(name: str, version: str) -> None:
     for document in documents(name):
         kubernetes_validate.validate(document, version, strict=True)
 
 
-def test_the_schema_rejects_what_it_does_not_know() -> None:
+def test_schema_validation_rejects_a_misspelled_field() -> None:
     document = copy.deepcopy(of_kind("StatefulSet")[0])
     pod(document)["containers"][0]["readinesProbe"] = {}
     with pytest.raises(kubernetes_validate.ValidationError, match="readinesProbe"):
@@ -88,7 +88,7 @@ def test_the_schema_rejects_what_it_does_not_know() -> None:
 
 
 @pytest.mark.parametrize("document", sets())
-def test_pods_are_as_restricted_as_their_namespaces_demand(document: Document) -> None:
+def test_pods_meet_the_restricted_pod_security_standard(document: Document) -> None:
     spec = pod(document)
     assert spec["automountServiceAccountToken"] is False
     context = spec["securityContext"]
@@ -108,7 +108,7 @@ def test_pods_are_as_restricted_as_their_namespaces_demand(document: Document) -
         assert probe in spec["containers"][0]
 
 
-def test_namespaces_demand_restricted_pods() -> None:
+def test_namespaces_enforce_the_restricted_pod_security_standard() -> None:
     for document in of_kind("Namespace"):
         assert document["metadata"]["labels"]["pod-security.kubernetes.io/enforce"] == "restricted"
     names = {document["metadata"]["name"] for document in of_kind("Namespace")}
@@ -116,7 +116,7 @@ def test_namespaces_demand_restricted_pods() -> None:
 
 
 @pytest.mark.parametrize("document", sets())
-def test_secrets_are_files(document: Document) -> None:
+def test_secrets_are_mounted_as_files_and_never_passed_in_the_environment(document: Document) -> None:
     for container in containers(document):
         assert "env" not in container
         assert "envFrom" not in container
@@ -128,7 +128,7 @@ def test_secrets_are_files(document: Document) -> None:
 
 
 @pytest.mark.parametrize("document", sets())
-def test_names_lead_somewhere(document: Document) -> None:
+def test_selector_service_volume_and_image_references_resolve(document: Document) -> None:
     namespace, spec = document["metadata"]["namespace"], pod(document)
     labels = document["spec"]["template"]["metadata"]["labels"]
     assert selects(document["spec"]["selector"], labels)
@@ -150,7 +150,7 @@ def test_names_lead_somewhere(document: Document) -> None:
     assert {container["image"] for container in containers(document)} <= images
 
 
-def test_every_policy_and_budget_selects_a_pod() -> None:
+def test_every_network_policy_and_disruption_budget_selects_a_pod() -> None:
     pods = [(d["metadata"]["namespace"], d["spec"]["template"]["metadata"]["labels"]) for d in of_kind("StatefulSet")]
     for kind, key in (("NetworkPolicy", "podSelector"), ("PodDisruptionBudget", "selector")):
         for document in of_kind(kind):
@@ -162,7 +162,7 @@ def test_every_policy_and_budget_selects_a_pod() -> None:
             assert matched, document["metadata"]
 
 
-def test_every_port_that_prometheus_asks_may_be_asked() -> None:
+def test_network_policies_allow_ingress_to_exactly_the_container_ports() -> None:
     allowed = {
         (document["metadata"]["namespace"], port["port"])
         for document in of_kind("NetworkPolicy")
@@ -179,7 +179,7 @@ def test_every_port_that_prometheus_asks_may_be_asked() -> None:
 
 
 @pytest.mark.parametrize("role", LOADERS)
-def test_the_settings_are_those_of_the_role(role: str, tmp_path: Path) -> None:
+def test_config_map_loads_and_matches_the_container_ports_and_mounts(role: str, tmp_path: Path) -> None:
     (text,) = (doc["data"][f"{role}.toml"] for doc in of_kind("ConfigMap") if f"{role}.toml" in doc["data"])
     path = tmp_path / f"{role}.toml"
     path.write_text(text)
@@ -213,7 +213,7 @@ def test_the_standby_patch_fits_the_coordinator() -> None:
     assert run_coordinator.make_context("run", added["args"][2:]).params["standby"]
 
 
-def test_the_rounds_are_those_that_the_first_policy_enforces() -> None:
+def test_configured_round_settings_match_the_initial_policy() -> None:
     (text,) = (doc["data"]["coordinator.toml"] for doc in of_kind("ConfigMap") if "coordinator.toml" in doc["data"])
     rounds, policy = tomllib.loads(text)["rounds"], first_policy(model=None)
     assert (rounds["mode"],) == policy.modes == ("secure",)
@@ -221,7 +221,7 @@ def test_the_rounds_are_those_that_the_first_policy_enforces() -> None:
 
 
 @pytest.mark.parametrize("document", sets())
-def test_what_is_unpacked_belongs_to_its_reader_alone(document: Document, tmp_path: Path) -> None:
+def test_init_container_unpacks_secrets_with_owner_only_permissions(document: Document, tmp_path: Path) -> None:
     (unpack,) = pod(document)["initContainers"]
     (script,) = unpack["args"]
     directory = "broker" if "/broker" in script else "identity"
@@ -243,7 +243,7 @@ def test_what_is_unpacked_belongs_to_its_reader_alone(document: Document, tmp_pa
     assert stat.S_IMODE(key.parent.stat().st_mode) == 0o700
 
 
-def test_the_secrets_that_are_packed_are_those_that_pods_unpack(tmp_path: Path) -> None:
+def test_packed_secrets_contain_the_files_that_pods_expect(tmp_path: Path) -> None:
     now = int(time.time() * 1000)
     keyring = Keyring.create(tmp_path / "keys", "demo", now=now)
     wanted = [

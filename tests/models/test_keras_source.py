@@ -35,12 +35,14 @@ def test_saved_files_and_functions_are_keras_models() -> None:
     assert not any(map(keras_source.is_keras_model, ("digits", "a.tflite", "keras")))
 
 
-def test_a_missing_file_is_named_before_tensorflow_is_needed(tmp_path: Path) -> None:
+def test_missing_model_file_is_reported_before_tensorflow_is_needed(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"cnn\.keras: no such file"):
         keras_source.build(str(tmp_path / "cnn.keras"))
 
 
-def test_the_options_reach_the_builder_and_its_files_come_back(builder: Callable[[str], None], tmp_path: Path) -> None:
+def test_build_passes_options_to_the_subprocess_and_returns_its_files(
+    builder: Callable[[str], None], tmp_path: Path
+) -> None:
     model = write_model(tmp_path)
     answer = json.dumps({"model": str(model), "card": str(model.with_suffix(".card")), "notes": ["a note"]})
     builder(f"echo \"$@\" > '{tmp_path}/arguments'; echo '{answer}'")
@@ -58,7 +60,9 @@ def test_the_options_reach_the_builder_and_its_files_come_back(builder: Callable
     ],
     ids=["rejected", "crashed", "killed"],
 )
-def test_a_build_that_fails_says_why(builder: Callable[[str], None], commands: str, words: str) -> None:
+def test_failed_build_subprocess_raises_config_error_with_the_cause(
+    builder: Callable[[str], None], commands: str, words: str
+) -> None:
     builder(commands)
     with pytest.raises(ConfigError, match=words):
         keras_source.build("nets:make")

@@ -21,7 +21,7 @@ HIDDEN_INPUTS = {"fedkeeper_cnn": 1024, "fedkeeper_dense": 784}
 
 
 @pytest.mark.parametrize("name", zoo.NAMES)
-def test_every_ready_model_loads_with_the_documented_size(name):
+def test_every_built_in_model_loads_with_the_documented_size(name):
     made = zoo.load(name)
     assert made.card.parameters == PARAMETERS[name]
     assert (made.card.input_shape, made.card.classes) == SHAPES[name]
@@ -42,7 +42,7 @@ def test_no_signature_declares_a_scalar_input(name):
 
 
 @pytest.mark.parametrize("name", zoo.NAMES)
-def test_first_weights_are_glorot_uniform_and_biases_zero(name):
+def test_initial_weights_are_glorot_uniform_and_biases_are_zero(name):
     card = zoo.load_card(name)
     parts = split_weights(zoo.initial_weights(card, 3), card.table)
     for slot, values in zip(card.tensors, parts, strict=True):
@@ -59,7 +59,7 @@ def test_first_weights_are_glorot_uniform_and_biases_zero(name):
         assert values.std() == pytest.approx(limit / math.sqrt(3), rel=0.25)
 
 
-def test_a_seed_names_one_file():
+def test_built_in_model_file_is_deterministic_per_seed():
     assert zoo.load("wrist", seed=1) == zoo.load("wrist", seed=1)
     assert zoo.load("wrist", seed=1).data != zoo.load("wrist", seed=2).data
     # Pinned: everyone who names a seed means these weights.
@@ -67,13 +67,13 @@ def test_a_seed_names_one_file():
     assert flat[:3].tolist() == [0.054244909435510635, -0.0911780446767807, -0.18180157244205475]
 
 
-def test_the_shipped_file_is_seed_zero():
+def test_shipped_model_has_the_initial_weights_of_seed_zero():
     made = zoo.load("digits")
     assert made.data == zoo._read("digits.tflite")
     assert np.array_equal(read_weights(made.data, made.card.table), zoo.initial_weights(made.card, 0))
 
 
-def test_what_is_unknown_is_rejected():
+def test_unknown_built_in_model_name_is_rejected():
     with pytest.raises(ConfigError, match="choose one of: digits, fedkeeper_cnn"):
         zoo.load("resnet")
     with pytest.raises(ConfigError, match="there is no built-in model"):

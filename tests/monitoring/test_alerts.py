@@ -60,14 +60,14 @@ def _which(alert: str) -> str:
 @pytest.mark.slow
 @pytest.mark.smoke
 @pytest.mark.needs("promtool")
-def test_every_alert_fires_on_what_it_is_for_and_a_healthy_fleet_is_quiet(tmp_path: Path) -> None:
+def test_every_alert_fires_on_its_trigger_series_and_not_on_healthy_data(tmp_path: Path) -> None:
     cases = [(alert, series, 1) for alert, series in FIRING.items()]
     done = _replay(tmp_path, [*cases, ("", HEALTHY, 0)])
     assert done.returncode == 0, done.stdout + done.stderr
 
 
 @pytest.mark.needs("promtool")
-def test_what_the_enrollment_service_published_expires_sooner_than_the_rest(tmp_path: Path) -> None:
+def test_devices_metadata_has_a_shorter_expiry_alert_threshold(tmp_path: Path) -> None:
     """It is good for a week and published anew each day, so a warning of two weeks would never end."""
     series = 'fleetfed_trust_expiry_timestamp_seconds{metadata="devices"}'
     cases = [("FleetfedTrustExpires", {series: f"{days * 86400}x200"}, fires) for days, fires in ((7, 0), (2, 1))]
@@ -76,15 +76,15 @@ def test_what_the_enrollment_service_published_expires_sooner_than_the_rest(tmp_
 
 
 @pytest.mark.needs("promtool")
-def test_a_test_of_an_alert_can_fail(tmp_path: Path) -> None:
+def test_alert_replay_fails_when_an_expected_alert_does_not_fire(tmp_path: Path) -> None:
     assert _replay(tmp_path, [("FleetfedRoundsWait", HEALTHY, 1)]).returncode != 0
 
 
-def test_every_alert_is_provoked() -> None:
+def test_every_alert_has_a_trigger_series() -> None:
     assert {rule["alert"] for rule in rules()} == FIRING.keys()
 
 
-def test_every_alert_is_set_off_by_real_processes() -> None:
+def test_every_alert_has_a_test_with_real_processes() -> None:
     # Those that it waits for; a name may stand among the quiet ones too.
     real = set(re.findall(r'"(Fleetfed\w+)": ', REAL.read_text()))
     assert real == FIRING.keys()
@@ -93,12 +93,12 @@ def test_every_alert_is_set_off_by_real_processes() -> None:
 @pytest.mark.parametrize(
     ("duration", "expected"), [("5m", 300), ("1h30m", 5400), ("90s", 90), ("500ms", 0.5), ("1d", 86_400)]
 )
-def test_durations_as_prometheus_writes_them(duration: str, expected: float) -> None:
+def test_prometheus_durations_are_parsed_to_seconds(duration: str, expected: float) -> None:
     assert seconds(duration) == expected
 
 
 @pytest.mark.parametrize("duration", ["", "5", "m", "5 m", "1h-", "1x"])
-def test_what_is_no_duration(duration: str) -> None:
+def test_invalid_prometheus_duration_raises_value_error(duration: str) -> None:
     with pytest.raises(ValueError, match="no duration"):
         seconds(duration)
 
@@ -106,7 +106,7 @@ def test_what_is_no_duration(duration: str) -> None:
 RULE: Final = {"alert": "A", "expr": 'rate(a{b="c[1h]"}[1h]) > 300 and max_over_time(b[10m]) > 5', "for": "15m"}
 
 
-def test_time_is_made_shorter_and_nothing_else() -> None:
+def test_rule_acceleration_scales_only_durations() -> None:
     (group,) = yaml.safe_load(hurried(ALERTS.read_text(), factor=1.0, least=0.0))["groups"][:1]
     assert group["name"] == "fleetfed-rounds"
     text = yaml.safe_dump({"groups": [{"name": "g", "rules": [RULE, {"alert": "B", "expr": "b > 3600"}]}]})
@@ -117,7 +117,7 @@ def test_time_is_made_shorter_and_nothing_else() -> None:
 
 
 @pytest.mark.needs("promtool")
-def test_rules_are_valid_before_and_after(tmp_path: Path) -> None:
+def test_original_and_accelerated_rules_pass_promtool_check(tmp_path: Path) -> None:
     faster = tmp_path / "faster.yml"
     faster.write_text(hurried(ALERTS.read_text(), factor=120.0, least=3.0))
     subprocess.run(["promtool", "check", "rules", str(ALERTS), str(faster)], check=True, capture_output=True)
@@ -126,14 +126,14 @@ def test_rules_are_valid_before_and_after(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "change", [{"expr": "a offset 1h > 1"}, {"expr": "max_over_time(a[1h:5m]) > 1"}, {"keep_firing_for": "5m"}]
 )
-def test_a_duration_of_another_kind_is_not_passed_over(change: dict[str, str]) -> None:
+def test_rule_acceleration_rejects_unsupported_duration_syntax(change: dict[str, str]) -> None:
     text = yaml.safe_dump({"groups": [{"name": "g", "rules": [RULE | change]}]})
     with pytest.raises(ValueError):
         hurried(text, factor=2.0, least=1.0)
 
 
 @pytest.mark.parametrize("rule", rules(), ids=lambda rule: str(rule["alert"]))
-def test_an_alert_has_a_runbook_a_mode_and_known_series(rule: dict[str, Any]) -> None:
+def test_every_alert_has_a_runbook_a_failure_mode_and_known_series(rule: dict[str, Any]) -> None:
     assert rule["labels"]["severity"] in ("page", "ticket", "info")
     assert rule["labels"]["failure"] in MODES
     used = set(_NAME.findall(rule["expr"]))
@@ -149,6 +149,6 @@ def test_the_list_of_runbooks_has_every_alert_with_its_severity() -> None:
         assert f"[{rule['alert']}]({_kebab(rule['alert'])}.md) | {rule['labels']['severity']} |" in text
 
 
-def test_no_runbook_is_left_over() -> None:
+def test_every_runbook_belongs_to_an_alert() -> None:
     wanted = {f"{_kebab(rule['alert'])}.md" for rule in rules()} | {"README.md"}
     assert {path.name for path in RUNBOOKS.iterdir()} == wanted

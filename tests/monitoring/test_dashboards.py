@@ -55,12 +55,12 @@ def queries(name: str) -> Iterator[tuple[str, str]]:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_the_files_are_what_the_builder_writes(name: str) -> None:
+def test_dashboard_files_match_the_builder_output(name: str) -> None:
     assert load(name) == _builder().build(name)
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_grafanas_own_schema_knows_everything_in_a_dashboard(name: str) -> None:
+def test_dashboards_use_only_fields_in_the_grafana_schema(name: str) -> None:
     """What Grafana does not know it passes over without a word: an option that is misspelled would just do nothing."""
     plugins.register_default_plugins()
     dashboard = load(name)
@@ -81,7 +81,7 @@ def _lost(ours: Any, read: Any, place: str = "") -> Iterator[str]:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_the_panels_of_a_dashboard_have_each_their_place(name: str) -> None:
+def test_dashboard_panels_have_unique_ids_and_do_not_overlap(name: str) -> None:
     dashboard = load(name)
     assert dashboard["uid"] == f"fleetfed-{name}"
     assert dashboard["schemaVersion"] >= 36
@@ -100,7 +100,7 @@ def test_the_panels_of_a_dashboard_have_each_their_place(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_every_query_asks_for_series_that_a_role_shows(name: str) -> None:
+def test_dashboard_queries_use_only_exported_series(name: str) -> None:
     for title, query in queries(name):
         assert "$" not in query, title
         used = set(re.findall(r"\b(?:fleetfed|process)_[a-z_]+\b", query))
@@ -108,7 +108,7 @@ def test_every_query_asks_for_series_that_a_role_shows(name: str) -> None:
         assert used <= SERIES, (title, used - SERIES)
 
 
-def test_grafana_finds_them() -> None:
+def test_grafana_provisioning_sets_dashboard_path_and_default_datasource() -> None:
     directory = ROOT / "deploy/monitoring/provisioning"
     (provider,) = yaml.safe_load((directory / "dashboards/fleetfed.yml").read_text())["providers"]
     assert provider["options"]["path"] == "/etc/grafana/fleetfed"

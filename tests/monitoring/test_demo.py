@@ -44,7 +44,7 @@ def assert_no_secrets(directory: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_demo_with_metrics(tmp_path: Path) -> None:
+def test_demo_with_metrics_exports_round_and_device_metrics(tmp_path: Path) -> None:
     directory = tmp_path / "demo"
     options = ["--devices", "4", "--gateways", "2", "--rounds", "2", "--metrics", "--keep"]
     command = [sys.executable, "-P", "-m", "fleetfed.cli", "demo", "--dir", str(directory), *options]

@@ -102,7 +102,9 @@ async def world(
     await made.stop_gateway()
 
 
-async def test_a_devices_word_reaches_its_gateways_page(world: World, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_device_telemetry_reaches_the_gateway_and_health_tracks_the_connection(
+    world: World, capsys: pytest.CaptureFixture[str]
+) -> None:
     async with world.device():
         await eventually(lambda: len(world.gateway.telemetry))
         seen = complete(world.gateway.collect())
@@ -123,7 +125,7 @@ async def test_a_devices_word_reaches_its_gateways_page(world: World, capsys: py
     assert (code, why.startswith("not healthy: not connected to the broker")) == (1, True)
 
 
-async def test_a_device_that_hangs_is_not_well(world: World, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_device_with_a_stale_status_file_is_unhealthy(world: World, capsys: pytest.CaptureFixture[str]) -> None:
     path = world.directory / "state" / "status.json"
     path.parent.mkdir(exist_ok=True)
     path.write_text(json.dumps({"updated": unix_ms() - 500_000, "not_ready_reason": ""}))
@@ -134,7 +136,7 @@ async def test_a_device_that_hangs_is_not_well(world: World, capsys: pytest.Capt
     assert "the service is not running or is stuck" in why
 
 
-def test_what_tells_costs_a_device_no_library() -> None:
+def test_device_runtime_imports_no_metrics_server_libraries() -> None:
     loaded = subprocess.run(
         [sys.executable, "-c", "import sys, fleetfed.device.agent.runtime; print('\\n'.join(sys.modules))"],
         capture_output=True,

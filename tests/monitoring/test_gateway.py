@@ -95,7 +95,7 @@ async def world(
         await tasks[1]
 
 
-async def test_what_devices_tell_is_on_the_gateways_page(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_device_telemetry_is_exported_in_gateway_metrics(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(monitoring, "_MOST_DEVICES", 2)
     told = Telemetry(
         started=1_700_000_000_000,
@@ -130,7 +130,7 @@ async def test_what_devices_tell_is_on_the_gateways_page(world: World, monkeypat
     assert seen.labeled("fleetfed_device_resident_memory_bytes", "device") == {"d-0", "d-1"}
 
 
-async def test_lost_devices_and_nonsense_are_counted(world: World) -> None:
+async def test_lost_devices_and_malformed_messages_are_counted_as_failures(world: World) -> None:
     await world.presence("d-0", MemberState.READY)
     await world.presence("d-0", MemberState.LOST)
     await world.tell("d-0", b"\xc1")
@@ -142,7 +142,7 @@ async def test_lost_devices_and_nonsense_are_counted(world: World) -> None:
     assert seen.labeled("fleetfed_failures_total", "failure") == {str(mode) for mode in MODES}
 
 
-async def test_of_a_revoked_device_nothing_is_shown(world: World) -> None:
+async def test_revoked_device_is_removed_from_gateway_metrics(world: World) -> None:
     for serial, device in enumerate(("d-0", "d-1"), 7):
         await world.presence(device, MemberState.READY, serial=serial)
         await world.tell(device, codec.encode(Telemetry(started=1)))
@@ -155,7 +155,9 @@ async def test_of_a_revoked_device_nothing_is_shown(world: World) -> None:
     assert seen.labeled("fleetfed_device_resident_memory_bytes", "device") == {"d-1"}
 
 
-async def test_a_rejection_is_logged_with_whose_message_it_was(world: World, caplog: pytest.LogCaptureFixture) -> None:
+async def test_rejection_log_line_includes_the_sender_and_reason(
+    world: World, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level("INFO")
     await world.tell("d-0", b"\xc1")
     await eventually(lambda: world.gateway.rejections.snapshot())
@@ -167,7 +169,7 @@ async def test_a_rejection_is_logged_with_whose_message_it_was(world: World, cap
     assert "round" not in line
 
 
-async def test_everything_that_a_gateway_always_knows_is_there(world: World) -> None:
+async def test_idle_gateway_exports_all_baseline_metrics(world: World) -> None:
     seen = await world.scrape()
     # Of a gateway without devices, trust metadata and TLS, that has rejected nothing.
     missing = {
@@ -182,7 +184,9 @@ async def test_everything_that_a_gateway_always_knows_is_there(world: World) -> 
     assert seen.value("fleetfed_commits_rejected_total", reason="below_owners", failure="privacy") == 0
 
 
-async def test_it_is_well_while_it_is_connected(world: World, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_gateway_is_ready_only_while_connected_to_the_broker(
+    world: World, capsys: pytest.CaptureFixture[str]
+) -> None:
     status = world.path.parent / "state" / "status.json"
     await eventually(lambda: status.exists() and not json.loads(status.read_text())["not_ready_reason"])
     assert await world.healthy(capsys) == (0, "")
@@ -202,7 +206,7 @@ async def test_it_is_well_while_it_is_connected(world: World, capsys: pytest.Cap
     assert await world.healthy(capsys) == (0, "")
 
 
-def test_who_never_ran_is_not_well(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_gateway_without_a_status_file_is_unhealthy(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (tmp_path / "gateway.toml").write_text('identity = "i"\nstate = "s"\n[broker]\nhost = "127.0.0.1"\ntls = false\n')
     assert cli.main(["status", "--config", str(tmp_path / "gateway.toml"), "--healthy"]) == 1
     assert "creates this file when it starts" in capsys.readouterr().out

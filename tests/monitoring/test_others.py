@@ -46,7 +46,7 @@ def missing(seen: Scrape, role: MetricSource) -> set[str]:
     return {name for name in of_role(role) if name not in seen.kinds and not name.startswith("fleetfed_trust_")}
 
 
-async def test_the_enrollment_service(tmp_path: Path, ports: list[int]) -> None:
+async def test_enrollment_service_exports_metrics_and_readiness(tmp_path: Path, ports: list[int]) -> None:
     enrollment = EnrollmentHarness(tmp_path)
     settings = dataclasses.replace(
         enrollment.settings,
@@ -78,7 +78,9 @@ async def test_the_enrollment_service(tmp_path: Path, ports: list[int]) -> None:
         enrollment.enroller.close()
 
 
-async def test_whose_port_is_taken_does_not_start(embedded_broker: Callable[..., Embedded], tmp_path: Path) -> None:
+async def test_service_fails_to_start_when_its_monitoring_port_is_in_use(
+    embedded_broker: Callable[..., Embedded], tmp_path: Path
+) -> None:
     broker = embedded_broker(tls=False)
     taken = f'[monitoring]\nlisten = "127.0.0.1:{broker.port}"\n'
     rest = f'{taken}[broker]\nhost = "127.0.0.1"\nport = {broker.port}\ntls = false\n'
@@ -99,7 +101,7 @@ async def test_whose_port_is_taken_does_not_start(embedded_broker: Callable[...,
     enrollment.enroller.close()
 
 
-def test_a_service_that_writes_no_lists_says_so(tmp_path: Path) -> None:
+def test_enrollment_service_without_crl_output_reports_zero_expiry(tmp_path: Path) -> None:
     enrollment = EnrollmentHarness(tmp_path)
     samples = complete(EnrollService(enrollment.enroller, enrollment.settings).collect())
     enrollment.enroller.close()

@@ -59,7 +59,7 @@ _NOT_IN_THIS_FLEET: Final = {
 _ROUNDS: Final[dict[str, Any]] = {"deadline": 5.0, "expires": 8.0, "start_when": 2}
 
 
-async def test_a_healthy_fleet_is_quiet(tmp_path: Path) -> None:
+async def test_healthy_fleet_fires_no_alerts(tmp_path: Path) -> None:
     rounds = {"mode": "secure", "minimum_cohort": 2, "start_when": 4, "interval": 0.5}
     shape: dict[str, Any] = {
         "devices": 4,
@@ -89,7 +89,7 @@ async def test_a_healthy_fleet_is_quiet(tmp_path: Path) -> None:
             assert {each for each in selectors if not prometheus.shows(each)} == _NOT_IN_THIS_FLEET
 
 
-async def test_processes_that_are_gone(tmp_path: Path) -> None:
+async def test_killed_processes_fire_alerts_that_clear_after_restart(tmp_path: Path) -> None:
     # Plain rounds, because one device remains at each site.
     fleet_shape: dict[str, Any] = {
         "devices": 4,
@@ -137,7 +137,7 @@ async def test_processes_that_are_gone(tmp_path: Path) -> None:
         await prometheus.until(quiet=("FleetfedParticipationLow",))
 
 
-async def test_messages_that_do_not_belong(tmp_path: Path) -> None:
+async def test_invalid_messages_and_repeated_reconnects_fire_alerts(tmp_path: Path) -> None:
     shape: dict[str, Any] = {"devices": 4, "cohort": 2, "gateways": 2, "trainer": "misbehaving", "rounds": _ROUNDS}
     with contextlib.ExitStack() as stack:
         async with prepared(tmp_path / "fleet", metrics=True, **shape) as fleet:
@@ -158,7 +158,7 @@ async def test_messages_that_do_not_belong(tmp_path: Path) -> None:
                 await prometheus.until(firing={"FleetfedReconnects": [{"side": "site", **instance(fleet, "g-north")}]})
 
 
-async def test_rounds_and_models_that_go_wrong(tmp_path: Path) -> None:
+async def test_aborted_rounds_divergence_and_release_rollback_fire_alerts(tmp_path: Path) -> None:
     rounds = {"start_when": 4}
     policy = {"same_work": False, "largest_step": 0.0}
     async with prepared(
@@ -199,7 +199,7 @@ async def test_rounds_and_models_that_go_wrong(tmp_path: Path) -> None:
             await prometheus.until(firing={"FleetfedReleaseRolledBack": [{}]})
 
 
-async def test_data_that_drift(tmp_path: Path) -> None:
+async def test_data_drift_fires_the_drift_alert(tmp_path: Path) -> None:
     rounds = {"start_when": 2, "minimum_sums": 1, "drift": {"rounds": 1, "interval": 0}}
     async with prepared(
         tmp_path / "fleet",
@@ -250,7 +250,7 @@ async def test_expiring_trust_and_failing_sums_raise_alerts(tmp_path: Path) -> N
         await prometheus.until(quiet=("FleetfedTrustStale",))
 
 
-async def test_a_disk_that_is_nearly_full(tmp_path: Path) -> None:
+async def test_nearly_full_disk_fires_the_disk_full_alert(tmp_path: Path) -> None:
     async with prepared(tmp_path / "fleet", metrics=True, devices=1) as fleet:
         fleet.lay_out()
         with small_disk(fleet.directory.role("g-north") / "state") as state:
@@ -263,7 +263,7 @@ async def test_a_disk_that_is_nearly_full(tmp_path: Path) -> None:
             await fleet.kill("g-north")
 
 
-async def test_privacy_that_is_spent(tmp_path: Path) -> None:
+async def test_exhausted_privacy_budget_fires_the_privacy_budget_alert(tmp_path: Path) -> None:
     pytest.importorskip("dp_accounting", reason="needs the extra `privacy`")
     rounds = {"start_when": 4, "privacy": {"epsilon": 8.0, "delta": 1e-5, "participations": 1}}
     shape: dict[str, Any] = {"devices": 4, "cohort": 2, "trainer": "misbehaving", "rounds": rounds}
@@ -272,7 +272,7 @@ async def test_privacy_that_is_spent(tmp_path: Path) -> None:
         await prometheus.until(firing={"FleetfedPrivacyBudget": [instance(fleet, COORDINATOR)]})
 
 
-async def test_a_coordinator_that_asks_for_a_single_update(tmp_path: Path) -> None:
+async def test_commit_to_a_single_update_fires_the_commits_rejected_alert(tmp_path: Path) -> None:
     rounds = {"mode": "secure", "minimum_cohort": 2, "deadline": 10.0, "expires": 15.0, "start_when": 2}
     shape: dict[str, Any] = {"devices": 2, "cohort": 2, "trainer": "misbehaving", "rounds": rounds}
     async with running(tmp_path / "fleet", metrics=True, **shape) as fleet, monitored(fleet) as prometheus:
@@ -288,7 +288,7 @@ async def test_a_coordinator_that_asks_for_a_single_update(tmp_path: Path) -> No
         await prometheus.until(firing={"FleetfedCommitsRejected": [instance(fleet, "g-north")]})
 
 
-async def test_a_revocation_list_that_ends(tmp_path: Path) -> None:
+async def test_expiring_revocation_list_fires_an_alert_until_renewed(tmp_path: Path) -> None:
     async with prepared(tmp_path / "fleet", metrics=True, devices=1) as fleet:
         keyring = fleet.lay_out()
         issued = keyring.issue([NewMember(id="enroller", role=MemberRole.ENROLLER, hosts=(HOST,))], now=unix_ms())

@@ -62,7 +62,9 @@ def find_mistake(
     return find
 
 
-def test_every_command_in_a_document_is_understood(find_mistake: Callable[[Sequence[str]], str | None]) -> None:
+def test_every_documented_command_is_accepted_by_the_cli_parser(
+    find_mistake: Callable[[Sequence[str]], str | None],
+) -> None:
     wrong = []
     for document in DOCUMENTS:
         for step in steps(document):
@@ -82,7 +84,7 @@ def test_every_command_in_a_document_is_understood(find_mistake: Callable[[Seque
         assert any(each in mistake for each in _UNKNOWN)
 
 
-def test_every_target_file_and_test_that_a_document_names_is_there() -> None:
+def test_make_targets_files_and_tests_referenced_in_docs_exist() -> None:
     targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE))
     wrong = []
     for document in DOCUMENTS:
@@ -102,7 +104,7 @@ def test_every_target_file_and_test_that_a_document_names_is_there() -> None:
     assert not wrong, "\n".join(wrong)
 
 
-def test_every_module_and_function_that_a_document_names_is_there() -> None:
+def test_modules_and_functions_referenced_in_docs_exist() -> None:
     modules = sources()
     wrong = []
     for document in DOCUMENTS:
@@ -117,7 +119,7 @@ def test_every_module_and_function_that_a_document_names_is_there() -> None:
     assert not wrong, "\n".join(wrong)
 
 
-def test_every_attack_that_is_stopped_has_a_test_that_mounts_it() -> None:
+def test_every_mitigated_attack_in_the_threat_model_references_a_test() -> None:
     lines = (ROOT / "docs" / "concepts/threat-model.md").read_text().splitlines()
     table = [[cell.strip() for cell in line.strip("|").split("|")] for line in lines if line.startswith("|")]
     rows = [row for row in table if len(row) == 3 and row[1] in ("stopped", "bounded", "not stopped")]
@@ -125,6 +127,6 @@ def test_every_attack_that_is_stopped_has_a_test_that_mounts_it() -> None:
     assert not [attack for attack, verdict, why in rows if verdict != "not stopped" and ".py::" not in why]
 
 
-def test_the_generated_parts_of_the_documentation_are_fresh() -> None:
+def test_generated_documentation_is_up_to_date() -> None:
     done = subprocess.run([sys.executable, ROOT / "docs" / "generate.py", "--check"], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 
-def test_the_fleet_client_needs_neither_device_nor_gateway() -> None:
+def test_fleet_client_imports_without_device_and_gateway_packages() -> None:
     hide = "sys.modules['fleetfed.device'] = sys.modules['fleetfed.gateway'] = None"
     code = f"import sys; {hide}; import fleetfed.sdk.fleet"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)

@@ -8,7 +8,7 @@ import grimp
 import pytest
 
 
-def test_no_module_imports_itself_through_others() -> None:
+def test_package_has_no_import_cycles() -> None:
     """Imports under `TYPE_CHECKING` and inside functions count, too."""
     graph = grimp.build_graph("fleetfed", cache_dir=None)
     imports = {module: graph.find_modules_directly_imported_by(module) for module in graph.modules}

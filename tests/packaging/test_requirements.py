@@ -33,13 +33,13 @@ def test_an_image_pins_every_extra_of_its_role(role: str) -> None:
         assert each.name == "fleetfed" or pins[each.name] in each.specifier, each
 
 
-def test_every_extra_is_in_an_image_or_left_out_on_purpose() -> None:
+def test_every_extra_is_in_an_image_or_explicitly_excluded() -> None:
     too_large = {"model", "torch"}
     for_workstations = {"demo", "dev", "executors", "micro", "mutants", "notebook", "tensorboard"}
     assert set(PROJECT["optional-dependencies"]) == too_large.union(for_workstations, IMAGES, *IMAGES.values())
 
 
-def test_32_bit_arm_gets_every_package_from_debian_or_by_name() -> None:
+def test_armv7_install_script_covers_all_device_and_gateway_requirements() -> None:
     script = (ROOT / "tests" / "arm" / "install.sh").read_text()
     names = {*re.findall(r"python3-(\w+)", script), *re.findall(r"'([\w-]+)>=", script)}
     assert {each.name.replace("pynacl", "nacl") for each in requirements("armv7l", "device", "gateway")} <= names

@@ -26,7 +26,7 @@ def imports(path: Path) -> tuple[str, ...]:
     return tuple(found)
 
 
-def test_what_decides_does_no_io() -> None:
+def test_state_machines_and_protocol_modules_import_no_io_libraries() -> None:
     pure = [
         path
         for path in sources()
@@ -39,16 +39,16 @@ def test_what_decides_does_no_io() -> None:
     assert not [(name(path), module) for path in pure for module in imports(path) if module.split(".")[0] in IO]
 
 
-def test_nobody_uses_private_names_of_other_libraries() -> None:
+def test_sources_use_no_private_names_of_third_party_libraries() -> None:
     """They change with any release."""
     assert not foreign_private_names()
 
 
-def test_only_one_file_says_which_version_this_is() -> None:
+def test_version_string_is_defined_in_only_one_source_file() -> None:
     assert [name(path) for path in sources() if VERSION in path.read_text()] == ["shared/version.py"]
 
 
-def test_nothing_claims_amplification_by_sampling() -> None:
+def test_privacy_accounting_does_not_use_amplification_by_sampling() -> None:
     """Who takes part in a round is public, so no event of sampling may lower the cost of its noise."""
     event = re.compile(r"\w*(?:[Ss]ampled|[Aa]mplif)\w*DpEvent")
     assert not [(name(path), found) for path in sources() for found in event.findall(path.read_text())]

@@ -8,7 +8,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 
 
-def test_a_test_file_mirrors_a_module_or_says_what_it_covers() -> None:
+def test_every_test_file_mirrors_a_module_or_has_a_covers_docstring() -> None:
     lost = []
     for path in sorted((ROOT / "tests").rglob("test_*.py")):
         tested = ROOT / path.parent.relative_to(ROOT / "tests") / path.stem.removeprefix("test_")

@@ -55,7 +55,7 @@ def test_the_wheel_links_to_the_repository_that_built_the_release(wheel: zipfile
     assert "Project-URL: Documentation, https://example.github.io/fleetfed/" in lines
 
 
-def test_every_program_starts_from_the_wheel(wheel: zipfile.ZipFile, tmp_path: Path) -> None:
+def test_every_entry_point_runs_from_the_wheel(wheel: zipfile.ZipFile, tmp_path: Path) -> None:
     wheel.extractall(tmp_path)
     for module, word in (
         ("fleetfed.device", "fleetfed-device"),
@@ -70,7 +70,7 @@ def test_every_program_starts_from_the_wheel(wheel: zipfile.ZipFile, tmp_path: P
         assert word in run(sys.executable, "-c", code, cwd=tmp_path)
 
 
-def test_no_role_goes_by_its_bare_name() -> None:
+def test_subpackages_are_not_imported_as_top_level_modules() -> None:
     code = "import fleetfed.cli, fleetfed.device.cli, sys; print([n for n in sys.modules])"
     names = run(sys.executable, "-P", "-c", code, cwd=ROOT)
     assert not {f"'{package}'" for package in PACKAGES} & set(names.strip("[]\n").split(", "))

@@ -31,7 +31,9 @@ X, Y = digits()
 ROUNDS = 8
 
 
-async def test_a_fleet_trains_the_model_that_a_simulation_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_pytorch_fleet_and_simulation_produce_the_same_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=os.pathsep)
     torch.manual_seed(1)
     start, module = fleetfed.from_torch(cnn(), X, Y), "tests.pytorch.nets:cnn"
@@ -70,7 +72,7 @@ def device(directory: Path, module: str) -> DeviceConfig:
     return DeviceConfig(identity=directory, state=directory, broker=broker, data=data, torch_module=module)
 
 
-def test_the_check_trains_a_step_or_names_the_setting(tmp_path: Path) -> None:
+def test_device_check_trains_one_step_or_reports_an_invalid_torch_module(tmp_path: Path) -> None:
     Examples(tmp_path).extend(X[:50], Y[:50])
     path = fleetfed.from_torch(cnn(), X, Y).save(tmp_path / "cnn.safetensors")
     assert "1 step on 32 examples" in "".join(check_model(device(tmp_path, "tests.pytorch.nets:cnn"), path))

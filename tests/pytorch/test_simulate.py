@@ -32,7 +32,7 @@ def seed() -> None:
     torch.manual_seed(1)
 
 
-def test_a_module_learns_and_comes_back_as_a_state_dict(tmp_path: Path) -> None:
+def test_simulated_module_learns_and_is_returned_as_a_state_dict(tmp_path: Path) -> None:
     module = cnn()
     before, generator = copy.deepcopy(module.state_dict()), torch.get_rng_state()
     run = fleetfed.simulate(module, DEVICES, 10, validation=VALIDATION, metrics=["recall"], progress=False)
@@ -143,7 +143,7 @@ CASES: dict[str, tuple[Any, Any, str]] = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_the_task_follows_from_the_module_and_its_data(case: str) -> None:
+def test_task_is_inferred_from_the_module_and_its_data(case: str) -> None:
     make, data, task = CASES[case]
     settings: dict[str, Any] = {"optimizer": "adam", "learning_rate": 0.02, "progress": False}
     run = fleetfed.simulate(make(), [data] * 2, 20, validation=data, mode="plain", **settings)
@@ -153,7 +153,7 @@ def test_the_task_follows_from_the_module_and_its_data(case: str) -> None:
     make().load_state_dict(run.state_dict())
 
 
-def test_directories_of_images_get_the_layout_of_the_example(tmp_path: Path) -> None:
+def test_image_directories_use_the_channel_layout_of_the_example_input(tmp_path: Path) -> None:
     for index in range(200):
         write_image(tmp_path / f"d{index % 2}" / "abcdefghij"[Y[index]] / f"{index}.png", np.uint8(255 * X[index, 0]))
     with pytest.raises(ConfigError, match=r"shape \(2, 8, 8, 1\).*from_torch"):
@@ -174,12 +174,12 @@ def test_directories_of_images_get_the_layout_of_the_example(tmp_path: Path) -> 
         (nn.Linear(4, 2), None, "no targets"),
     ],
 )
-def test_what_cannot_be_trained_is_explained(module: Any, y: Any, message: str) -> None:
+def test_untrainable_module_raises_a_descriptive_error(module: Any, y: Any, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         fleetfed.from_torch(module, FOUR, y)
 
 
-def test_a_buffer_that_is_not_aggregated_is_named() -> None:
+def test_buffer_that_is_not_aggregated_triggers_a_warning() -> None:
     with pytest.warns(UserWarning, match="training changes parametrizations.weight.0._u"):
         fleetfed.from_torch(nn.utils.parametrizations.spectral_norm(nn.Linear(64, 64)), X.reshape(-1, 64))
 

@@ -36,7 +36,7 @@ ORDER = np.arange(50)
         (Sgd(lr=0.05, proximal=2.0, clip_norm=0.5), lambda weights: optim.SGD(weights, 0.05)),
     ],
 )
-def test_weighted_batches_end_where_a_pytorch_loop_does(ours: Any, theirs: Any, custom: bool) -> None:
+def test_weighted_training_matches_a_plain_pytorch_loop(ours: Any, theirs: Any, custom: bool) -> None:
     torch.manual_seed(1)
     module, w, smoothing = cnn(0), np.linspace(0.5, 2, 50, dtype=np.float32), 0.1 * custom
     if custom:
@@ -86,7 +86,7 @@ def test_batch_normalization_takes_a_last_batch_of_one() -> None:
     assert np.isfinite(Model(run.model, run.card, module=run.module).train_epoch(X, Y, optimizer=Sgd(), order=ORDER))
 
 
-def test_another_module_than_the_fleets_is_rejected() -> None:
+def test_module_that_does_not_match_the_model_card_is_rejected() -> None:
     run = fleetfed.from_torch(cnn(), X, Y)
     wider, with_loss = cnn(), copy.deepcopy(run.module)
     wider[-1], with_loss.loss = nn.Linear(256, 11), functional.cross_entropy

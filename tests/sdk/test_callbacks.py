@@ -34,7 +34,7 @@ def test_callbacks_get_the_settings_each_row_and_the_run() -> None:
     assert [row["round"] for row in found.history] == [1, 2]
 
 
-def test_a_failed_run_ends_its_callbacks() -> None:
+def test_failed_run_still_calls_the_callback_end_hook() -> None:
     recorder = Recorder()
     with pytest.raises(KeyError):
         run(callbacks=[recorder, lambda row: row["nothing"]])
@@ -42,7 +42,7 @@ def test_a_failed_run_ends_its_callbacks() -> None:
 
 
 @pytest.mark.parametrize("given", [Recorder(), [Recorder], [object()], "mlflow"])
-def test_what_is_no_list_of_callbacks_is_rejected(given: Any) -> None:
+def test_invalid_callbacks_argument_is_rejected(given: Any) -> None:
     with pytest.raises(ConfigError, match="callbacks"):
         run(callbacks=given)
 

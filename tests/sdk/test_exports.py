@@ -14,7 +14,7 @@ def test_every_public_name_is_listed_and_loads() -> None:
     assert not hasattr(fleetfed, "simulated")
 
 
-def test_importing_the_package_loads_none_of_them() -> None:
+def test_package_import_loads_no_submodules_or_numpy() -> None:
     """Devices import it too. Runs in a process of its own, because this one has imported everything already."""
     code = "import sys, fleetfed; print([name for name in sys.modules if name.startswith(('fleetfed.', 'numpy'))])"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)

@@ -29,7 +29,9 @@ SERVER = "fleetfed_testing.trainers:HeavyBall"
 
 @pytest.mark.slow
 @pytest.mark.smoke
-async def test_a_fleet_and_a_simulation_make_the_same_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_real_fleet_and_simulation_produce_identical_models(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     parts = partition(X, Y, devices=3)
     async with prepared(
         tmp_path, devices=3, cohort=2, plain=True, policy={"other_cards": OtherCards.ANY}, trainer="Hurried", seed=1
@@ -127,7 +129,7 @@ async def client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     await world.close()
 
 
-async def test_a_run_outlasts_an_outage_and_reports_it_once(client: TrainingClient) -> None:
+async def test_run_continues_after_an_outage_and_reports_it_once(client: TrainingClient) -> None:
     shown: list[str] = []
     client.outages = 3
     history = await _follow(client, {"rounds": 2}, None, shown.append)

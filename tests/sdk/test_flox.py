@@ -12,7 +12,7 @@ from fleetfed import federated_learning
 from fleetfed.shared.errors import ConfigError
 
 
-def test_one_call_gives_each_device_its_own_work() -> None:
+def test_federated_learning_applies_per_device_training_settings() -> None:
     seen = {}
 
     class Recording(Fixed):
@@ -46,6 +46,6 @@ def test_one_call_gives_each_device_its_own_work() -> None:
         ({"fleet": "operator.toml", "aggregation": max}, "sees only sums"),
     ],
 )
-def test_arguments_that_do_not_go_together_are_named(given: dict[str, Any], words: str) -> None:
+def test_conflicting_arguments_raise_config_error(given: dict[str, Any], words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         federated_learning("digits", **given)

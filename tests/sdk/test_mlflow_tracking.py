@@ -13,7 +13,7 @@ from fleetfed.sdk.models import as_run
 pytestmark = pytest.mark.slow
 
 
-def test_a_run_has_its_settings_rounds_and_models(mlflow_uri: str) -> None:
+def test_mlflow_run_records_settings_rounds_and_models(mlflow_uri: str) -> None:
     from mlflow import MlflowClient
 
     callback, client = MLflowCallback("digits", run_name="first", tracking_uri=mlflow_uri), MlflowClient(mlflow_uri)
@@ -32,7 +32,9 @@ def test_a_run_has_its_settings_rounds_and_models(mlflow_uri: str) -> None:
     assert client.get_run(callback.run_id).info.status == "FAILED"
 
 
-def test_the_active_run_is_joined_and_stays_open(mlflow_uri: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_callback_reuses_the_active_mlflow_run_and_leaves_it_open(
+    mlflow_uri: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     import mlflow
 
     monkeypatch.setenv("MLFLOW_TRACKING_URI", mlflow_uri)

@@ -14,11 +14,11 @@ from fleetfed.sdk.models import as_run
 from fleetfed.shared.errors import ConfigError
 
 
-def test_the_seed_decides_the_first_weights_of_a_built_in_model() -> None:
+def test_seed_determines_the_initial_weights_of_a_built_in_model() -> None:
     assert as_run("digits", seed=2).model == as_run("digits", seed=2).model != as_run("digits", seed=3).model
 
 
-def test_a_run_or_a_file_keeps_its_weights_whatever_the_seed(tmp_path: Path) -> None:
+def test_existing_run_or_file_keeps_its_weights_regardless_of_seed(tmp_path: Path) -> None:
     first = as_run("digits", seed=2)
     assert as_run(first, seed=3) is first
     path = first.save(tmp_path / "first.tflite")
@@ -30,7 +30,7 @@ def test_a_run_or_a_file_keeps_its_weights_whatever_the_seed(tmp_path: Path) -> 
 @pytest.mark.parametrize(
     ("model", "words"), [("digit", "digits"), ("nowhere.tflite", "nowhere"), (None, "got NoneType")]
 )
-def test_what_is_not_a_model_is_named(model: Any, words: str) -> None:
+def test_invalid_model_argument_raises_config_error(model: Any, words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         as_run(model)
 
@@ -44,7 +44,7 @@ def test_build_has_every_option_of_the_command() -> None:
 
 
 @pytest.mark.parametrize(("name", "page"), [("a.onnx", "trainers"), ("a.pt", "pytorch"), ("a.tflite", "models")])
-def test_files_of_other_frameworks_are_pointed_to_their_page(name: str, page: str, tmp_path: Path) -> None:
+def test_other_framework_file_error_links_to_its_how_to_guide(name: str, page: str, tmp_path: Path) -> None:
     (tmp_path / name).touch()
     with pytest.raises(ConfigError, match=f"docs/how-to/{page}.md"):
         as_run(tmp_path / name)

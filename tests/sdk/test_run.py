@@ -17,7 +17,7 @@ from fleetfed.shared.errors import ConfigError
 
 @pytest.mark.tensorflow
 @pytest.mark.filterwarnings("ignore")
-def test_a_keras_model_goes_in_and_comes_back_trained() -> None:
+def test_keras_model_is_trained_and_converted_back_to_keras() -> None:
     import keras
 
     model = keras.Sequential([keras.Input((8, 8, 1)), keras.layers.Flatten(), keras.layers.Dense(10, "softmax")])
@@ -47,11 +47,11 @@ def run_with(*history: dict[str, Any]) -> Run:
         ),
     ],
 )
-def test_a_line_of_progress_shows_only_what_is_known(known: dict[str, Any], line: str) -> None:
+def test_progress_line_omits_unknown_values(known: dict[str, Any], line: str) -> None:
     assert progress_line(row(7, **known)).split() == line.split()
 
 
-def test_a_run_shows_its_last_score() -> None:
+def test_run_repr_shows_the_last_score() -> None:
     assert repr(run_with()).startswith("<Run of small: 0 rounds, file ")
     assert "3 rounds, accuracy 0.7500," in repr(run_with(row(1, accuracy=0.5), row(2, accuracy=0.75), row(3)))
 

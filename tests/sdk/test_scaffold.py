@@ -19,11 +19,11 @@ def floats(*values: float) -> Floats:
     return np.array(values, dtype=np.float32)
 
 
-def test_the_first_round_corrects_nothing() -> None:
+def test_scaffold_correction_is_zero_in_the_first_round() -> None:
     assert ControlVariates().correction("a", 3).tolist() == [0, 0, 0]
 
 
-def test_the_fleets_variate_stays_the_mean_over_all_devices_when_only_some_train() -> None:
+def test_fleet_variate_is_the_mean_under_partial_participation() -> None:
     first = ControlVariates().updated({"a": floats(4, 0), "b": floats(0, 8)}, devices=4)
     second = first.updated({"a": floats(8, 4)}, devices=4)
     assert np.asarray(first.fleet).tolist() == [1, 2]

@@ -11,12 +11,12 @@ from fleetfed.sdk.settings import as_toml, rounds_table
 from fleetfed.shared.errors import ConfigError
 
 
-def test_training_settings_move_to_their_table_and_win_there() -> None:
+def test_training_keywords_override_the_training_table() -> None:
     table = rounds_table(3, {"fraction": 0.5, "epochs": 2, "training": {"epochs": 9, "epsilon": 1e-7}})
     assert table == {"rounds": 3, "fraction": 0.5, "training": {"epochs": 2, "epsilon": 1e-7}}
 
 
-def test_values_get_the_types_of_a_toml_file() -> None:
+def test_as_toml_converts_numpy_values_and_drops_none() -> None:
     found = as_toml({"a": (np.int64(1), {"b": np.float32(0.5), "c": None}), "d": None, "e": 0})
     assert json.dumps(found) == '{"a": [1, {"b": 0.5}], "e": 0}'
 
@@ -32,6 +32,6 @@ def test_values_get_the_types_of_a_toml_file() -> None:
         (1, "server", r"coordinator\.toml"),
     ],
 )
-def test_a_setting_that_does_not_belong_here_says_where_to_look(rounds: int, name: str, words: str) -> None:
+def test_misplaced_setting_is_rejected_with_a_hint(rounds: int, name: str, words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         rounds_table(rounds, {name: 1})

@@ -33,23 +33,23 @@ def test_moments_and_histograms_equal_those_of_the_pooled_data(mean: float, std:
         assert counts.tolist() == np.histogram(values[~np.isnan(values)].clip(edges[0], edges[-1]), edges)[0].tolist()
 
 
-def test_bytes_are_scaled_as_for_a_model() -> None:
+def test_uint8_inputs_are_scaled_to_the_unit_range() -> None:
     found = statistics([(np.full((4, 2, 2, 1), 51, np.uint8), np.zeros(4, int))] * 2)
     assert [*found.mean, *found.variance, found.histogram.sum()] == pytest.approx([0.2, 0, 32])
 
 
-def test_class_names_count_alike_in_whichever_order_devices_meet_them() -> None:
+def test_class_counts_do_not_depend_on_per_device_label_order() -> None:
     data = [(np.ones((3, 1)), np.array(names)) for names in (["walk", "walk", "fall"], ["sit", "Fall", "walk"])]
     found = statistics(data, class_names=["walk", "fall", "run"])
     assert (found.class_shares.tolist(), found.other_labels) == ([0.6, 0.4, 0.0], 1)
 
 
-def test_regression_targets_are_in_no_class() -> None:
+def test_regression_targets_are_counted_as_other_labels() -> None:
     found = statistics([(np.ones((2, 1)), np.array([0.5, -3.0]))])
     assert (found.class_counts.size, found.other_labels) == (0, 2)
 
 
-def test_a_device_with_other_features_or_huge_values_costs_only_itself() -> None:
+def test_mismatched_devices_and_huge_values_are_excluded() -> None:
     usual, y = np.array([[1.0, 2.0], [3.0, 4.0]]), np.zeros(2, int)
     found = statistics([(usual, y), (usual, y), (np.ones((2, 7)), y), (usual * [1e30, 1], y)])
     assert (found.devices, found.left_out, found.mean.tolist(), found.missing.tolist()) == (3, 1, [2, 3], [2, 0])
@@ -58,7 +58,7 @@ def test_a_device_with_other_features_or_huge_values_costs_only_itself() -> None
 @pytest.mark.parametrize(
     ("widths", "problem"), [((3, 5, 6), "no majority"), ((2, 4), "no majority"), ((2000,), "1024")]
 )
-def test_unusable_widths_are_explained(widths: tuple[int, ...], problem: str) -> None:
+def test_unusable_feature_counts_raise_config_error(widths: tuple[int, ...], problem: str) -> None:
     with pytest.raises(ConfigError, match=problem):
         statistics([(np.ones((2, width)), np.zeros(2, int)) for width in widths])
 
@@ -73,7 +73,7 @@ def test_impossible_sums_are_rejected(place: int, word: int) -> None:
         check_statistics(query, words, count=1)
 
 
-def test_the_command_counts_the_empty_cells_of_tables(tmp_path: Path) -> None:
+def test_data_describe_counts_empty_csv_cells_as_missing(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("t,h,label\n1,,dry\n3,50,wet\n")
     (tmp_path / "b.csv").write_text("t,h,label\nNaN,70,wet\n")
     arguments = ["data", "describe", str(tmp_path), "--class-name", "dry", "--class-name", "wet"]
@@ -84,7 +84,7 @@ def test_the_command_counts_the_empty_cells_of_tables(tmp_path: Path) -> None:
     assert "66.7%" in shown
 
 
-def test_the_command_chooses_the_columns_of_local_tables(tmp_path: Path) -> None:
+def test_data_describe_applies_target_and_ignore_options(tmp_path: Path) -> None:
     (tmp_path / "a.csv").write_text("time,a,rain\nMonday,1,0.5\nTuesday,3,1.5\n")
     arguments = ["data", "describe", str(tmp_path), "--target", "rain"]
     failed = CliRunner().invoke(cli, arguments)

@@ -38,7 +38,7 @@ class Sample:
     on: bool = True
 
 
-def test_a_file_becomes_a_dataclass_and_paths_begin_at_the_file(tmp_path: Path) -> None:
+def test_config_loads_into_a_dataclass_with_paths_relative_to_the_file(tmp_path: Path) -> None:
     file = tmp_path / "sample.toml"
     file.write_text(
         'data = "here"\nmode = "slow"\nrate = 2\ntags = ["a"]\nwait = 3\n[broker]\nhost = "h"\n[labels]\nk = "v"\n'
@@ -72,13 +72,13 @@ def test_a_file_becomes_a_dataclass_and_paths_begin_at_the_file(tmp_path: Path) 
         ({"broker": {"host": "h"}, "wait": "soon"}, "wait: expected float, found str"),
     ],
 )
-def test_every_error_names_file_key_and_cure(table: dict[str, Any], message: str) -> None:
+def test_config_error_reports_file_key_and_remedy(table: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError) as caught:
         build(Sample, table, where="x.toml")
     assert message in str(caught.value)
 
 
-def test_a_missing_or_broken_file_is_a_clear_error(tmp_path: Path) -> None:
+def test_missing_or_unparsable_config_file_raises_config_error(tmp_path: Path) -> None:
     with pytest.raises(
         ConfigError, match=r"none\.toml: No such file or directory; specify the configuration file with --config"
     ):

@@ -49,13 +49,13 @@ def test_an_event_changes_the_state_and_returns_instructions() -> None:
     assert door.recent_events == ("5 open --Push--> shut", "6 shut --Lock--> locked")
 
 
-def test_the_log_tells_each_event_and_what_follows_from_it(caplog: pytest.LogCaptureFixture) -> None:
+def test_transition_is_logged_with_event_states_and_instructions(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("DEBUG")
     DoorMachine(Door.OPEN).handle(Push(), 5)
     assert caplog.messages == ["door: open --Push--> shut: str"]
 
 
-def test_a_state_that_may_not_follow_is_rejected_with_the_events_before_it() -> None:
+def test_illegal_transition_is_rejected_with_the_recent_event_history() -> None:
     door = DoorMachine(Door.SHUT)
     door.handle(Push(), 5)
     with pytest.raises(IllegalTransitionError, match="Lock is not allowed in state open -> locked") as caught:
@@ -64,16 +64,16 @@ def test_a_state_that_may_not_follow_is_rejected_with_the_events_before_it() -> 
     assert door.state is Door.OPEN
 
 
-def test_nothing_follows_a_final_state() -> None:
+def test_transition_out_of_a_final_state_is_rejected() -> None:
     with pytest.raises(IllegalTransitionError):
         DoorMachine(Door.LOCKED).handle(Push(), 1)
 
 
-def test_staying_is_always_allowed() -> None:
+def test_self_transition_is_allowed_in_a_final_state() -> None:
     assert DoorMachine(Door.LOCKED).handle(Lock(), 1) == ["locked at 1"]
 
 
-def test_the_diagram_is_drawn_from_the_moves() -> None:
+def test_state_diagram_lists_the_allowed_transitions() -> None:
     assert DoorMachine.diagram().splitlines() == [
         "stateDiagram-v2",
         "    open --> shut",

@@ -18,7 +18,7 @@ from tests.shared.aggregate.plans import SIZES, plan
 SKETCH = (3, 5, 10)
 
 
-def test_the_scheme_is_over_what_travels() -> None:
+def test_scheme_with_sketch_uses_the_sketched_dimension() -> None:
     raw = codec.encode(plan(sketch=SKETCH))
     scheme = derive_scheme(codec.decode(Plan, raw, limit=len(raw)), SIZES)
     assert scheme.ring.layout.dimension == scheme.grid.dimension == 18
@@ -52,7 +52,7 @@ QUANTIZATION = plan().train.quantization
         ({"quorum": Quorum(cohort_cap=100_000)}, "exceeds the ring's capacity"),
     ],
 )
-def test_a_plan_that_contradicts_itself_or_the_model_has_no_scheme(changes: dict[str, Any], detail: str) -> None:
+def test_derive_scheme_rejects_plan_inconsistent_with_itself_or_the_model(changes: dict[str, Any], detail: str) -> None:
     with pytest.raises(RemoteProtocolError, match=detail) as caught:
         derive_scheme(plan(**changes), SIZES)
     assert caught.value.reason is RejectReason.WRONG_SHAPE

@@ -59,7 +59,7 @@ def test_plain_values_get_the_annotated_types() -> None:
         ({"path": ""}, "path: expected a path", False),
     ],
 )
-def test_a_wrong_value_is_named_by_its_path(table: Any, message: str, out_of_range: bool) -> None:
+def test_schema_error_includes_the_path_of_the_invalid_value(table: Any, message: str, out_of_range: bool) -> None:
     with pytest.raises(SchemaError) as caught:
         build(Whole, table)
     assert (str(caught.value), caught.value.out_of_range) == (message, out_of_range)
@@ -72,7 +72,7 @@ def test_an_unknown_key_is_ignored_in_a_message_and_rejected_in_a_file() -> None
 
 
 @pytest.mark.parametrize(("given", "meant"), [("a", "/etc/a"), ("/var/a", "/var/a")])
-def test_a_relative_path_begins_at_the_directory(given: str, meant: str) -> None:
+def test_relative_path_is_resolved_against_the_base_directory(given: str, meant: str) -> None:
     assert build(Whole, {"path": given}, directory=Path("/etc")).path == Path(meant)
 
 
@@ -82,5 +82,5 @@ class Row:
     others: dict[str, Any] = field(default_factory=dict, metadata=OTHER_KEYS)
 
 
-def test_one_field_may_collect_the_other_keys() -> None:
+def test_catch_all_field_collects_undeclared_keys() -> None:
     assert build(Row, {"number": 1, "recall": 0.5, "others": 2}) == Row(1, {"recall": 0.5, "others": 2})

@@ -46,7 +46,7 @@ def check(setting: Setting, operations: tuple[Op, ...]) -> None:
 
 
 @pytest.mark.parametrize("setting", STEPS, ids=["plain", "secure"])
-def test_the_round_has_no_more_steps(setting: Setting) -> None:
+def test_round_completes_within_the_expected_number_of_delivery_steps(setting: Setting) -> None:
     with world(setting) as made:
         made.run([StartRound(), DeliverAll(), *all_train(setting), Deliver(STEPS[setting])])
         assert made.sums
@@ -56,7 +56,7 @@ def test_the_round_has_no_more_steps(setting: Setting) -> None:
 @pytest.mark.slow
 @pytest.mark.smoke
 @pytest.mark.parametrize("setting", STEPS, ids=["plain", "secure"])
-def test_death_at_some_steps(setting: Setting) -> None:
+def test_invariants_hold_after_a_crash_at_a_few_sampled_steps(setting: Setting) -> None:
     for operations in deaths(setting, 499):
         check(setting, operations)
 
@@ -64,6 +64,6 @@ def test_death_at_some_steps(setting: Setting) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("setting", STEPS, ids=["plain", "secure"])
-def test_death_at_many_steps(setting: Setting) -> None:
+def test_invariants_hold_after_a_crash_at_many_steps(setting: Setting) -> None:
     for operations in deaths(setting, (1 if setting is PLAIN else 3) * (1 if SOAK else 29)):
         check(setting, operations)

@@ -33,12 +33,12 @@ def run(name: str, runs: int, **options: object) -> None:
 @pytest.mark.smoke
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", _SETTINGS)
-def test_random_operations(name: str) -> None:
+def test_invariants_hold_for_a_few_random_operation_sequences(name: str) -> None:
     run(name, 3, phases=[Phase.explicit, Phase.generate, Phase.shrink])
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(7200)
 @pytest.mark.parametrize("name", _SETTINGS)
-def test_many_random_operations(name: str) -> None:
+def test_invariants_hold_for_many_random_operation_sequences(name: str) -> None:
     run(name, 1500 if SOAK else 25, derandomize=not SOAK, print_blob=True)

@@ -57,12 +57,12 @@ def play(*operations: Op, setting: Setting = PLAIN) -> dict[int, int]:
         return {number: total.count for number, total in made.sums.items()}
 
 
-def test_an_undisturbed_round_has_everybody_once() -> None:
+def test_fault_free_rounds_count_every_device_once() -> None:
     assert play(StartRound(2), DeliverAll()) == {1: 5, 2: 5}
 
 
 @pytest.mark.parametrize("step", [0, 1, 3, 8])
-def test_a_device_dies_with_its_update(step: int) -> None:
+def test_round_counts_all_devices_after_a_device_crash(step: int) -> None:
     crash = CrashDevice(1, step=step, lossy=True)
     assert play(StartRound(), DeliverAll(), crash, *ALL_TRAIN, Deliver(4), Restart("d-1")) == {1: 5}
 
@@ -70,27 +70,27 @@ def test_a_device_dies_with_its_update(step: int) -> None:
 @pytest.mark.parametrize("after", After)
 @pytest.mark.parametrize("gateway", [1, 2, 3])
 @pytest.mark.parametrize("progress", [2, 9, 25, 45])
-def test_a_gateway_dies(gateway: int, after: After, progress: int) -> None:
+def test_round_counts_all_devices_after_a_gateway_crash(gateway: int, after: After, progress: int) -> None:
     steps = (StartRound(), DeliverAll(), *ALL_TRAIN, Deliver(progress, seed=progress))
     assert play(*steps, CrashGateway(gateway, after), DeliverAll(), Restart(f"g-{gateway}")) == {1: 5}
 
 
 @pytest.mark.parametrize("after", After)
 @pytest.mark.parametrize("progress", [2, 20, 40, 55, 70])
-def test_the_coordinator_dies(after: After, progress: int) -> None:
+def test_round_counts_all_devices_after_a_coordinator_crash(after: After, progress: int) -> None:
     steps = (StartRound(), DeliverAll(), *ALL_TRAIN, Deliver(progress, seed=progress))
     assert play(*steps, CrashCoordinator(after), DeliverAll(), Restart("c-main")) == {1: 5}
 
 
 @pytest.mark.parametrize("lose", [False, True])
 @pytest.mark.parametrize("broker", [0, 1])
-def test_a_broker_dies(broker: int, lose: bool) -> None:
+def test_round_counts_all_devices_after_a_broker_crash(broker: int, lose: bool) -> None:
     assert play(StartRound(), DeliverAll(), *ALL_TRAIN, Deliver(10), BrokerCrash(broker, lose)) == {1: 5}
 
 
 @pytest.mark.parametrize("forgets", Forgets)
 @pytest.mark.parametrize("broker", [0, 1])
-def test_a_round_opens_while_a_broker_is_away(broker: int, forgets: Forgets) -> None:
+def test_round_opened_during_a_broker_outage_counts_all_devices(broker: int, forgets: Forgets) -> None:
     if broker == 0:
         # The operator's command would be lost with the broker: the second round opens by itself.
         away = (StartRound(2), DeliverAll(), *ALL_TRAIN, Deliver(60), BrokerStops(0, forgets), DeliverAll())
@@ -101,17 +101,17 @@ def test_a_round_opens_while_a_broker_is_away(broker: int, forgets: Forgets) -> 
 
 
 @pytest.mark.parametrize("forgets", Forgets)
-def test_a_device_is_revoked_while_the_sites_broker_is_away(forgets: Forgets) -> None:
+def test_device_revoked_during_a_site_broker_outage_is_excluded(forgets: Forgets) -> None:
     steps = (BrokerStops(1, forgets), RevokeDevice(5), DeliverAll(), AdvanceTime(20_000), DeliverAll(), BrokerStarts(1))
     assert play(*steps, DeliverAll(), StartRound()) == {1: 4}
 
 
-def test_a_broker_that_is_killed_forgets_what_it_had_just_confirmed() -> None:
+def test_round_counts_all_devices_after_the_broker_loses_acknowledged_messages() -> None:
     steps = (StartRound(), DeliverAll(), BrokerStops(1, Forgets.SECONDS), BrokerStarts(1), DeliverAll())
     assert play(*steps) == {1: 5}
 
 
-def test_a_gateway_that_comes_back_after_the_one_above_has_proposed_takes_no_updates() -> None:
+def test_gateway_restarted_after_its_parent_proposed_accepts_no_updates() -> None:
     with world() as made:
         made.run(
             [CrashGateway(2), DeliverAll(), StartRound(), DeliverAll(), PartitionSite(3), *ALL_TRAIN, DeliverAll()]
@@ -125,50 +125,50 @@ def test_a_gateway_that_comes_back_after_the_one_above_has_proposed_takes_no_upd
 
 
 @pytest.mark.parametrize("member", ["c-main", "g-1", "g-2", "g-3", "d-1", "d-4"])
-def test_a_connection_breaks(member: str) -> None:
+def test_round_counts_all_devices_after_a_dropped_connection(member: str) -> None:
     assert play(StartRound(), DeliverAll(), *ALL_TRAIN, Deliver(12), DropConnection(member)) == {1: 5}
 
 
-def test_everything_comes_twice() -> None:
+def test_duplicated_messages_do_not_change_the_contributor_count() -> None:
     twice = [Duplicate(f"g-{gateway}", which) for gateway in (1, 2, 3) for which in range(20)]
     assert play(StartRound(), DeliverAll(), *ALL_TRAIN, DeliverAll(), *twice, DeliverAll()) == {1: 5}
 
 
-def test_the_past_comes_again() -> None:
+def test_replayed_old_messages_do_not_change_the_contributor_count() -> None:
     past = [ReplayOld(which) for which in range(0, 400, 3)]
     assert play(StartRound(2), DeliverAll(), *ALL_TRAIN, DeliverAll(), *past, DeliverAll()) == {1: 5, 2: 5}
 
 
-def test_corrupt_messages_are_not_believed() -> None:
+def test_round_completes_despite_corrupt_messages() -> None:
     corrupt = [Corrupt(which, byte=37 * which, flip=1 + which % 255) for which in range(0, 300, 7)]
     assert set(play(StartRound(), DeliverAll(), *ALL_TRAIN, DeliverAll(), *corrupt)) == {1}
 
 
-def test_a_device_sleeps_and_wakes_before_the_deadline() -> None:
+def test_device_that_wakes_before_the_deadline_is_counted() -> None:
     assert play(StartRound(), DeliverAll(), SleepDevice(2), *ALL_TRAIN, DeliverAll(), WakeDevice(2)) == {1: 5}
 
 
-def test_who_sleeps_past_the_deadline_is_left_out() -> None:
+def test_device_that_sleeps_past_the_deadline_is_excluded() -> None:
     steps = (StartRound(), DeliverAll(), SleepDevice(2), *ALL_TRAIN, DeliverAll(), AdvanceTime(61_000), DeliverAll())
     assert play(*steps) == {1: 4}
 
 
-def test_a_site_cut_off_beyond_the_end_aborts_nothing_for_the_others() -> None:
+def test_round_completes_without_a_site_partitioned_past_its_expiry() -> None:
     steps = (StartRound(), DeliverAll(), PartitionSite(1), *ALL_TRAIN, DeliverAll(), AdvanceTime(121_000), DeliverAll())
     assert play(*steps, Heal()) == {1: 2}
 
 
-def test_a_site_cut_off_for_a_while_is_in_the_sum() -> None:
+def test_briefly_partitioned_site_is_included_in_the_sum() -> None:
     steps = (StartRound(), DeliverAll(), PartitionSite(1), *ALL_TRAIN, DeliverAll(), AdvanceTime(30_000), Heal())
     assert play(*steps, DeliverAll()) == {1: 5}
 
 
-def test_a_revoked_device_is_left_out() -> None:
+def test_revoked_device_is_excluded_from_the_sum() -> None:
     steps = (StartRound(), DeliverAll(), RevokeDevice(5), DeliverAll(), *ALL_TRAIN, DeliverAll())
     assert play(*steps) == {1: 4}
 
 
-def test_a_device_revoked_after_its_update_is_left_out() -> None:
+def test_device_revoked_after_its_update_is_excluded_from_the_sum() -> None:
     steps = (StartRound(), DeliverAll(), DeviceTrains(5), DeliverAll(), RevokeDevice(5), DeliverAll(), *ALL_TRAIN)
     assert play(*steps, DeliverAll()) == {1: 4}
 
@@ -180,7 +180,7 @@ def test_an_aborted_round_makes_no_version() -> None:
 # --- Found by random runs --------------------------------------------------------------------------------------------
 
 
-def test_a_gateway_without_the_cloud_does_not_spin() -> None:
+def test_gateway_without_an_upstream_connection_does_not_busy_loop() -> None:
     """A device count that fell due without a connection stayed due: the gateway's timer fired forever."""
     with world() as made:
         made.run([StartRound(), DeliverAll(), PartitionSite(1), DeliverAll(), DeviceTrains(1), DeliverAll()])
@@ -190,7 +190,7 @@ def test_a_gateway_without_the_cloud_does_not_spin() -> None:
         made.finish()
 
 
-def test_a_device_that_died_while_it_fetched_ends_its_old_subscriptions() -> None:
+def test_device_that_crashed_mid_download_removes_its_stale_subscriptions() -> None:
     """The broker kept the subscription to a chunk, and nobody ended it after the restart."""
     made: World
     with world() as made:
@@ -208,14 +208,14 @@ def test_a_revocation_that_is_lost_with_the_broker_is_repeated(later: tuple[Op, 
     )
 
 
-def test_random_run_1() -> None:
+def test_invariants_hold_when_one_device_crashes_and_another_sleeps() -> None:
     simulate([StartRound(2), CrashDevice(1, step=24, lossy=True), SleepDevice(5), AdvanceTime(1_000)], seed=250)
 
 
 # --- The simulation itself -------------------------------------------------------------------------------------------
 
 
-def test_two_runs_of_the_same_operations_are_the_same() -> None:
+def test_simulation_is_deterministic_for_the_same_operations() -> None:
     """Else a failure could not be repeated: keys, hashes and the order of what waits are the same, byte for byte."""
     operations: list[Op] = [
         StartRound(2),
@@ -243,7 +243,7 @@ class _AlarmError(BaseException):
     ("role", "method"), [(Rounds, "step"), (InstructionExecutor, "handle"), (DeviceRuntime, "_on_message")]
 )
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
-def test_a_time_limit_is_not_blamed_on_the_program_that_it_hits(role: Any, method: str) -> None:
+def test_timeout_inside_a_simulated_role_propagates_unchanged(role: Any, method: str) -> None:
     """On a busy machine the tests' limit struck inside of a program, whose odd end was then reported as the failure."""
     with mock.patch.object(role, method, side_effect=_AlarmError), pytest.raises(_AlarmError):
         play(StartRound())

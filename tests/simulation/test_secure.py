@@ -44,7 +44,7 @@ def trained() -> tuple[Op, ...]:
     return StartRound(), DeliverAll(), *all_train(SECURE)
 
 
-def test_an_undisturbed_round_has_everybody_once_and_leaves_no_key() -> None:
+def test_fault_free_secure_round_counts_every_device_once_and_erases_its_keys() -> None:
     with world(SECURE) as made:
         made.run([*trained(), Deliver(20)])
         # The last check of every run finds what it looks for, as long as it is there.
@@ -53,24 +53,24 @@ def test_an_undisturbed_round_has_everybody_once_and_leaves_no_key() -> None:
         assert {number: total.count for number, total in made.sums.items()} == {1: SECURE.size}
 
 
-def test_everything_comes_twice_and_the_past_again() -> None:
+def test_secure_round_tolerates_duplicated_and_replayed_messages() -> None:
     twice = [Duplicate(f"g-{gateway}", which) for gateway in (1, 2, 3) for which in range(20)]
     past = [ReplayOld(which) for which in range(0, 400, 9)]
     steps = (*trained(), DeliverAll(), *twice, DeliverAll(), *past, DeliverAll())
     assert play(*steps) == {1: SECURE.size}
 
 
-def test_a_site_below_the_minimum_is_in_no_sum() -> None:
+def test_site_below_the_minimum_cohort_is_excluded_from_the_sum() -> None:
     steps = (StartRound(), DeliverAll(), SleepDevice(3), *all_train(SECURE), DeliverAll(), AdvanceTime(61_000))
     assert play(*steps, DeliverAll()) == {1: 5}
 
 
-def test_a_site_of_three_goes_on_without_one() -> None:
+def test_site_of_three_devices_contributes_despite_one_dropout() -> None:
     steps = (StartRound(), DeliverAll(), SleepDevice(4), *all_train(SECURE), DeliverAll(), AdvanceTime(61_000))
     assert play(*steps, DeliverAll()) == {1: 6}
 
 
-def test_no_sum_where_every_site_is_below_the_minimum() -> None:
+def test_no_sum_is_revealed_if_every_site_is_below_the_minimum_cohort() -> None:
     alone = [SleepDevice(number) for number in (1, 3, 4, 5)]
     with world(SECURE) as made:
         made.run([StartRound(), DeliverAll(), *alone, *all_train(SECURE), DeliverAll(), AdvanceTime(121_000)])
@@ -80,33 +80,33 @@ def test_no_sum_where_every_site_is_below_the_minimum() -> None:
         made.finish()
 
 
-def test_a_device_revoked_after_its_update_is_left_out_with_its_site() -> None:
+def test_revocation_that_drops_a_site_below_the_minimum_excludes_the_site() -> None:
     steps = (StartRound(), DeliverAll(), DeviceTrains(6), DeliverAll(), RevokeDevice(6), DeliverAll())
     assert play(*steps, *all_train(SECURE), DeliverAll()) == {1: 5}
 
 
-def test_an_aborted_round_leaves_no_key() -> None:
+def test_aborted_secure_round_erases_its_keys() -> None:
     assert play(*trained(), Deliver(25), AbortRound(), DeliverAll()) == {}
 
 
-def test_a_site_that_is_cut_off_beyond_the_end_leaves_no_key() -> None:
+def test_site_partitioned_past_the_round_expiry_erases_its_key() -> None:
     steps = (StartRound(), DeliverAll(), PartitionSite(1), *all_train(SECURE), DeliverAll(), AdvanceTime(121_000))
     assert play(*steps, DeliverAll()) == {1: 3}
 
 
 @pytest.mark.parametrize("lose", [False, True])
 @pytest.mark.parametrize("broker", [0, 1])
-def test_a_broker_dies(broker: int, lose: bool) -> None:
+def test_secure_round_counts_all_devices_after_a_broker_crash(broker: int, lose: bool) -> None:
     assert play(*trained(), Deliver(30), BrokerCrash(broker, lose)) == {1: 7}
 
 
 @pytest.mark.parametrize("step", [1, 4, 7])
-def test_a_device_dies_with_its_update(step: int) -> None:
+def test_secure_round_counts_all_devices_after_a_device_crash(step: int) -> None:
     crash = CrashDevice(1, step=step, lossy=True)
     assert play(StartRound(), DeliverAll(), crash, *all_train(SECURE), Deliver(4), Restart("d-1")) == {1: 7}
 
 
-def test_everybody_dies_at_once() -> None:
+def test_secure_round_counts_all_devices_after_all_servers_crash_at_once() -> None:
     crashes = (CrashCoordinator(), CrashGateway(1), CrashGateway(2), CrashGateway(3))
     wake = [Restart(name) for name in ("g-2", "g-1", "g-3", "c-main")]
     for progress in (30, 60):

@@ -248,7 +248,7 @@ FAULTS: dict[str, tuple[Callable[[], AbstractContextManager[Any]], tuple[Setting
 # A fleet that fails leaves tasks behind.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("fault", FAULTS)
-def test_a_history_passes_and_fails_with_the_fault(fault: str) -> None:
+def test_simulation_detects_each_injected_bug_and_passes_without_it(fault: str) -> None:
     plant, (setting, history) = FAULTS[fault]
     simulate(history, setting=setting)
     with plant(), pytest.raises((AssertionError, ExceptionGroup, FleetFedError)):

@@ -20,7 +20,7 @@ formats = importlib.util.module_from_spec(_SPEC)
 _SPEC.loader.exec_module(formats)
 
 
-def test_the_formats_are_those_that_are_recorded_for_this_version() -> None:
+def test_formats_match_the_recorded_snapshot_for_this_version() -> None:
     found = formats.describe()
     assert not set(found) ^ set(formats.RECORD.read_text().splitlines()), "run `make generated`"
     for expected in ("Plan.round", "ModelCard.inputs", "Policy.same_work", "_Record.floor", "column rounds.number"):
@@ -43,7 +43,7 @@ def test_a_released_format_changes_only_with_the_version(heading: str, current: 
     assert objection in found if objection else not found
 
 
-def test_a_card_of_another_format_is_named_whatever_its_fields() -> None:
+def test_card_format_mismatch_is_reported_before_field_validation() -> None:
     current = small_model()[1].format
     with pytest.raises(RemoteProtocolError, match=f"card has format 1, but FleetFed {VERSION} uses format {current}"):
         ModelCard.decode(msgpack.packb({"format": 1, "name": 7}))

@@ -45,7 +45,7 @@ def ring_of(case: dict[str, Any]) -> Ring:
     return Ring.of(SIZES, bits=case["bits"], lane_bits=case["lane_bits"], weight_cap=8)
 
 
-def test_updates(case: dict[str, Any]) -> None:
+def test_both_implementations_decode_the_update_vectors(case: dict[str, Any]) -> None:
     ring, limit = ring_of(case), levels(case["bits"])
     for update in case["updates"]:
         body = bytes.fromhex(update["body"])
@@ -55,7 +55,7 @@ def test_updates(case: dict[str, Any]) -> None:
         assert second_numbers.body(body, sum(SIZES), ring.meta.words) == (update["values"], update["meta"])
 
 
-def test_sums(case: dict[str, Any]) -> None:
+def test_both_implementations_decode_the_sum_vectors(case: dict[str, Any]) -> None:
     ring, body = ring_of(case), bytes.fromhex(case["reveal"])
     partial = decode_words(body, ring, count=len(case["updates"]))
     assert partial.words.astype("<u8").tobytes().hex() == case["words"]
@@ -70,7 +70,7 @@ def test_sums(case: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("case", VECTORS["patches"])
-def test_patches(case: dict[str, Any]) -> None:
+def test_both_implementations_apply_the_patch_vectors(case: dict[str, Any]) -> None:
     base, patch, target = (bytes.fromhex(case[name]) for name in ("base", "patch", "target"))
     table = WeightTable(
         tensors=tuple(
@@ -82,19 +82,19 @@ def test_patches(case: dict[str, Any]) -> None:
     assert second_numbers.patch(base, [(o, s) for o, s in case["tensors"]], patch) == target
 
 
-def test_the_checksum_of_a_sketched_update() -> None:
+def test_lane_checksum_matches_the_second_implementation() -> None:
     values = np.arange(-20_000, 20_000) % 255 - 127
     words = LaneLayout(values.size, 8, checksum=True).pack(values, np.empty(0, dtype=np.uint64))
     assert words[-1] == second_numbers.checksum(values.tolist())
 
 
-def test_file_patches() -> None:
+def test_both_implementations_apply_the_file_patch_vector() -> None:
     base, patch, target = (bytes.fromhex(VECTORS["file_patch"][name]) for name in ("base", "patch", "target"))
     assert apply_file_patch(base, patch) == target
     assert second_numbers.file_patch(base, patch) == target
 
 
-def test_the_vectors_are_what_the_code_makes_today() -> None:
+def test_regenerated_vectors_match_the_stored_vectors() -> None:
     """But for the compressed bytes, which another release of zstd may choose otherwise."""
     made = make_numbers.build()
     for new, old in zip(made["sums"], VECTORS["sums"], strict=True):

@@ -62,7 +62,7 @@ def test_the_second_implementation_unmasks_the_sum(rnd: dict[str, Any]) -> None:
     assert list(found) == sums
 
 
-def test_both_see_the_same_in_every_update(rnd: dict[str, Any]) -> None:
+def test_both_implementations_recover_the_same_words_seeds_and_masks(rnd: dict[str, Any]) -> None:
     layout = LaneLayout(len(rnd["values"][0]), rnd["lane_bits"], len(rnd["meta"][0]))
     secrets = {Recipient(tag.encode()): SealSecret.from_bytes(secret) for tag, secret in SECRETS.items()}
     for raw in updates(rnd):
@@ -77,7 +77,7 @@ def test_both_see_the_same_in_every_update(rnd: dict[str, Any]) -> None:
         assert mask.tolist() == seen["mask"]
 
 
-def test_our_device_still_makes_these_bodies() -> None:
+def test_regenerated_masked_bodies_match_the_stored_vectors() -> None:
     """The boxes around the keys differ with every run; bodies and what is signed beside them do not."""
     for name, made in make_secure.make()["rounds"].items():
         for new, old in zip(updates(made), updates(STORED["rounds"][name]), strict=True):
@@ -86,7 +86,7 @@ def test_our_device_still_makes_these_bodies() -> None:
             assert new[header.size :] == old[before.size :]
 
 
-def test_the_second_implementation_knows_rfc_8439() -> None:
+def test_second_implementation_matches_rfc_8439_test_vectors() -> None:
     """Its own pieces against the RFC's vectors (2.3.2, 2.5.2, 2.8.2), so that two equal mistakes are no agreement."""
     key = bytes(range(32))
     block = second.chacha20_block(key, 1, bytes.fromhex("000000090000004a00000000"))
@@ -96,7 +96,7 @@ def test_the_second_implementation_knows_rfc_8439() -> None:
     assert tag.hex() == "a8061dc1305136c6c22b8baf0c0127a9"
 
 
-def test_the_second_implementation_rejects_what_was_changed(rnd: dict[str, Any]) -> None:
+def test_second_implementation_rejects_tampered_updates(rnd: dict[str, Any]) -> None:
     for at in (-1, 207 + 40, 207 + 113 - 1):
         raw = bytearray(updates(rnd)[0])
         raw[at] ^= 1

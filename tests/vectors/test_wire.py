@@ -41,7 +41,7 @@ def stored(name: str) -> bytes:
     return bytes.fromhex(STORED["messages"][name])
 
 
-def test_every_kind_has_an_example() -> None:
+def test_every_message_kind_has_a_test_vector() -> None:
     assert {kind for kind, _, _ in make_wire.EXAMPLES.values()} == set(MessageKind)
     assert list(STORED["messages"]) == NAMES
 
@@ -64,7 +64,7 @@ def plain(value: Any) -> Any:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_our_encoder_still_makes_these_bytes(name: str) -> None:
+def test_encoder_output_matches_the_stored_vectors(name: str) -> None:
     # zstd promises the same frame only for the same library version, so compressed bodies are compared opened.
     made, kept = bytes.fromhex(make_wire.make()["messages"][name]), stored(name)
     header, old = parse_header(made), parse_header(kept)
@@ -74,7 +74,7 @@ def test_our_encoder_still_makes_these_bytes(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_our_decoder_reads_them_and_encodes_the_same_bytes_again(name: str) -> None:
+def test_stored_vectors_decode_and_re_encode_to_identical_bytes(name: str) -> None:
     data = stored(name)
     header = parse_header(data)
     assert len(data) == header.message_size
@@ -95,7 +95,7 @@ def test_our_decoder_reads_them_and_encodes_the_same_bytes_again(name: str) -> N
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_a_second_decoder_reads_the_same(name: str) -> None:
+def test_second_decoder_reads_the_expected_fields_from_stored_vectors(name: str) -> None:
     seen = second_decoder.message(stored(name), AUTHORITY)
     kind, role, body = make_wire.EXAMPLES[name]
     assert seen["body"] == plain(body)
@@ -113,7 +113,7 @@ def test_a_second_decoder_reads_the_same(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_the_second_decoder_rejects_what_was_changed(name: str) -> None:
+def test_second_decoder_rejects_tampered_messages(name: str) -> None:
     data = bytearray(stored(name))
     data[44] ^= 1
     with pytest.raises(second_decoder.InvalidSignature):

@@ -37,7 +37,9 @@ def test_every_role_passes_under_the_rendered_access_list(
 @pytest.mark.slow
 @pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize("name", ["d-1", "g-1", "coordinator"])
-def test_a_broker_without_an_access_list_fails(command: Command, start_any_broker: StartBroker, name: str) -> None:
+def test_access_check_fails_on_a_broker_without_an_acl(
+    command: Command, start_any_broker: StartBroker, name: str
+) -> None:
     broker = start_any_broker()
     retain_presences(broker)
     rows = command.rows(name, broker)
@@ -57,7 +59,7 @@ def test_a_broker_without_an_access_list_fails(command: Command, start_any_broke
         ("d-1", "topic read ff1/demo/north/b/#\n", set(), "allowed: receive"),
     ],
 )
-def test_too_strict_an_access_list_does_not_pass(
+def test_access_check_fails_when_the_acl_is_too_strict(
     command: Command, mosquitto_broker: StartBroker, name: str, removed: str, failed: set[str], untested: str
 ) -> None:
     broker = mosquitto_broker(acl=ACL)
@@ -71,7 +73,7 @@ def test_too_strict_an_access_list_does_not_pass(
 
 @pytest.mark.slow
 @pytest.mark.needs("mosquitto")
-def test_without_reason_codes_a_confirmation_is_no_evidence(
+def test_checks_do_not_pass_on_acknowledgments_without_reason_codes(
     command: Command, mosquitto_broker: StartBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def choose(client: Client) -> None:
@@ -104,7 +106,9 @@ async def test_the_rendered_access_list_allows_a_role_only_its_own_topics(
     assert (await access.may_not_receive()).result is is_isolated
 
 
-async def test_an_open_broker_fails_with_the_topic_as_evidence(command: Command, embedded_broker: StartBroker) -> None:
+async def test_access_check_on_an_open_broker_fails_and_reports_the_topic(
+    command: Command, embedded_broker: StartBroker
+) -> None:
     broker = embedded_broker(tls=False)
     await retain(broker)
     access = (await checks_of(command, "d-1", broker)).access
@@ -119,14 +123,18 @@ async def test_an_open_broker_fails_with_the_topic_as_evidence(command: Command,
     ("name", "rule"),
     [("d-1", "topic write ff1/demo/north/d/d-1/up/update\n"), ("g-1", "topic readwrite ff1/demo/north/b/#\n")],
 )
-async def test_a_missing_write_rule_fails(command: Command, embedded_broker: StartBroker, name: str, rule: str) -> None:
+async def test_publish_check_fails_when_a_write_rule_is_missing(
+    command: Command, embedded_broker: StartBroker, name: str, rule: str
+) -> None:
     checks = await checks_of(command, name, embedded_broker(acl=ACL.replace(rule, "")))
     finding = await checks.access.may_publish()
     assert finding.result is Result.FAILED
     assert "topic_prefix" in finding.fix
 
 
-async def test_an_acknowledgment_in_mqtt_3_proves_nothing(command: Command, embedded_broker: StartBroker) -> None:
+async def test_publish_checks_are_reported_as_not_tested_on_mqtt_311(
+    command: Command, embedded_broker: StartBroker
+) -> None:
     access = (await checks_of(command, "d-1", embedded_broker(acl=ACL), version5=False)).access
     for finding in (await access.may_publish(), await access.may_not_publish()):
         assert (finding.result, finding.found) == (Result.NOT_TESTED, "MQTT 3.1.1 also acknowledges denied messages")

@@ -26,7 +26,9 @@ def test_a_timeout_or_a_quota_is_not_a_denial(code: int | None, closed: bool, de
     assert Rejection("", code, closed).is_denial is denial
 
 
-async def test_only_what_the_broker_may_have_retained_is_remembered(embedded_broker: Callable[..., Embedded]) -> None:
+async def test_check_client_does_not_track_cleared_or_denied_retained_topics(
+    embedded_broker: Callable[..., Embedded],
+) -> None:
     client = Client(embedded_broker(acl="user d-1\ntopic readwrite mine/#\n").config("d-1"), timeout=PATIENCE)
     async with client.connected():
         for topic in ("mine/kept", "mine/cleared"):

@@ -27,7 +27,7 @@ from tests.broker.check.command import ACL, DENIED, Command, StartBroker, having
         ("g-1", "max_packet_size 100000", {"message size", "retained size"}),
     ],
 )
-def test_a_setting_of_mosquitto_is_named(
+def test_failed_check_names_the_mosquitto_setting_to_fix(
     command: Command, mosquitto_broker: StartBroker, name: str, extra: str, failed: set[str]
 ) -> None:
     rows = command.rows(name, mosquitto_broker(acl=ACL, extra=extra))
@@ -37,14 +37,16 @@ def test_a_setting_of_mosquitto_is_named(
 
 @pytest.mark.slow
 @pytest.mark.needs("mosquitto")
-def test_a_broker_without_qos_1_is_named(command: Command, mosquitto_broker: StartBroker) -> None:
+def test_check_on_broker_without_qos_1_suggests_enabling_it(command: Command, mosquitto_broker: StartBroker) -> None:
     rows = command.rows("g-1", mosquitto_broker(acl=ACL, extra="max_qos 0"))
     assert {rows[each]["fix"] for each in having(rows, "failed")} == {"Allow QoS 1 (Mosquitto: max_qos)"}
 
 
 @pytest.mark.slow
 @pytest.mark.needs("mosquitto")
-def test_a_smaller_chunk_fixes_a_size_limit(command: Command, mosquitto_broker: StartBroker) -> None:
+def test_smaller_chunk_size_passes_the_check_on_a_size_limited_broker(
+    command: Command, mosquitto_broker: StartBroker
+) -> None:
     broker = mosquitto_broker(acl=ACL, extra="message_size_limit 100000")
     assert not having(command.rows("g-1", broker, chunk_kib=96), "failed")
 
@@ -63,7 +65,7 @@ def test_a_smaller_chunk_fixes_a_size_limit(command: Command, mosquitto_broker: 
         (SERVICES["azure-event-grid"], "azure-event-grid", set(), set()),
     ],
 )
-def test_the_limits_of_a_managed_broker_are_found(
+def test_check_detects_the_limits_of_a_managed_broker(
     command: Command,
     managed_broker: ManagedBroker,
     enforced: Enforced,
@@ -102,7 +104,7 @@ async def test_a_gateway_verifies_each_feature_with_its_own_messages(
     assert (await features.rates()).result is Result.NOT_TESTED
 
 
-async def test_a_device_relies_on_the_retained_message_of_its_gateway(
+async def test_device_feature_checks_require_a_retained_gateway_message(
     command: Command, embedded_broker: StartBroker
 ) -> None:
     broker = embedded_broker(acl=ACL)
@@ -127,7 +129,7 @@ async def test_a_device_relies_on_the_retained_message_of_its_gateway(
     ],
     ids=["accepted", "mqtt-3", "denied", "operator"],
 )
-async def test_a_member_without_an_echo_tests_the_size_only_with_reason_codes(
+async def test_size_check_without_message_echo_requires_reason_codes(
     command: Command, embedded_broker: StartBroker, name: str, acl: str, version5: bool, result: Result, words: str
 ) -> None:
     checks = await checks_of(command, name, embedded_broker(acl=acl), version5=version5)
@@ -166,7 +168,7 @@ async def test_each_limit_is_reported_with_its_fix(
     assert fix in finding.fix
 
 
-async def test_a_rate_limit_is_not_blamed_on_a_feature(
+async def test_rate_limit_fails_the_rate_check_and_not_the_feature_check(
     command: Command, proxy: ManagedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("fleetfed.broker.check.client._RATE_WINDOW", 0)
@@ -176,7 +178,9 @@ async def test_a_rate_limit_is_not_blamed_on_a_feature(
     assert (await features.rates()).result is Result.FAILED
 
 
-async def test_a_will_is_seen_after_a_broken_connection(command: Command, embedded_broker: StartBroker) -> None:
+async def test_will_check_passes_when_the_broker_delivers_the_will(
+    command: Command, embedded_broker: StartBroker
+) -> None:
     # The will comes from another connection, so it is not ordered with this one's requests.
     features = (await checks_of(command, "g-1", embedded_broker(tls=False), client_type=Client)).features
     await features.retained()

@@ -17,7 +17,9 @@ from tests.broker.check.command import RETAINED, Command, having, retain_presenc
 pytestmark = [pytest.mark.slow, pytest.mark.needs("mosquitto")]
 
 
-def test_nothing_is_left_behind_or_changed(command: Command, mosquitto_broker: Callable[..., Mosquitto]) -> None:
+def test_broker_check_leaves_no_session_and_preserves_retained_messages(
+    command: Command, mosquitto_broker: Callable[..., Mosquitto]
+) -> None:
     broker = mosquitto_broker(tls=False)
     retain_presences(broker)
     assert {"wills", "retained size"} <= having(command.rows("g-1", broker), "passed")
@@ -33,7 +35,7 @@ def test_nothing_is_left_behind_or_changed(command: Command, mosquitto_broker: C
     asyncio.run(look())
 
 
-async def test_a_live_fleet_is_not_disturbed(tmp_path: Path, command: Command) -> None:
+async def test_broker_check_does_not_disrupt_a_running_round(tmp_path: Path, command: Command) -> None:
     async with running(tmp_path / "fleet", devices=3, cohort=2, without=["d-03"], rounds={"start_when": 2}) as fleet:
         fleet.hold()
         await fleet.begin()

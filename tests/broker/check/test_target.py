@@ -14,7 +14,7 @@ from tests.broker.check.command import ACL, Command, StartBroker
 pytestmark = [pytest.mark.slow, pytest.mark.needs("mosquitto")]
 
 
-def test_a_member_that_may_be_running_is_not_disconnected(command: Command, mosquitto_broker: StartBroker) -> None:
+def test_check_of_a_possibly_running_member_requires_take_over(command: Command, mosquitto_broker: StartBroker) -> None:
     broker = mosquitto_broker(acl=ACL)
     path = command.write("d-1", broker)
     with lock_directory(path.with_name("state")):

@@ -39,7 +39,7 @@ def test_help_has_an_example_and_its_options_exist(path: tuple[str, ...]) -> Non
             assert {word for word in line.split() if word.startswith("--")} <= options
 
 
-def test_tokens_are_made_listed_and_taken_back(
+def test_tokens_are_created_listed_and_revoked(
     enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]
 ) -> None:
     code, answer = call(
@@ -72,7 +72,7 @@ def test_tokens_are_made_listed_and_taken_back(
         ("publish",),
     ],
 )
-def test_mistakes_have_their_exit_code_and_say_so(
+def test_invalid_arguments_exit_2_with_a_message_and_no_changes(
     enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str], arguments: tuple[object, ...]
 ) -> None:
     before = enrollment.snapshot()
@@ -82,7 +82,7 @@ def test_mistakes_have_their_exit_code_and_say_so(
     assert enrollment.snapshot() == before
 
 
-def test_one_command_revokes_and_writes_every_list(
+def test_revoke_command_updates_all_revocation_lists(
     enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]
 ) -> None:
     enrollment.keyring.revoke(["g-north"], now=NOW)
@@ -109,7 +109,7 @@ def test_one_command_revokes_and_writes_every_list(
     assert {row["id"]: bool(row["revoked"]) for row in answer["devices"]} == {first.id: True, second.id: False}
 
 
-def test_a_revocation_does_not_wait_for_the_brokers_files(
+def test_revocation_is_saved_even_if_broker_files_cannot_be_written(
     enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]
 ) -> None:
     settings = enrollment.directory / "enroll.toml"
@@ -122,7 +122,7 @@ def test_a_revocation_does_not_wait_for_the_brokers_files(
     assert (enrollment.directory / "state" / "revocations.bin").read_bytes() == enrollment.enroller.revocations()
 
 
-def test_a_file_is_written_although_the_environment_names_an_operator(
+def test_publish_file_option_overrides_config_from_the_environment(
     enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("FLEETFED_CONFIG", str(enrollment.path / "operator.toml"))
@@ -131,7 +131,9 @@ def test_a_file_is_written_although_the_environment_names_an_operator(
     assert (enrollment.path / "bundle.bin").exists()
 
 
-def test_a_rejected_file_leaves_no_answer(enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]) -> None:
+def test_rejected_request_file_writes_no_response_file(
+    enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]
+) -> None:
     request = enrollment.path / "r"
     request.write_bytes(bytes(10_000))
     code, _ = call(enrollment, capsys, "sign", request, "--out", enrollment.path / "a")
@@ -139,7 +141,7 @@ def test_a_rejected_file_leaves_no_answer(enrollment: EnrollmentHarness, capsys:
     assert not (enrollment.path / "a").exists()
 
 
-def test_init_can_be_repeated_after_a_mistake(
+def test_init_can_be_retried_after_a_wrong_keys_path(
     enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]
 ) -> None:
     arguments = [
@@ -153,7 +155,9 @@ def test_init_can_be_repeated_after_a_mistake(
     assert run_command([*arguments, "--keys", str(enrollment.keyring.directory)]) == 0
 
 
-def test_init_never_overwrites(enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]) -> None:
+def test_init_never_overwrites_existing_config_or_keys(
+    enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]
+) -> None:
     key = (enrollment.directory / "state" / "ca.key").read_bytes()
     for left in ("enroll.toml", "ca.key"):
         code, answer = call(enrollment, capsys, "init", "--identity", enrollment.keyring.identity_directory("enroller"))
@@ -203,7 +207,7 @@ def test_the_table_of_tokens_shows_a_revocation(
     assert secret not in table
 
 
-def test_a_revocation_says_whether_brokers_learn_of_it(
+def test_revoke_reports_whether_broker_files_were_updated(
     enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]
 ) -> None:
     device = enrollment.enroll("d1").certificate.id

@@ -30,7 +30,7 @@ def config(tmp_path: Path, embedded_broker: Callable[..., Embedded]) -> Coordina
     return CoordinatorConfig(identity=tmp_path / "identity", state=tmp_path / "state", broker=broker, autostart=True)
 
 
-async def test_the_operators_model_and_numbers_are_adopted(config: CoordinatorConfig, tmp_path: Path) -> None:
+async def test_catch_up_adopts_the_given_model_version_and_round(config: CoordinatorConfig, tmp_path: Path) -> None:
     model = write_model(tmp_path / "fleet", seed=2)
     once = CatchUpOnce(config, given={"": Given(7, 12, model)}, wait=0)
     await once.run()

@@ -46,12 +46,12 @@ def test_the_documented_example_loads(tmp_path: Path) -> None:
         ("[rounds.training]\nepoch = 2\n", "did you mean 'epochs'"),
     ],
 )
-def test_settings_that_cannot_work_are_rejected_by_name(tmp_path: Path, text: str, words: str) -> None:
+def test_invalid_setting_error_names_the_setting(tmp_path: Path, text: str, words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         load(tmp_path, BASE + text)
 
 
-def test_devices_may_train_by_their_labels(tmp_path: Path) -> None:
+def test_training_for_overrides_load_and_require_labels(tmp_path: Path) -> None:
     tables = '[[rounds.training_for]]\nlabels = {class = "pi3"}\nepochs = 3\nsamples = 100\n'
     (weak,) = load(tmp_path, BASE + tables).rounds.training_for
     assert weak == TrainingFor(labels={"class": "pi3"}, epochs=3, samples=100)
@@ -64,7 +64,7 @@ def test_an_unknown_log_level_is_rejected_before_the_log_is_set_up(tmp_path: Pat
         load(tmp_path, 'log_level = "loud"\n' + BASE)
 
 
-def test_a_broker_elsewhere_needs_tls(tmp_path: Path) -> None:
+def test_remote_broker_without_tls_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="only for a broker on this machine"):
         load(tmp_path, BASE.replace("localhost", "broker.example.org") + "tls = false\n")
 
@@ -81,17 +81,17 @@ SECURE = '[rounds]\nmode = "secure"\n'
         ('robust = "mean"\n', "robust"),
     ],
 )
-def test_split_settings_that_cannot_work_are_rejected_with_what_to_do(tmp_path: Path, text: str, words: str) -> None:
+def test_invalid_secure_settings_are_rejected_with_a_remedy(tmp_path: Path, text: str, words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         load(tmp_path, BASE + SECURE + text)
 
 
-def test_what_only_secure_mode_has_is_rejected_in_plain_mode(tmp_path: Path) -> None:
+def test_secure_only_settings_are_rejected_in_plain_mode(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"needs secure aggregation. Set .* = .*, or set mode = 'secure'"):
         load(tmp_path, BASE + '[rounds]\nmode = "plain"\nupdate_bytes = 4000\n')
 
 
-def test_split_settings_load(tmp_path: Path) -> None:
+def test_valid_secure_aggregation_settings_load(tmp_path: Path) -> None:
     text = 'minimum_cohort = 20\nrobust = "trimmed_mean"\n'
     rounds = load(tmp_path, BASE + SECURE + text).rounds
     assert (rounds.minimum_cohort, rounds.robust.value) == (20, "trimmed_mean")

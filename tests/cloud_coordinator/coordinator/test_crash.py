@@ -119,7 +119,9 @@ def found_version(world: World) -> int:
         pytest.param(MASKED, 1, id="secure, all", marks=pytest.mark.slow),
     ],
 )
-async def test_every_write_may_be_the_last(tmp_path: Path, settings: dict[str, Any], every: int) -> None:
+async def test_crash_at_any_write_yields_the_same_model_versions(
+    tmp_path: Path, settings: dict[str, Any], every: int
+) -> None:
     quiet = Fuse(None)
     expected, deaths = await drive(tmp_path / "quiet", quiet, settings)
     assert deaths == 0

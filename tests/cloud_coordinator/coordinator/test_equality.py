@@ -36,14 +36,14 @@ async def version_of(
     return found
 
 
-async def test_flat_two_and_three_uneven_gateways_give_the_same_bits(tmp_path: Path) -> None:
+async def test_model_is_bit_identical_with_one_two_or_three_gateways(tmp_path: Path) -> None:
     flat = await version_of(tmp_path / "1", [DEVICES], rounds=3)
     assert len(set(flat)) == 4
     assert await version_of(tmp_path / "2", [DEVICES[:3], DEVICES[3:]], rounds=3) == flat
     assert await version_of(tmp_path / "3", [DEVICES[5:], DEVICES[:1], DEVICES[1:5]], rounds=3) == flat
 
 
-async def test_plain_and_weighted_means_differ(tmp_path: Path) -> None:
+async def test_uniform_and_weighted_means_give_different_models(tmp_path: Path) -> None:
     weighted = await version_of(tmp_path / "w", [DEVICES])
     plain = await version_of(tmp_path / "p", [DEVICES], weighting=Weighting.UNIFORM)
     assert weighted[1:] == plain[1:]
@@ -54,7 +54,7 @@ async def test_plain_and_weighted_means_differ(tmp_path: Path) -> None:
 @pytest.mark.smoke
 @settings(max_examples=16)
 @given(st.data())
-async def test_any_order_and_repetition_gives_the_same_version(data: st.DataObject) -> None:
+async def test_reordered_and_repeated_messages_give_the_same_version(data: st.DataObject) -> None:
     masked = data.draw(st.booleans())
     # In secure mode a site of one device is left out.
     places = st.sets(st.integers(1, len(DEVICES) - 1), max_size=2)

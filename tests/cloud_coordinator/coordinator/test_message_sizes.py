@@ -26,7 +26,7 @@ async def restart_with(world: World, profile: Profile) -> None:
     await world.restart()
 
 
-async def test_a_model_is_cut_again_when_the_fleet_moves_to_a_stricter_broker(world: World, tmp_path: Path) -> None:
+async def test_model_is_rechunked_for_a_smaller_broker_message_limit(world: World, tmp_path: Path) -> None:
     for seed in (2, 3):
         model = write_model(tmp_path / str(seed), seed, width=8000 + seed)
         assert not (await world.publish(model)).error
@@ -50,13 +50,13 @@ async def test_a_model_whose_manifest_may_not_fit_is_rejected(
 
 
 @pytest.mark.parametrize(("command", "name"), [(Command.KEYS_REVOKE, "revocations"), (Command.KEYS_PUBLISH, "bundle")])
-async def test_a_document_that_cannot_be_retained_is_rejected(world: World, command: Command, name: str) -> None:
+async def test_document_above_the_retained_message_limit_is_rejected(world: World, command: Command, name: str) -> None:
     await restart_with(world, Profile.AZURE_EVENT_GRID)
     response = await world.ask(command, lifetime=60_000, **{name: os.urandom(64_100)})
     assert (response.error, "limit a retained message to 64000" in response.detail) == ("too_large", True)
 
 
-async def test_a_response_that_does_not_fit_becomes_an_error(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_response_above_the_broker_limit_becomes_an_error(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(StatusReporter, "full", lambda _: reply(RoundStatus, settings={"rows": os.urandom(110_000)}))
     assert not (await world.ask(Command.ROUND_STATUS)).error
     await restart_with(world, Profile.EMQX)

@@ -51,7 +51,7 @@ async def told(world: World, gateway: ScriptedGateway, **device_count: Any) -> N
     await world.hear(gateway.name, Verb.DEVICE_COUNT, gateway.device_count(now=world.clock.now, **device_count))
 
 
-async def test_a_round_that_made_a_version(worlds: Callable[..., World]) -> None:
+async def test_committed_round_updates_round_and_site_metrics(worlds: Callable[..., World]) -> None:
     world = worlds(rounds=plain_rounds(rounds=2, weight_cap=50, target=0.01, interval=5.0))
     north = ScriptedGateway(world.fleet, "north", ["d0", "d1", "d2"])
     south = ScriptedGateway(world.fleet, "south", ["d3", "d4"])
@@ -90,7 +90,9 @@ async def test_a_round_that_made_a_version(worlds: Callable[..., World]) -> None
     assert page.value("fleetfed_aggregation_duration_seconds_count") == 1
 
 
-async def test_sites_beyond_the_bound_are_one(worlds: Callable[..., World], monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_sites_beyond_the_label_limit_are_grouped_as_other(
+    worlds: Callable[..., World], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(monitoring, "_MOST_SITES", 1)
     world = worlds(rounds=plain_rounds(weight_cap=50))
     gateways = [ScriptedGateway(world.fleet, f"g{number}", [f"d{number}"]) for number in range(3)]
@@ -101,7 +103,7 @@ async def test_sites_beyond_the_bound_are_one(worlds: Callable[..., World], monk
     assert seen.value("fleetfed_site_connected", "g1") is None
 
 
-async def test_rounds_that_came_to_nothing(worlds: Callable[..., World]) -> None:
+async def test_aborted_round_updates_failure_and_abort_metrics(worlds: Callable[..., World]) -> None:
     world = worlds(rounds=plain_rounds(quorum_minimum=3, weight_cap=50))
     gateway = ScriptedGateway(world.fleet, "north", ["d0", "d1", "d2"])
     await world.join(gateway)
@@ -136,7 +138,7 @@ async def test_rounds_that_came_to_nothing(worlds: Callable[..., World]) -> None
     assert look(world).value("fleetfed_consecutive_aborts") == 1
 
 
-async def test_masked_sums_that_were_revealed_and_that_failed(worlds: Callable[..., World]) -> None:
+async def test_masked_sums_are_counted_as_revealed_or_failed(worlds: Callable[..., World]) -> None:
     rounds = RoundConfig(mode=Mode.SECURE, minimum_cohort=3, cohort_cap=20, weight_cap=50, interval=5.0)
     world = worlds(rounds=rounds)
     gateways = [ScriptedGateway(world.fleet, name, [f"{name}{i}" for i in range(4)]) for name in ("a", "b")]
@@ -159,7 +161,7 @@ async def test_masked_sums_that_were_revealed_and_that_failed(worlds: Callable[.
     assert seen.value("fleetfed_failures_total", "privacy") == 1
 
 
-async def test_what_privacy_has_cost(worlds: Callable[..., World]) -> None:
+async def test_dp_round_exports_the_spent_epsilon(worlds: Callable[..., World]) -> None:
     pytest.importorskip("dp_accounting")
     privacy = PrivacyConfig(noise_multiplier=20.0, participations=10, clip=1.0, epsilon=8.0)
     world = worlds(rounds=plain_rounds(weighting=Weighting.UNIFORM, cohort_cap=20, privacy=privacy, interval=5.0))
@@ -175,7 +177,7 @@ async def test_what_privacy_has_cost(worlds: Callable[..., World]) -> None:
     assert seen.value("fleetfed_update_bytes_total") == 0
 
 
-async def test_everything_in_the_catalog_is_shown(worlds: Callable[..., World]) -> None:
+async def test_coordinator_exports_its_cataloged_metrics(worlds: Callable[..., World]) -> None:
     world = worlds(rounds=plain_rounds(rounds=1, weight_cap=50, target=0.01))
     gateway = ScriptedGateway(world.fleet, "north", ["d0", "d1"])
     await world.join(gateway)

@@ -169,7 +169,7 @@ async def connected(*gateways: LiveGateway) -> AsyncIterator[None]:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def test_rounds_over_a_real_broker(tmp_path: Path, any_broker: Any) -> None:
+async def test_rounds_over_a_real_broker_publish_versions_and_status(tmp_path: Path, any_broker: Any) -> None:
     fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
     north = LiveGateway(any_broker, fleet, "north", ["a", "b", "c"])
     south = LiveGateway(any_broker, fleet, "south", ["d", "e"])
@@ -188,7 +188,7 @@ async def test_rounds_over_a_real_broker(tmp_path: Path, any_broker: Any) -> Non
     assert written["wire"]["sent"] > 0
 
 
-async def test_a_restart_goes_on_and_a_newcomer_gets_everything(tmp_path: Path, any_broker: Any) -> None:
+async def test_run_resumes_after_restart_and_new_gateway_gets_the_model(tmp_path: Path, any_broker: Any) -> None:
     fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
     config = config_of(tmp_path, any_broker, fleet)
     north = LiveGateway(any_broker, fleet, "north", ["a", "b", "c", "d", "e"])
@@ -226,7 +226,9 @@ async def test_a_coordinator_without_its_state_continues_from_the_brokers_model(
     assert (north.statuses[-1].state, north.statuses[-1].round) == ("paused", 3)
 
 
-async def test_a_broker_that_forgets_is_told_again(tmp_path: Path, embedded_broker: Callable[..., Any]) -> None:
+async def test_model_is_republished_after_broker_loses_retained_messages(
+    tmp_path: Path, embedded_broker: Callable[..., Any]
+) -> None:
     broker = embedded_broker(tls=False)
     fleet = SignedFleet(policy=UNRESTRICTED, predictable=True)
     config = config_of(tmp_path, broker, fleet, autostart=False)
@@ -243,7 +245,7 @@ async def test_a_broker_that_forgets_is_told_again(tmp_path: Path, embedded_brok
             assert len(await second.fetch(second.manifests[0])) == second.manifests[0].size
 
 
-async def test_settings_that_cannot_work_are_rejected(tmp_path: Path) -> None:
+async def test_invalid_config_or_corrupt_database_fails_at_startup(tmp_path: Path) -> None:
     class Nowhere:
         def config(self, name: str, role: MemberRole) -> Any:
             from fleetfed.shared.mqtt.config import ConnectionConfig
@@ -259,14 +261,14 @@ async def test_settings_that_cannot_work_are_rejected(tmp_path: Path) -> None:
         Runtime(config_of(tmp_path, Nowhere(), fleet))
 
 
-async def test_a_stop_at_any_moment_of_the_start_ends_it(tmp_path: Path, embedded_broker: Callable[..., Any]) -> None:
+async def test_stop_at_any_point_of_startup_does_not_hang(tmp_path: Path, embedded_broker: Callable[..., Any]) -> None:
     config = config_of(tmp_path, embedded_broker(tls=False), SignedFleet(policy=UNRESTRICTED, predictable=True))
     for moment in range(25):
         async with asyncio.timeout(PATIENCE), running(config):
             await asyncio.sleep(0.0015 * moment)
 
 
-async def test_a_clock_behind_the_own_certificate_is_told(
+async def test_clock_before_own_certificate_validity_is_reported(
     tmp_path: Path,
     embedded_broker: Callable[..., Any],
     monkeypatch: pytest.MonkeyPatch,
@@ -281,7 +283,7 @@ async def test_a_clock_behind_the_own_certificate_is_told(
         assert caplog.text.count("clock was never set") == 1
 
 
-def test_importing_the_coordinator_imports_no_tensorflow_and_no_terminal() -> None:
+def test_coordinator_import_loads_no_tensorflow_or_cli_libraries() -> None:
     program = (
         "import sys, fleetfed.cloud_coordinator.coordinator.runtime; "
         "print([m for m in ('tensorflow', 'keras', 'click', 'rich', 'ai_edge_litert') if m in sys.modules])"

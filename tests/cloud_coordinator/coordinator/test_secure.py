@@ -12,7 +12,7 @@ from fleetfed.shared.wire.messages import Mode, Robust
 from tests.cloud_coordinator.coordinator.modes.rounds import DEVICES, last_round, secure_settings, send_constant
 
 
-async def test_masked_sums_give_the_version_that_plain_ones_give_bit_for_bit(worlds: Any) -> None:
+async def test_secure_and_plain_rounds_give_bit_identical_versions(worlds: Any) -> None:
     found = []
     for mode, secure in (
         (Mode.PLAIN, [DEVICES]),
@@ -30,7 +30,7 @@ async def test_masked_sums_give_the_version_that_plain_ones_give_bit_for_bit(wor
     assert found == [found[0]] * 3
 
 
-async def test_a_gateway_may_reveal_for_leaves_below_it(worlds: Any) -> None:
+async def test_gateway_can_reveal_for_its_child_sites(worlds: Any) -> None:
     world = worlds(rounds=secure_settings())
     top = ScriptedGateway(world.fleet, "top", DEVICES[:4], below={"west": DEVICES[4:8], "east": DEVICES[8:]})
     await world.join(top)

@@ -22,14 +22,14 @@ from fleetfed.shared.wire.topics import Verb
 # --- C1: a proposal for what is committed already ---------------------------------------------------------------------
 
 
-async def test_c1_a_second_different_proposal_after_the_commit_is_a_conflict(opened: Any) -> None:
+async def test_different_proposal_after_the_commit_is_rejected_as_conflict(opened: Any) -> None:
     round_ = await opened()
     await round_.propose(round_.north)
     fewer = round_.north.propose(round_.plan, round_.hash, round_.headers(*NORTH[1:]))
     await round_.rejected(round_.north, Verb.PROPOSE, fewer, RejectReason.CONFLICT)
 
 
-async def test_c1_the_same_proposal_again_gets_the_same_bytes_over_restarts_too(opened: Any) -> None:
+async def test_repeated_proposal_gets_an_identical_commit_after_restart(opened: Any) -> None:
     round_ = await opened()
     proposal = round_.north.propose(round_.plan, round_.hash, round_.headers(*NORTH))
     await round_.world.deliver("north", Verb.PROPOSE, proposal)
@@ -41,36 +41,36 @@ async def test_c1_the_same_proposal_again_gets_the_same_bytes_over_restarts_too(
 # --- C2: too few, or too few who answer for them ----------------------------------------------------------------------
 
 
-async def test_c2_fewer_than_the_minimum_are_not_committed(opened: Any) -> None:
+async def test_cohort_below_the_minimum_is_not_committed(opened: Any) -> None:
     round_ = await opened()
     commit = await round_.propose(round_.north, round_.headers("n0", "n1"))
     assert reasons(commit) == {"below_minimum": 2}
     assert not commit.members
 
 
-async def test_c2_the_minimum_of_devices_of_one_owner_is_not_committed(opened: Any) -> None:
+async def test_cohort_with_too_few_owners_is_not_committed(opened: Any) -> None:
     round_ = await opened(owners=dict.fromkeys(NORTH, "acme"), minimum_owners=2)
     commit = await round_.propose(round_.north, round_.headers(*NORTH[:3]))
     assert reasons(commit) == {"below_owners": 3}
 
 
-async def test_c2_devices_without_an_owner_have_one_together(opened: Any) -> None:
+async def test_devices_without_an_owner_count_as_one_owner(opened: Any) -> None:
     round_ = await opened(minimum_owners=2)
     assert reasons(await round_.propose(round_.north)) == {"below_owners": 10}
 
 
-async def test_c2_two_owners_are_enough_for_two(opened: Any) -> None:
+async def test_cohort_with_exactly_minimum_owners_is_committed(opened: Any) -> None:
     round_ = await opened(owners={"n0": "acme"}, minimum_owners=2)
     assert members(await round_.propose(round_.north)) == 10
 
 
-async def test_c2_a_cohort_that_exclusion_shrinks_below_the_minimum_is_not_committed(opened: Any) -> None:
+async def test_cohort_below_the_minimum_after_exclusions_is_not_committed(opened: Any) -> None:
     round_ = await opened(minimum_cohort=4)
     headers = [*round_.headers("s0", "s1", "s2"), round_.update("s3", change=spoiled).message.header.encode()]
     assert reasons(await round_.propose(round_.south, headers)) == {"bad_box": 1, "below_minimum": 3}
 
 
-async def test_c2_a_proposal_of_which_too_many_are_left_out_is_not_committed_at_all(opened: Any) -> None:
+async def test_proposal_with_too_many_exclusions_is_not_committed(opened: Any) -> None:
     round_ = await opened()
     bad = [round_.update(device, change=spoiled).message.header.encode() for device in NORTH[:3]]
     commit = await round_.propose(round_.north, bad + round_.headers(*NORTH[3:]))
@@ -78,7 +78,7 @@ async def test_c2_a_proposal_of_which_too_many_are_left_out_is_not_committed_at_
 
 
 @pytest.mark.parametrize("strikes", [0, 3])
-async def test_c2_devices_with_junk_seals_stop_their_site_in_one_round_only(opened: Any, strikes: int) -> None:
+async def test_devices_with_invalid_seals_are_quarantined_after_one_round(opened: Any, strikes: int) -> None:
     """Three that may not be left out would keep the other seven from ever being added up."""
     round_ = await opened(quarantine=QuarantineConfig(strikes=strikes))
     bad = [round_.update(device, change=spoiled).message.header.encode() for device in NORTH[:3]]
@@ -91,14 +91,14 @@ async def test_c2_devices_with_junk_seals_stop_their_site_in_one_round_only(open
     assert (plan.round, round_.world.quarantined()) == (2, {"n0", "n1", "n2"} if strikes else set())
 
 
-async def test_c2_two_left_out_are_not_too_many(opened: Any) -> None:
+async def test_proposal_with_two_exclusions_is_committed(opened: Any) -> None:
     round_ = await opened()
     bad = [round_.update(device, change=spoiled).message.header.encode() for device in NORTH[:2]]
     commit = await round_.propose(round_.north, bad + round_.headers(*NORTH[2:]))
     assert (members(commit), reasons(commit)) == (8, {"bad_box": 2})
 
 
-async def test_c2_each_site_counts_for_itself(opened: Any) -> None:
+async def test_minimum_cohort_applies_to_each_site_separately(opened: Any) -> None:
     round_ = await opened()
     world = round_.world
     both = ScriptedGateway(world.fleet, "north", NORTH[:4], below={"west": ["w0", "w1"]})
@@ -107,7 +107,7 @@ async def test_c2_each_site_counts_for_itself(opened: Any) -> None:
     assert (members(commit), reasons(commit)) == (4, {"below_minimum": 2})
 
 
-async def test_c2_junk_in_the_name_of_a_site_does_not_count_against_it(opened: Any) -> None:
+async def test_forged_headers_do_not_count_toward_the_exclusion_limit(opened: Any) -> None:
     round_ = await opened()
     junk = []
     for device in NORTH[:4]:
@@ -120,7 +120,7 @@ async def test_c2_junk_in_the_name_of_a_site_does_not_count_against_it(opened: A
 # --- C3: headers of something else ------------------------------------------------------------------------------------
 
 
-async def test_c3_headers_of_another_plan_or_round_are_left_out(opened: Any) -> None:
+async def test_headers_of_another_plan_or_round_are_excluded(opened: Any) -> None:
     round_ = await opened()
     other = round_.north.update("n0", round_.plan, Digest(bytes(32)), round_.ring)
     later = round_.update("n1", round=round_.plan.round + 1)
@@ -129,13 +129,13 @@ async def test_c3_headers_of_another_plan_or_round_are_left_out(opened: Any) -> 
     assert (members(commit), reasons(commit)) == (8, {"wrong_plan": 1, "wrong_round": 1})
 
 
-async def test_c3_a_proposal_for_another_plan_is_rejected(opened: Any) -> None:
+async def test_proposal_for_another_plan_is_rejected(opened: Any) -> None:
     round_ = await opened()
     message = round_.north.propose(round_.plan, Digest(bytes(32)), round_.headers(*NORTH))
     await round_.rejected(round_.north, Verb.PROPOSE, message, RejectReason.WRONG_PLAN)
 
 
-async def test_c3_a_plain_update_in_a_masked_round_is_left_out(opened: Any) -> None:
+async def test_plain_update_in_a_secure_round_is_excluded(opened: Any) -> None:
     round_ = await opened()
     plain = ScriptedGateway(round_.world.fleet, "north", NORTH, mode="plain").update(
         "n0", round_.plan, round_.hash, round_.ring
@@ -144,14 +144,14 @@ async def test_c3_a_plain_update_in_a_masked_round_is_left_out(opened: Any) -> N
     assert (members(commit), reasons(commit)) == (9, {"wrong_shape": 1})
 
 
-async def test_c3_a_masked_update_of_another_length_is_left_out(opened: Any) -> None:
+async def test_masked_update_with_the_wrong_length_is_excluded(opened: Any) -> None:
     round_ = await opened()
     short = round_.update("n0", words=np.zeros(round_.ring.layout.n_words - 1, dtype=np.uint64))
     commit = await round_.propose(round_.north, [short.message.header.encode(), *round_.headers(*NORTH[1:])])
     assert reasons(commit) == {"wrong_shape": 1}
 
 
-async def test_a_masked_update_in_a_plain_round_is_left_out(opened: Any) -> None:
+async def test_masked_update_in_a_plain_round_is_excluded(opened: Any) -> None:
     secure = await opened()
     plain = await opened(mode=Mode.PLAIN)
     lying = replace(plain.plan, secure=secure.plan.secure)
@@ -169,7 +169,7 @@ def spoiled(bound: Digest, boxes: tuple[bytes, ...]) -> tuple[bytes, ...]:
     return (boxes[0], bytes(len(boxes[1])), *boxes[2:])
 
 
-async def test_a_copied_box_under_a_sybils_id_opens_to_nothing(opened: Any) -> None:
+async def test_sybil_update_with_a_copied_sealed_seed_is_excluded(opened: Any) -> None:
     """The victim's masked vector and seed, sent again under other names, would make the sum a multiple of it."""
     round_ = await opened()
     taken: list[tuple[bytes, ...]] = []
@@ -186,7 +186,7 @@ async def test_a_copied_box_under_a_sybils_id_opens_to_nothing(opened: Any) -> N
     assert (members(commit), reasons(commit)) == (8, {"bad_box": 2})
 
 
-async def test_a_revocation_that_comes_after_the_update_acts_at_the_commit(opened: Any) -> None:
+async def test_device_revoked_after_its_update_is_excluded_at_commit(opened: Any) -> None:
     round_ = await opened()
     headers = round_.headers(*NORTH)
     serial = round_.world.fleet.identities["n4"].certificate.serial

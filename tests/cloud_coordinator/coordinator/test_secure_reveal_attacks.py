@@ -21,14 +21,14 @@ from fleetfed.shared.wire.topics import VERBS, MemberKind, Verb
 # --- C4: reveals ------------------------------------------------------------------------------------------------------
 
 
-async def test_c4_a_reveal_without_a_commit_is_rejected(opened: Any) -> None:
+async def test_reveal_without_a_commit_is_rejected(opened: Any) -> None:
     round_ = await opened()
     commit = Commit(plan=round_.hash, gateway="north", proposal=bytes(32), members=b"")
     message = round_.north.reveal(round_.plan, round_.ring, commit, Digest(bytes(32)))
     await round_.rejected(round_.north, Verb.REVEAL, message, RejectReason.NOT_PROPOSED)
 
 
-async def test_c4_a_gateway_that_rejects_its_commit_is_waited_for_no_longer(opened: Any) -> None:
+async def test_gateway_that_rejects_its_commit_is_no_longer_awaited(opened: Any) -> None:
     """It says so with a reason that is counted and shown; the others' sums make a version."""
     round_ = await opened(quorum_minimum=3)
     await round_.propose(round_.north)
@@ -49,7 +49,7 @@ async def test_c4_a_gateway_that_rejects_its_commit_is_waited_for_no_longer(open
 
 
 @pytest.mark.parametrize("more", [{"count": 10}, {"words": bytes(8)}])
-async def test_c4_a_rejection_that_holds_a_sum_is_rejected(opened: Any, more: dict[str, Any]) -> None:
+async def test_commit_rejection_containing_a_sum_is_rejected(opened: Any, more: dict[str, Any]) -> None:
     round_ = await opened()
     await round_.propose(round_.north)
     changes = {"count": 0, "words": b"", "reason": RejectReason.BELOW_OWNERS} | more
@@ -64,7 +64,7 @@ async def test_c4_a_rejection_after_a_sum_is_a_conflict(opened: Any) -> None:
     await round_.rejected(round_.north, Verb.REVEAL, rejection, RejectReason.CONFLICT)
 
 
-async def test_c4_a_reveal_for_another_commit_is_rejected(opened: Any) -> None:
+async def test_reveal_for_another_commit_is_rejected(opened: Any) -> None:
     round_ = await opened()
     await round_.propose(round_.north)
     await round_.propose(round_.south)
@@ -73,7 +73,7 @@ async def test_c4_a_reveal_for_another_commit_is_rejected(opened: Any) -> None:
     await round_.rejected(round_.north, Verb.REVEAL, message, RejectReason.NOT_PROPOSED)
 
 
-async def test_c4_a_second_different_reveal_is_a_conflict(opened: Any) -> None:
+async def test_second_different_reveal_is_rejected_as_conflict(opened: Any) -> None:
     round_ = await opened()
     await round_.propose(round_.north)
     await round_.propose(round_.south)
@@ -85,7 +85,7 @@ async def test_c4_a_second_different_reveal_is_a_conflict(opened: Any) -> None:
     assert round_.world.receipts("north")[-1].reason is None
 
 
-async def test_c4_a_second_reveal_after_one_that_failed_is_a_conflict_over_restarts_too(opened: Any) -> None:
+async def test_new_reveal_after_a_failed_one_conflicts_even_after_restart(opened: Any) -> None:
     round_ = await opened()
     await round_.propose(round_.south)
     await round_.propose(round_.north)
@@ -98,7 +98,7 @@ async def test_c4_a_second_reveal_after_one_that_failed_is_a_conflict_over_resta
     await round_.rejected(round_.north, Verb.REVEAL, round_.reveal(round_.north), RejectReason.CONFLICT)
 
 
-async def test_a_reveal_that_leaves_one_member_out_is_a_wrong_sum(opened: Any) -> None:
+async def test_reveal_that_omits_a_member_is_rejected_as_out_of_range(opened: Any) -> None:
     round_ = await opened()
     commit = await round_.propose(round_.north)
     await round_.propose(round_.south)
@@ -109,21 +109,21 @@ async def test_a_reveal_that_leaves_one_member_out_is_a_wrong_sum(opened: Any) -
     assert round_.world.coordinator.machine.round.revealed == 0
 
 
-async def test_a_reveal_that_counts_others_than_the_commit_is_rejected(opened: Any) -> None:
+async def test_reveal_with_the_wrong_member_count_is_rejected(opened: Any) -> None:
     round_ = await opened()
     await round_.propose(round_.north)
     await round_.rejected(round_.north, Verb.REVEAL, round_.reveal(round_.north, count=9), RejectReason.OUT_OF_RANGE)
 
 
 @pytest.mark.parametrize("size", [0, 8, -8])
-async def test_words_of_another_length_are_rejected(opened: Any, size: int) -> None:
+async def test_reveal_with_the_wrong_sum_length_is_rejected(opened: Any, size: int) -> None:
     round_ = await opened()
     await round_.propose(round_.north)
     words = bytes(8 * round_.ring.layout.n_words + size if size else 0)
     await round_.rejected(round_.north, Verb.REVEAL, round_.reveal(round_.north, words=words), RejectReason.WRONG_SHAPE)
 
 
-async def test_a_reveal_much_larger_than_due_is_rejected_by_its_header(opened: Any) -> None:
+async def test_oversized_reveal_is_rejected_by_its_header(opened: Any) -> None:
     round_ = await opened()
     await round_.propose(round_.north)
     message = round_.reveal(round_.north, words=os.urandom(16 * round_.ring.layout.n_words + 5000))
@@ -133,7 +133,7 @@ async def test_a_reveal_much_larger_than_due_is_rejected_by_its_header(opened: A
 # --- C5: what there is no message for ---------------------------------------------------------------------------------
 
 
-def test_c5_no_message_asks_for_a_seed_or_carries_a_single_masked_vector_upward() -> None:
+def test_protocol_has_no_message_for_seeds_or_single_masked_updates() -> None:
     """What may be said to the coordinator, by whom, and what it says: a new way to ask would have to be added here."""
     up = {verb for verb, rule in VERBS.items() if MemberKind.GATEWAY in rule.kinds and rule.direction == "up"}
     assert up == {
@@ -152,7 +152,7 @@ def test_c5_no_message_asks_for_a_seed_or_carries_a_single_masked_vector_upward(
     assert set(messages.Receipt.__dataclass_fields__) == {"message_id", "header", "reason", "detail", "held"}
 
 
-async def test_c5_a_proposal_with_bodies_is_left_out(opened: Any) -> None:
+async def test_proposal_entries_with_update_bodies_are_excluded(opened: Any) -> None:
     round_ = await opened()
     whole = [round_.update(device).message.encode() for device in NORTH]
     assert reasons(await round_.propose(round_.north, whole)) == {"malformed": 10}

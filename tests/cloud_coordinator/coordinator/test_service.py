@@ -10,7 +10,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed.shared.control.states import State
 
 
-async def test_the_next_round_comes_after_its_interval_although_the_clock_is_put_back(tmp_path: Path) -> None:
+async def test_round_interval_is_kept_when_the_clock_jumps_backward(tmp_path: Path) -> None:
     world = World(tmp_path, rounds=plain_rounds(weight_cap=50, interval=60.0))
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)

@@ -149,7 +149,7 @@ async def test_processes_that_cannot_start_are_tried_three_times(
     large.close()
 
 
-def test_a_worker_is_light_runs_in_a_sandbox_and_does_not_outlive_a_killed_coordinator(tmp_path: Path) -> None:
+def test_worker_imports_little_runs_sandboxed_and_exits_with_its_parent(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text("import os\ndef nice(_): raise PermissionError\nos.nice = nice\n")
     program = f"""
 import asyncio, functools, os
@@ -171,13 +171,13 @@ os.kill(os.getpid(), 9)
 @pytest.mark.parametrize(
     "address", ["tcp://dask.example:8786", "dask.example:8786", "ws://10.0.0.1", "tls://[", "tls://", "tls://a:99999"]
 )
-def test_a_cluster_on_another_machine_needs_tls(address: str) -> None:
+def test_remote_dask_cluster_without_tls_is_rejected(address: str) -> None:
     with pytest.raises(ConfigError, match="tls://HOST"):
         WorkerConfig(dask=address)
 
 
 @pytest.mark.parametrize("address", ["tls://dask.example:8786", "tcp://127.0.0.1:8786"])
-def test_a_cluster_needs_its_library(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_dask_error_includes_the_install_command(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "distributed", None)
     with pytest.raises(ConfigError) as error:
         WorkerConfig(dask=address)

@@ -287,7 +287,7 @@ def world_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.smoke
 @pytest.mark.parametrize("lossy", [False, True], ids=["names kept", "names lost"])
 @pytest.mark.parametrize("masked", [False, True], ids=["plain", "masked"])
-def test_death_at_every_step(tmp_path: Path, lossy: bool, masked: bool) -> None:
+def test_device_recovers_from_a_crash_at_every_disk_operation(tmp_path: Path, lossy: bool, masked: bool) -> None:
     whole = live(tmp_path / "whole", -1, lossy=lossy, masked=masked)
     assert whole.deaths == 1
     steps = whole.disk.steps
@@ -297,7 +297,7 @@ def test_death_at_every_step(tmp_path: Path, lossy: bool, masked: bool) -> None:
         assert incarnation.deaths == 2, f"step {cut} was not reached"
 
 
-def test_the_fake_broker_rejects_nothing_silently() -> None:
+def test_assembler_of_the_fake_broker_raises_on_a_malformed_chunk() -> None:
     """The assembler in the fake would hide a malformed chunk if it swallowed errors."""
     with pytest.raises(RemoteProtocolError):
         Assembler(lambda _header: None).feed(b"x")

@@ -37,7 +37,7 @@ def noisy_plan() -> dict[str, Any]:
     return {"privacy": noisy, "quantization": quantization, "weighting": Weighting.UNIFORM}
 
 
-def test_who_declines_a_noisy_round_says_no_number_of_its_data(site: Site) -> None:
+def test_decline_of_a_dp_round_omits_the_example_count(site: Site) -> None:
     site.thread()
     site.publish_model()
     eligibility = Eligibility(minimum_examples=100_000)
@@ -85,7 +85,7 @@ def test_the_owners_policy_also_limits_what_a_decline_reveals(site: Site) -> Non
     assert (decline.reason, decline.detail) == (DeclineReason.TOO_FEW_EXAMPLES, "")
 
 
-def test_the_budget_of_noisy_rounds_ends(site: Site) -> None:
+def test_device_declines_dp_rounds_after_its_privacy_budget_is_exhausted(site: Site) -> None:
     wanted = noisy_plan()
     stop = site.thread()
     site.publish_model()
@@ -132,7 +132,7 @@ def test_the_end_of_the_round_stops_training(site: Site) -> None:
     assert site.gateway.updates == []
 
 
-def test_what_cannot_train_declines(site: Site) -> None:
+def test_diverged_or_failed_training_declines_the_round(site: Site) -> None:
     with np.load(site.directory / "data.npz") as arrays:
         x, y = arrays["x"], arrays["y"]
     # Peaks of a broken sensor.

@@ -29,7 +29,7 @@ class _FullDisk(Disk):
         super().write(path, *parts, mode=mode)
 
 
-def test_operators_learn_that_a_disk_is_full_and_no_round_waits_for_it(site: Site) -> None:
+def test_full_disk_stops_the_device_and_reports_it_as_not_ready(site: Site) -> None:
     site.publish_model()
     site.next_plan()
     settings = config.load(site.settings())
@@ -43,7 +43,7 @@ def test_operators_learn_that_a_disk_is_full_and_no_round_waits_for_it(site: Sit
     assert "the disk is full; free some space" in site.status["not_ready_reason"]
 
 
-def test_a_device_without_data_is_not_ready_until_they_come(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_device_is_not_ready_until_its_missing_data_appears(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(worker, "LOOK_AGAIN", 0.05)
     data, away = site.directory / "data.npz", site.directory / "away"
     data.rename(away)

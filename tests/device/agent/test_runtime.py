@@ -44,7 +44,7 @@ from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
 from fleetfed.shared.wire.update import UpdateExtension
 
 
-def test_a_round_and_the_patch_after_it(site: Site) -> None:
+def test_device_completes_a_round_and_applies_the_next_patch(site: Site) -> None:
     """The update is what the plan asks for, adds up, and the next version arrives as a patch."""
     stop = site.thread()
     site.publish_model()
@@ -81,7 +81,7 @@ def test_a_round_and_the_patch_after_it(site: Site) -> None:
     assert len(site.gateway.updates) == 1
 
 
-def test_a_masked_round_and_a_restart_in_it(site: Site) -> None:
+def test_masked_update_is_resent_unchanged_after_a_restart(site: Site) -> None:
     """Nothing leaves before the gateway cosigned; what leaves is masked, and after a restart the same bytes."""
     gateway = site.gateway
     gateway.receipts = "silent"
@@ -107,7 +107,7 @@ def test_a_masked_round_and_a_restart_in_it(site: Site) -> None:
     assert status["rejected"] == {}
 
 
-def test_a_plan_that_is_rejected_is_declined_and_shown(site: Site) -> None:
+def test_rejected_plan_is_declined_and_shown_in_the_status(site: Site) -> None:
     """Nothing can be sealed to the coordinator's key."""
     gateway = site.gateway
     site.thread()
@@ -125,7 +125,7 @@ def test_a_plan_that_is_rejected_is_declined_and_shown(site: Site) -> None:
 
 
 @pytest.mark.needs("mosquitto")
-def test_a_round_and_a_sleep_over_mosquitto(mosquitto_site: Site) -> None:
+def test_device_answers_a_plan_published_while_asleep_over_mosquitto(mosquitto_site: Site) -> None:
     """What was said while it slept is waiting for it."""
     site = mosquitto_site
     stop = site.thread()
@@ -140,7 +140,7 @@ def test_a_round_and_a_sleep_over_mosquitto(mosquitto_site: Site) -> None:
     site.wait_status(lambda s: s["rounds"][-1]["outcome"] == "accepted")
 
 
-def test_asleep_during_the_announcement(site: Site) -> None:
+def test_device_started_after_the_plan_was_published_sends_an_update(site: Site) -> None:
     """Everything was said before it woke."""
     site.publish_model()
     site.next_plan()
@@ -162,7 +162,7 @@ def test_a_model_that_becomes_corrupt_while_the_device_runs_is_downloaded_again(
     assert path.read_bytes() == MODEL.data
 
 
-def test_a_new_certificate_is_taken_and_what_was_sent_under_the_old_one_still_counts(site: Site) -> None:
+def test_certificate_renewal_takes_effect_and_keeps_the_pending_update(site: Site) -> None:
     site.gateway.receipts = "silent"
     site.thread()
     site.publish_model()
@@ -193,7 +193,7 @@ def test_a_new_certificate_is_taken_and_what_was_sent_under_the_old_one_still_co
     site.wait_status(lambda s: s["rounds"][1]["outcome"] == "accepted")
 
 
-def test_a_device_rests_while_its_own_condition_does_not_hold(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_device_rests_while_its_ready_command_fails(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(readiness, "INTERVAL", 0.02)
     plugged = site.directory / "plugged"
     text = f'[data]\npath = "data.npz"\n[ready]\ncommand = "test -e {plugged}"'
@@ -229,7 +229,7 @@ def test_a_device_rests_while_its_own_condition_does_not_hold(site: Site, monkey
     assert site.gateway.presence["d-1"].state is MemberState.RESTING, "no round waits for its return"
 
 
-def test_a_device_that_runs_once_does_what_is_due_and_stops(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_once_completes_pending_work_and_exits(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(on_demand, "QUIET", 0.5)
     site.publish_model()
     site.next_plan()
@@ -259,14 +259,14 @@ def test_a_device_that_runs_once_does_what_is_due_and_stops(site: Site, monkeypa
 
 
 @pytest.mark.slow
-def test_chunks_that_the_broker_lost_are_asked_for(site: Site) -> None:
+def test_device_requests_chunks_that_the_broker_lost(site: Site) -> None:
     site.thread()
     site.gateway.publish_model(site.manifest, site.blobs, missing=frozenset({0}))
     site.gateway.wait(lambda: site.gateway.needs)
     assert site.gateway.needs[0].missing == (0,)
 
 
-def test_bad_input_is_counted_and_changes_nothing(site: Site) -> None:
+def test_invalid_messages_are_counted_and_leave_the_model_unchanged(site: Site) -> None:
     """Attacks, one after the other, on a device that holds version 1; then an honest round."""
     gateway = site.gateway
     # The device would fetch the metadata after a bad certificate, and then reject that message a second time.
@@ -313,7 +313,7 @@ def test_bad_input_is_counted_and_changes_nothing(site: Site) -> None:
     assert header.fields.round == plan_.round
 
 
-def test_a_revoked_coordinator_is_not_believed_also_after_a_restart(site: Site) -> None:
+def test_revoked_coordinator_is_still_rejected_after_a_restart(site: Site) -> None:
     stop = site.thread()
     site.publish_model()
     site.wait_status(lambda s: s["model_version"] == 1)
@@ -329,7 +329,7 @@ def test_a_revoked_coordinator_is_not_believed_also_after_a_restart(site: Site) 
 
 
 @pytest.mark.parametrize("renewed", [False, True])
-def test_a_revoked_device_says_so_and_trains_no_more(site: Site, renewed: bool) -> None:
+def test_revoked_device_reports_its_revocation_and_stops_training(site: Site, renewed: bool) -> None:
     stop = site.thread()
     site.publish_model()
     site.wait_status(lambda s: s["model_version"] == 1 and not s["not_ready_reason"])
@@ -389,7 +389,7 @@ def factory(settings): return Slow()
 
 @pytest.mark.slow
 @pytest.mark.smoke
-def test_kill_in_mid_training_and_after_the_update(site: Site) -> None:
+def test_sigkill_during_and_after_training_yields_a_single_update(site: Site) -> None:
     """A real process, SIGKILL twice: it trains again, makes one update, and sends the same bytes after the second."""
     (site.directory / "slow_trainer.py").write_text(SLOW_TRAINER)
     text = 'trainer = "slow_trainer:factory"'

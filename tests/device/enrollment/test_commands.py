@@ -19,7 +19,7 @@ def _reject_to_change(path: Path, mode: int) -> None:
     raise PermissionError(errno.EPERM, "Operation not permitted", str(path))
 
 
-def test_offline_by_files(
+def test_enroll_and_renew_work_offline_with_request_and_response_files(
     enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from fleetfed.cli.enroll.commands import run_command
@@ -56,7 +56,7 @@ def test_offline_by_files(
         (["--token", "x", "--url", URL, "--ca", "/nowhere", "--hardware", "h"], "OWNER.xxxxx"),
     ],
 )
-def test_what_is_missing_is_said(
+def test_enroll_with_missing_arguments_reports_them_and_creates_nothing(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], words: str
 ) -> None:
     assert main(["enroll", "--identity", str(tmp_path / "d"), *arguments]) == 2

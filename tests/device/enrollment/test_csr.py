@@ -24,13 +24,13 @@ def test_a_key_is_written_and_read_as_pkcs8() -> None:
 
 
 @pytest.mark.parametrize("text", [b"", pem(X25519PrivateKey.from_private_bytes(SEED))], ids=["empty", "X25519"])
-def test_any_other_key_is_rejected(text: bytes) -> None:
+def test_key_that_is_not_ed25519_is_rejected(text: bytes) -> None:
     with pytest.raises(ValueError, match="not an Ed25519 key"):
         csr.seed_of(text)
 
 
 @pytest.mark.parametrize("name", ["d", "d" * 64, "é" * 32])
-def test_a_request_has_the_bytes_that_cryptography_writes(name: str) -> None:
+def test_csr_is_byte_identical_to_the_cryptography_library_output(name: str) -> None:
     subject = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, name)])
     expected = x509.CertificateSigningRequestBuilder().subject_name(subject).sign(KEY, None)
     assert csr.request(SEED, name) == expected.public_bytes(Encoding.DER)

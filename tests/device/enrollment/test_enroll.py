@@ -19,7 +19,7 @@ from fleetfed.shared.trust.identity import Identity
 from fleetfed.shared.wire.enrollment import SPENT_ALL, Purpose
 
 
-def test_keys_are_made_once_and_only_their_owner_reads_them(enrollment: EnrollmentHarness) -> None:
+def test_keys_are_generated_once_with_owner_only_permissions(enrollment: EnrollmentHarness) -> None:
     directory = enrollment.path / "d1"
     enrollment.request("d1", enrollment.token())
     before = (directory / "signing.key").read_bytes(), (directory / "tls" / "key.pem").read_bytes()
@@ -31,7 +31,7 @@ def test_keys_are_made_once_and_only_their_owner_reads_them(enrollment: Enrollme
     assert csr.seed_of(before[1]) not in request
 
 
-def test_a_crash_at_any_file_of_an_answer_is_mended_by_taking_it_again(
+def test_accepting_a_response_can_be_retried_after_a_crash_at_any_write(
     enrollment: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     answer = enrollment.enroller.answer(enrollment.request("d1", enrollment.token()), now=NOW)
@@ -62,7 +62,7 @@ def test_a_crash_at_any_file_of_an_answer_is_mended_by_taking_it_again(
     assert Identity.load(directory) == identity
 
 
-def test_an_answer_to_somebody_else_is_rejected(enrollment: EnrollmentHarness) -> None:
+def test_enrollment_response_for_another_device_is_rejected(enrollment: EnrollmentHarness) -> None:
     first = enrollment.enroller.answer(enrollment.request("d1", enrollment.token()), now=NOW)
     enrollment.request("d2", enrollment.token())
     with pytest.raises(RemoteProtocolError) as caught:
@@ -80,7 +80,9 @@ def test_an_answer_to_somebody_else_is_rejected(enrollment: EnrollmentHarness) -
         {"tls_certificate": b"no certificate"},
     ],
 )
-def test_an_answer_that_is_not_right_changes_nothing(enrollment: EnrollmentHarness, changes: dict[str, object]) -> None:
+def test_invalid_enrollment_response_is_rejected_and_request_stays_pending(
+    enrollment: EnrollmentHarness, changes: dict[str, object]
+) -> None:
     honest = ANSWER.open(enrollment.enroller.answer(enrollment.request("d1", enrollment.token()), now=NOW)).body
     bent = ANSWER.close(dataclasses.replace(honest, **changes), enrollment.enroller.identity.key)  # type: ignore[arg-type]
     with pytest.raises(RemoteProtocolError):
@@ -90,12 +92,12 @@ def test_an_answer_that_is_not_right_changes_nothing(enrollment: EnrollmentHarne
 
 
 @pytest.mark.parametrize("url", ["http://localhost", "localhost", "https://", "https://u@localhost"])
-def test_only_https_is_spoken(tmp_path: Path, url: str) -> None:
+def test_enrollment_url_without_https_is_rejected(tmp_path: Path, url: str) -> None:
     with pytest.raises(ConfigError, match="https"):
         enroll.send(url, Purpose.ENROLL, b"x", ca=tmp_path / "ca.pem")
 
 
-def test_a_machine_without_an_id_asks_for_a_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hardware_name_is_required_without_a_machine_id(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(enroll, "_MACHINE_ID", tmp_path / "machine-id")
     with pytest.raises(ConfigError, match="--hardware"):
         enroll.hardware_name()
@@ -105,7 +107,7 @@ def test_a_machine_without_an_id_asks_for_a_name(tmp_path: Path, monkeypatch: py
     assert enroll.hardware_name("SN-1") == "SN-1"
 
 
-def test_a_lost_key_begins_with_a_spent_ledger(enrollment: EnrollmentHarness) -> None:
+def test_reenrollment_with_a_new_key_starts_with_an_exhausted_privacy_budget(enrollment: EnrollmentHarness) -> None:
     first = enrollment.enroll("d1")
     enrollment.enroller.revoke([first.certificate.id], now=NOW)
     notes = EnrollmentConfig(hardware="SN-d1")

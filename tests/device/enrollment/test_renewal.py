@@ -39,7 +39,7 @@ def renewal(enrollment: EnrollmentHarness, clock: Clock, done: list[CertificateR
     return Renewal(enrollment.path / "d1", clock=clock, on_renewed=done.append, rng=random.Random(1), ask=ask or reach)  # type: ignore[arg-type]
 
 
-def test_it_renews_at_half_of_the_life_and_no_sooner(enrollment: EnrollmentHarness) -> None:
+def test_certificate_is_renewed_only_after_half_its_lifetime(enrollment: EnrollmentHarness) -> None:
     certificate = enrollment.enroll("d1", url=URL).certificate
     assert certificate.not_before + 15 * DAY <= due(certificate) <= certificate.not_before + 18 * DAY
     clock = Clock()
@@ -60,7 +60,7 @@ def test_it_renews_at_half_of_the_life_and_no_sooner(enrollment: EnrollmentHarne
     context.load_cert_chain(enrollment.path / "d1" / "tls" / "cert.pem", enrollment.path / "d1" / "tls" / "key.pem")
 
 
-def test_failures_are_tried_again_ever_more_rarely(
+def test_failed_renewal_is_retried_with_exponential_backoff(
     enrollment: EnrollmentHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     certificate = enrollment.enroll("d1", url=URL).certificate
@@ -81,7 +81,9 @@ def test_failures_are_tried_again_ever_more_rarely(
     assert len(done) == 1
 
 
-def test_a_revoked_device_says_what_to_do(enrollment: EnrollmentHarness, caplog: pytest.LogCaptureFixture) -> None:
+def test_renewal_of_a_revoked_device_logs_advice_to_enroll_again(
+    enrollment: EnrollmentHarness, caplog: pytest.LogCaptureFixture
+) -> None:
     certificate = enrollment.enroll("d1", url=URL).certificate
     enrollment.enroller.revoke([certificate.id], now=NOW)
     clock = Clock()
@@ -94,7 +96,7 @@ def test_a_revoked_device_says_what_to_do(enrollment: EnrollmentHarness, caplog:
     assert Identity.load(enrollment.path / "d1").certificate == certificate
 
 
-def test_an_answer_of_another_fleet_does_not_replace_an_identity(enrollment: EnrollmentHarness, tmp_path: Path) -> None:
+def test_renewal_response_from_another_fleet_is_rejected(enrollment: EnrollmentHarness, tmp_path: Path) -> None:
     before = enrollment.enroll("d1", url=URL)
     other = EnrollmentHarness(tmp_path / "other")
     try:
@@ -108,7 +110,7 @@ def test_an_answer_of_another_fleet_does_not_replace_an_identity(enrollment: Enr
         other.enroller.close()
 
 
-def test_an_identity_that_was_issued_has_no_renewal(enrollment: EnrollmentHarness) -> None:
+def test_identity_without_a_service_url_is_not_renewed(enrollment: EnrollmentHarness) -> None:
     directory = enrollment.keyring.identity_directory("g-north")
     running = threading.active_count()
     thread = Renewal(directory, clock=Clock(), on_renewed=lambda _: None)

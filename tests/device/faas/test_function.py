@@ -31,7 +31,7 @@ def function(tmp_path: Path) -> TrainingFunction:
     return TrainingFunction({"path": str(tmp_path / "{device}.npz")}, secret=SECRET)
 
 
-def test_each_platform_gets_the_reply_in_its_own_form(function: TrainingFunction) -> None:
+def test_reply_is_wrapped_in_the_openfaas_and_openwhisk_formats(function: TrainingFunction) -> None:
     _, kind, body = function.answer(SECRET, call())
     assert codec.decode(Reply, body, limit=len(body)).figures.seen == 13
     headers = {SECRET_HEADER: SECRET}
@@ -52,11 +52,13 @@ def test_each_platform_gets_the_reply_in_its_own_form(function: TrainingFunction
     [("", call(), 401), ("ü" * 20, call(), 401), (SECRET, b"\xc1garbage", 400), (SECRET, call("../d-01"), 400)],
     ids=["no secret", "wrong secret", "garbage", "a path as the id"],
 )
-def test_strangers_and_garbage_are_rejected(function: TrainingFunction, secret: str, body: bytes, status: int) -> None:
+def test_call_with_wrong_secret_or_malformed_body_is_rejected(
+    function: TrainingFunction, secret: str, body: bytes, status: int
+) -> None:
     arguments: dict[str, Any] = {"__ow_headers": {SECRET_HEADER: secret}, "__ow_body": base64.b64encode(body)}
     assert function.openwhisk(arguments)["statusCode"] == status
 
 
-def test_there_is_no_function_without_a_secret() -> None:
+def test_function_with_an_empty_secret_raises_config_error() -> None:
     with pytest.raises(ConfigError, match="openssl rand"):
         TrainingFunction({"path": "data.npz"}, secret="")

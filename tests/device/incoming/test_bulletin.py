@@ -108,7 +108,7 @@ def test_a_topic_that_is_behind_the_bulletin_stays_subscribed() -> None:
     assert not link.reader.is_fetching
 
 
-def test_a_subscription_that_brings_nothing_is_renewed_after_a_while() -> None:
+def test_unanswered_subscription_is_renewed_after_a_timeout() -> None:
     link = Link()
     bulletins, _ = link.publish_round(1)
     link.hear(bulletins[-1], bulletins[-1])
@@ -118,7 +118,7 @@ def test_a_subscription_that_brings_nothing_is_renewed_after_a_while() -> None:
     assert len(link.asked) == 2 * MOST_FETCHED
 
 
-def test_a_subscription_of_an_earlier_process_is_ended() -> None:
+def test_stale_subscription_from_a_previous_process_is_removed() -> None:
     link, plan = Link(), SITE.broadcast(Broadcast.PLAN)
     link.filters.add(plan)
     assert link.reader.receive(plan, b"anything", link.now) == [(plan, b"anything")]

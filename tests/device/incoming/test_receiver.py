@@ -68,7 +68,7 @@ def rejected(topic: str, payload: bytes) -> RejectReason:
     return caught.value.reason
 
 
-def test_a_plan_and_its_end() -> None:
+def test_plan_and_round_end_messages_are_decoded_into_events() -> None:
     event = receiver().receive(f"{ROOT}/b/plan", plan_message(), NOW)
     assert event.plan.plan == PLAN
     end = RoundEnd(round=1, plan=event.plan.hash, outcome=Outcome.COMMITTED)
@@ -76,7 +76,7 @@ def test_a_plan_and_its_end() -> None:
     assert receiver().receive(f"{ROOT}/b/plan", message, NOW) == events.RoundEnded(end)
 
 
-def test_a_receipt_is_the_own_gateways() -> None:
+def test_receipt_is_accepted_only_from_the_gateway_of_the_site() -> None:
     message = GATEWAY.sign(MessageKind.RECEIPT, RECEIPT, now=NOW).encode()
     topic = f"{ROOT}/d/d-1/dn/receipt"
     assert receiver().receive(topic, message, NOW) == events.ReceiptArrived(RECEIPT, NOW)
@@ -87,14 +87,14 @@ def test_a_receipt_is_the_own_gateways() -> None:
 
 
 @pytest.mark.parametrize("retained", [False, True])
-def test_presence_of_the_gateway(retained: bool) -> None:
+def test_only_ready_gateway_presence_produces_node_ready(retained: bool) -> None:
     for state in MemberState:
         payload = codec.encode(Presence(state=state, session=3))
         event = receiver().receive(f"{ROOT}/b/node", payload, NOW, retained=retained)
         assert event == (events.NodeReady(retained) if state is MemberState.READY else None)
 
 
-def test_what_is_not_for_us() -> None:
+def test_misaddressed_or_malformed_messages_are_rejected_or_ignored() -> None:
     message = plan_message()
     assert rejected("ff1/other/north/b/plan", message) is RejectReason.WRONG_FLEET
     assert rejected("ff1/demo/south/b/plan", message) is RejectReason.WRONG_SITE
@@ -106,13 +106,13 @@ def test_what_is_not_for_us() -> None:
     assert receiver().receive(f"{ROOT}/b/status", message, NOW) is None
 
 
-def test_a_plan_whose_times_are_out_of_order() -> None:
+def test_plan_with_out_of_order_timestamps_is_rejected() -> None:
     for plan in (dataclasses.replace(PLAN, deadline=NOW - 1), dataclasses.replace(PLAN, expires=NOW + 999)):
         message = plan_message(plan)
         assert rejected(f"{ROOT}/b/plan", message) is RejectReason.MALFORMED
 
 
-def test_an_expired_plan() -> None:
+def test_expired_plan_is_rejected_or_ignored_if_retained() -> None:
     with pytest.raises(RemoteProtocolError) as caught:
         receiver().receive(f"{ROOT}/b/plan", plan_message(), NOW + 2001)
     assert caught.value.reason is RejectReason.EXPIRED
@@ -125,7 +125,7 @@ _WHOLE = plan_message()
 
 @settings(max_examples=300, deadline=None)
 @given(data=st.data(), topic=st.sampled_from(["b/plan", "b/model", "b/revoked-short", "b/node", "d/d-1/dn/receipt"]))
-def test_bytes_are_an_event_or_a_rejection(data: Any, topic: str) -> None:
+def test_fuzzed_payload_is_never_accepted_as_a_signed_message(data: Any, topic: str) -> None:
     """Cut, flipped or made up: parsed, rejected with a reason, or nothing; never anything else, never believed."""
     payload = bytearray(_WHOLE)
     how = data.draw(st.sampled_from(["cut", "flip", "noise"]))
@@ -142,7 +142,7 @@ def test_bytes_are_an_event_or_a_rejection(data: Any, topic: str) -> None:
     assert event is None or isinstance(event, events.NodeReady)
 
 
-def test_a_revoked_device_does_not_train_for_nothing() -> None:
+def test_revoked_device_rejects_plans_before_training() -> None:
     authority = FLEET.signer("authority", Role.AUTHORITY, "_")
     body = Revocations(version=1, serials=(DEVICE.certificate.serial,))
     device = receiver()
@@ -159,7 +159,7 @@ def signed_list(version: int, *, devices: int = 0, others: tuple[int, ...] = (),
     return authority.sign(MessageKind.REVOCATIONS, body, now=NOW, extension=extension).encode()
 
 
-def test_the_short_list_does_not_grow_with_revoked_devices_and_cannot_be_rolled_back() -> None:
+def test_short_revocation_list_has_constant_size_and_cannot_be_rolled_back() -> None:
     others = (COORDINATOR.certificate.serial,)
     few, many = (short_list(signed_list(3, devices=count, others=others)) for count in (1, 10_000))
     assert len(few) == len(many)
@@ -175,12 +175,12 @@ def test_the_short_list_does_not_grow_with_revoked_devices_and_cannot_be_rolled_
         assert caught.value.reason is reason
 
 
-def test_a_list_is_relayed_whole_if_its_header_lacks_room_or_disagrees_with_its_body() -> None:
+def test_revocation_list_is_relayed_in_full_if_its_header_is_unusable() -> None:
     for message in (signed_list(2, others=tuple(range(1000, 3000))), signed_list(2, claimed=9)):
         assert short_list(message) == message
 
 
-def test_the_gateways_word_of_a_revocation_holds_for_one_certificate_until_a_newer_list() -> None:
+def test_revocation_receipt_applies_to_one_certificate_until_a_newer_list() -> None:
     device = receiver()
 
     def tell(serial: int, version: int) -> None:
@@ -196,7 +196,7 @@ def test_the_gateways_word_of_a_revocation_holds_for_one_certificate_until_a_new
     assert (device.is_revoked, device.must_ask_if_revoked) == (False, True)
 
 
-def test_a_kept_revocation_list_is_active_before_the_clock_is_right() -> None:
+def test_stored_revocation_list_is_restored_despite_an_unset_clock() -> None:
     authority = FLEET.signer("authority", Role.AUTHORITY, "_")
     body = Revocations(version=1, serials=(COORDINATOR.certificate.serial,))
     kept: list[bytes] = []

@@ -143,7 +143,7 @@ def ready() -> Syncing:
     return Syncing(held(1))
 
 
-def test_the_first_model_is_the_card_and_the_full_file(new: Syncing) -> None:
+def test_first_sync_downloads_the_card_and_the_full_file(new: Syncing) -> None:
     assert new.fetch(manifest(1)) == ModelInstalled((held(1),))
     assert new.notes.floor == 1
     assert new.notes.kept == [(CARD.ref.digest, FILE.ref.digest), ()]
@@ -152,13 +152,13 @@ def test_the_first_model_is_the_card_and_the_full_file(new: Syncing) -> None:
     assert new.sync.next_deadline() is None
 
 
-def test_a_device_behind_takes_the_chain_of_patches(ready: Syncing) -> None:
+def test_outdated_device_applies_the_patch_chain(ready: Syncing) -> None:
     event = ready.fetch(manifest(3, patch(0, 1), patch(1, 2), patch(2, 3)))
     assert ready.notes.installed == [(held(1), (patch(1, 2), patch(2, 3)))]
     assert event == ModelInstalled((held(3), held(1)))
 
 
-def test_a_chain_larger_than_the_file_is_not_taken(ready: Syncing) -> None:
+def test_full_file_is_downloaded_when_the_patch_chain_is_larger(ready: Syncing) -> None:
     big = dataclasses.replace(patch(1, 2), blob=dataclasses.replace(FILE.ref, digest=b"b" * 32))
     ready.follow(manifest(2, big))
     assert ready.notes.subscribed[0][0] == FILE.ref.digest[:16]
@@ -169,13 +169,13 @@ def test_a_full_file_of_an_earlier_version_is_patched(new: Syncing) -> None:
     assert new.notes.installed == [("full", (patch(2, 3),))]
 
 
-def test_a_rollback_to_the_file_before_needs_no_download(ready: Syncing) -> None:
+def test_rollback_to_the_previous_file_needs_no_download(ready: Syncing) -> None:
     ready.fetch(manifest(2, patch(1, 2)))
     assert isinstance(ready.follow(manifest(3, sha256=sha(1), full_sha256=sha(1))), ModelInstalled)
     assert ready.notes.installed[-1] == (held(1), ())
 
 
-def test_a_file_that_is_in_the_chain_twice_is_not_patched_in_a_circle(new: Syncing, ready: Syncing) -> None:
+def test_cycle_in_the_patch_chain_is_skipped(new: Syncing, ready: Syncing) -> None:
     back = dataclasses.replace(patch(2, 3), target_sha256=sha(1))
     new.fetch(manifest(3, patch(1, 2), back, full_version=1, sha256=sha(1)))
     assert new.notes.installed == [("full", ())]
@@ -184,7 +184,7 @@ def test_a_file_that_is_in_the_chain_twice_is_not_patched_in_a_circle(new: Synci
     assert ready.notes.installed == [(held(1), (after,))]
 
 
-def test_a_manifest_that_goes_back_is_rejected(ready: Syncing) -> None:
+def test_manifest_with_an_older_version_is_rejected_as_replayed(ready: Syncing) -> None:
     ready.follow(manifest(5))
     for version in (1, 4):
         assert ready.follow(manifest(version)) is None
@@ -203,7 +203,7 @@ def test_a_manifest_that_goes_back_is_rejected(ready: Syncing) -> None:
         ({"card": dataclasses.replace(CARD.ref, raw_size=LARGEST + 1)}, RejectReason.TOO_LARGE),
     ],
 )
-def test_a_manifest_that_makes_no_sense_is_rejected(
+def test_inconsistent_manifest_is_rejected_and_the_model_is_kept(
     ready: Syncing, changes: dict[str, Any], reason: RejectReason
 ) -> None:
     event = ready.follow(manifest(**{"version": 2, **changes}))
@@ -219,7 +219,7 @@ def test_another_file_of_the_version_that_is_being_fetched_is_rejected(ready: Sy
     assert ready.rejections == [RejectReason.CONFLICT]
 
 
-def test_a_step_that_the_policy_forbids_is_tried_again_with_what_is_on_disk(ready: Syncing) -> None:
+def test_install_rejected_by_the_step_limit_is_retried_without_a_download(ready: Syncing) -> None:
     ready.notes.bad = [RejectReason.LARGE_STEP]
     assert ready.fetch(manifest(2, patch(1, 2))) == ModelUnavailable(2, "large_step: bad")
     assert ready.rejections == [RejectReason.LARGE_STEP]
@@ -230,7 +230,7 @@ def test_a_step_that_the_policy_forbids_is_tried_again_with_what_is_on_disk(read
     assert not ready.notes.subscribed
 
 
-def test_a_bad_patch_is_followed_by_the_full_file(ready: Syncing) -> None:
+def test_corrupt_patch_falls_back_to_the_full_file(ready: Syncing) -> None:
     ready.notes.bad = [RejectReason.BODY_MISMATCH]
     assert ready.fetch(manifest(2, patch(1, 2))) == ModelInstalled((held(2), held(1)))
     assert ready.rejections == [RejectReason.BODY_MISMATCH]
@@ -245,7 +245,7 @@ def test_a_bad_full_file_is_fetched_again_later(new: Syncing) -> None:
     assert new.deliver() == ModelInstalled((held(1),))
 
 
-def test_a_corrupt_chunk_is_counted_and_stays_wanted(ready: Syncing) -> None:
+def test_corrupt_chunk_is_rejected_and_a_valid_copy_is_accepted(ready: Syncing) -> None:
     ready.follow(manifest(2))
     digest = FILE.ref.digest
     assert ready.sync.on_chunk(ChunkArrived(digest[:16], 0, b"wrong"), ready.now) is None
@@ -254,14 +254,14 @@ def test_a_corrupt_chunk_is_counted_and_stays_wanted(ready: Syncing) -> None:
     assert ready.notes.chunks == {digest: {0}}
 
 
-def test_a_download_goes_on_where_it_was(ready: Syncing) -> None:
+def test_interrupted_download_resumes_with_the_missing_chunks(ready: Syncing) -> None:
     ready.notes.chunks[FILE.ref.digest] = {0, 1}
     ready.follow(manifest(2))
     assert [index for _, index in ready.notes.subscribed] == [2, 3]
 
 
 @pytest.mark.parametrize("data", [b"chunk", b""])
-def test_a_subscription_of_a_process_before_us_is_ended(ready: Syncing, data: bytes) -> None:
+def test_stale_chunk_subscription_from_a_previous_process_is_removed(ready: Syncing, data: bytes) -> None:
     assert ready.sync.on_chunk(ChunkArrived(b"\x77" * 16, 3, data), ready.now) is None
     assert ready.notes.ended == [(b"\x77" * 16, 3)]
 
@@ -276,7 +276,7 @@ def test_chunks_are_subscribed_once_after_a_reconnect(ready: Syncing) -> None:
     assert ready.notes.subscribed == first
 
 
-def test_a_silent_broker_is_asked_again_then_the_gateway(ready: Syncing) -> None:
+def test_stalled_download_resubscribes_then_requests_chunks_from_the_gateway(ready: Syncing) -> None:
     ready.follow(manifest(2))
     ready.notes.subscribed = []
     ready.wait()
@@ -286,7 +286,7 @@ def test_a_silent_broker_is_asked_again_then_the_gateway(ready: Syncing) -> None
     assert ready.notes.requested
 
 
-def test_a_newer_manifest_takes_over(ready: Syncing) -> None:
+def test_newer_manifest_replaces_the_download_in_progress(ready: Syncing) -> None:
     ready.follow(manifest(2))
     first, ready.notes.subscribed = ready.notes.subscribed, []
     ready.follow(manifest(3, patch(1, 2), patch(2, 3)))
@@ -302,7 +302,7 @@ def test_a_newer_manifest_with_the_same_file_does_not_request_its_chunks_again(r
     assert ready.deliver() == ModelInstalled((held(3), held(1)))
 
 
-def test_the_releases_are_followed_again_after_a_fresh_start(ready: Syncing) -> None:
+def test_releases_are_reloaded_from_the_manifest_after_a_sync_reset(ready: Syncing) -> None:
     """A download for applications may have been cut off, although the version itself is held."""
     ready.follow(manifest(1))
     assert ready.sync.releases == ()
@@ -315,7 +315,7 @@ def test_the_releases_are_followed_again_after_a_fresh_start(ready: Syncing) -> 
 RELEASE = Release(version=1, sha256=sha(9), card=CARD.ref, file=FILE.ref, decided=1)
 
 
-def test_a_release_is_fetched_only_while_it_is_wanted(ready: Syncing) -> None:
+def test_canceled_release_download_unsubscribes_and_discards_its_chunks(ready: Syncing) -> None:
     ready.sync.fetch_release(RELEASE, ready.now)
     ready.sync.on_chunk(ChunkArrived(FILE.ref.digest[:16], 0, FILE.chunk(0)), ready.now)
     ready.sync.cancel_release(unless=dataclasses.replace(RELEASE, decided=2))
@@ -327,7 +327,7 @@ def test_a_release_is_fetched_only_while_it_is_wanted(ready: Syncing) -> None:
     assert ready.sync.next_deadline() is None
 
 
-def test_cancelling_a_release_leaves_the_download_of_a_version_alone(ready: Syncing) -> None:
+def test_canceling_a_release_does_not_stop_a_version_download(ready: Syncing) -> None:
     ready.sync.fetch_release(RELEASE, ready.now)
     ready.follow(manifest(2, patch(1, 2)))
     ready.sync.cancel_release()

@@ -57,7 +57,7 @@ def answer(round_: int, signer: bytes, **changes: Any) -> Answer:
     return replace(made, **changes)
 
 
-def test_a_floor_that_a_thief_pushed_up_falls_to_what_others_said(tmp_path: Path) -> None:
+def test_version_floor_raised_by_an_untrusted_key_reverts_to_the_trusted_value(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     store.raise_floor(3, HONEST)
     store.raise_floor(FAR, THIEF)
@@ -70,7 +70,7 @@ def test_a_floor_that_a_thief_pushed_up_falls_to_what_others_said(tmp_path: Path
     again.close()
 
 
-def test_a_floor_from_before_keys_were_remembered_stays(tmp_path: Path) -> None:
+def test_version_floor_without_a_recorded_signer_is_never_discarded(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     store.raise_floor(3, HONEST)
     store.raise_floor(9)
@@ -79,7 +79,7 @@ def test_a_floor_from_before_keys_were_remembered_stays(tmp_path: Path) -> None:
     store.close()
 
 
-def test_answers_to_a_thief_bar_no_honest_round(tmp_path: Path) -> None:
+def test_answers_to_an_untrusted_coordinator_do_not_block_later_rounds(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     honest, far = answer(4, HONEST), answer(FAR, THIEF)
     for each in (honest, far):
@@ -94,7 +94,7 @@ def test_answers_to_a_thief_bar_no_honest_round(tmp_path: Path) -> None:
     again.close()
 
 
-def test_no_more_keys_are_remembered_than_fit(tmp_path: Path) -> None:
+def test_version_floor_raised_by_many_signers_survives_a_restart(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     for number in range(1, 40):
         store.raise_floor(number, bytes([number]) * 16)
@@ -186,7 +186,7 @@ def site(tmp_path: Path, embedded_broker: Callable[..., RunningBroker]) -> Itera
     site.close()
 
 
-def test_it_believes_coordinators_once_the_owners_name_them_and_heeds_a_new_policy(site: Site) -> None:
+def test_device_trusts_listed_coordinators_and_enforces_a_new_policy(site: Site) -> None:
     site.start()
     site.publish_model()
     site.wait_status(lambda status: status["rejected"].get("wrong_role"))
@@ -206,7 +206,7 @@ def test_it_believes_coordinators_once_the_owners_name_them_and_heeds_a_new_poli
     site.wait_status(lambda status: status["rejected"].get(RejectReason.BELOW_POLICY))
 
 
-def test_after_a_restart_it_needs_no_new_bundle_and_takes_no_old_one(site: Site) -> None:
+def test_restarted_device_keeps_its_trust_bundle_and_rejects_an_older_one(site: Site) -> None:
     site.publish_trust()
     old = site.owners.bundle()
     site.owners.next()
@@ -254,7 +254,7 @@ def test_a_plan_that_only_an_older_policy_forbids_waits_for_the_newer_one(site: 
     assert not site.gateway.declines
 
 
-def test_what_comes_before_any_trust_metadata_is_judged_again(site: Site) -> None:
+def test_messages_received_before_trust_metadata_are_verified_again(site: Site) -> None:
     site.start()
     site.publish_model()
     site.publish_plan(1)
@@ -280,9 +280,7 @@ def test_missed_trust_metadata_is_fetched_again(site: Site, miss_once: set[str],
     assert not site.gateway.declines
 
 
-def test_when_nothing_says_that_trust_is_current_it_makes_no_update(
-    site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_device_with_stale_trust_metadata_sends_no_update(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_machine, "TRUST_WAIT", 100)
     site.owners.now -= 2 * DAY
     withheld = site.owners.bundle()
@@ -303,7 +301,7 @@ def test_when_nothing_says_that_trust_is_current_it_makes_no_update(
     site.gateway.wait(lambda: len(site.gateway.updates) == 1)
 
 
-def test_a_stolen_coordinators_numbers_fall_when_the_owners_list_it_no_more(site: Site) -> None:
+def test_delisting_a_compromised_coordinator_discards_its_versions_and_rounds(site: Site) -> None:
     site.publish_trust()
     site.start()
     site.wait_status(lambda status: status["trust"]["policy"] == 1)

@@ -75,7 +75,7 @@ def test_the_end_of_an_upload_does_not_hide_a_download(announcer: Announcer, bro
     assert broker.presences[-1].transfer == ""
 
 
-def test_only_a_device_that_can_take_part_goes_to_sleep(announcer: Announcer) -> None:
+def test_goodbye_reports_sleeping_only_if_the_device_is_ready(announcer: Announcer) -> None:
     assert read_presence(announcer.goodbye(StopAs.SLEEPING)).state is MemberState.SLEEPING
     announcer.report_rest("power")
     assert read_presence(announcer.goodbye(StopAs.SLEEPING)).state is MemberState.RESTING

@@ -9,7 +9,7 @@ from fleetfed.shared.wire.messages import (
 )
 
 
-def test_a_restart_sends_the_same_bytes(site: Site) -> None:
+def test_restarted_device_resends_an_identical_update(site: Site) -> None:
     site.gateway.receipts = "silent"
     stop = site.thread()
     site.publish_model()
@@ -24,7 +24,7 @@ def test_a_restart_sends_the_same_bytes(site: Site) -> None:
     site.wait_status(lambda s: s["rounds"][0]["outcome"] == "accepted")
 
 
-def test_a_broker_that_goes_away_and_comes_back(site: Site) -> None:
+def test_identical_update_is_resent_after_a_broker_restart(site: Site) -> None:
     site.gateway.receipts = "silent"
     site.thread()
     site.publish_model()

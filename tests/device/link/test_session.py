@@ -91,7 +91,9 @@ def device() -> Iterator[MakeDevice]:
     assert {each.name for each in threading.enumerate() if each.name.startswith("mqtt-")} <= {"mqtt-connect"}
 
 
-def test_round_trip(any_broker: RunningBroker, device: MakeDevice) -> None:
+def test_published_message_is_acknowledged_delivered_and_retained(
+    any_broker: RunningBroker, device: MakeDevice
+) -> None:
     one = device(any_broker.config("d-1"), "news/#", connected=False)
     assert one.get(ConnectionOpened) == ConnectionOpened(session_present=False)
     token = one.session.publish("news/today", b"hello", retain=True)
@@ -113,12 +115,12 @@ def test_burst_loses_nothing_and_keeps_order(any_broker: RunningBroker, device: 
     assert [two.get(PublishDone) for _ in tokens] == [PublishDone(token) for token in tokens]
 
 
-def test_qos_0_is_done_when_it_left(any_broker: RunningBroker, device: MakeDevice) -> None:
+def test_qos_0_publish_completes_once_sent(any_broker: RunningBroker, device: MakeDevice) -> None:
     one = device(any_broker.config("d-1"))
     assert one.confirmed(one.session.publish("beat", b"1", qos=0)) is None
 
 
-def test_offline_messages_come_after_reconnect(any_broker: RunningBroker, device: MakeDevice) -> None:
+def test_messages_queued_while_offline_arrive_after_reconnect(any_broker: RunningBroker, device: MakeDevice) -> None:
     with Proxy(any_broker.port) as proxy:
         one = device(any_broker.config("d-1", port=proxy.port), "news", "dropped")
         two = device(any_broker.config("d-2"))
@@ -141,7 +143,7 @@ def test_offline_messages_come_after_reconnect(any_broker: RunningBroker, device
         assert lost not in {each.token for each in list(one.inbox.queue) if isinstance(each, PublishDone)}
 
 
-def test_unhandled_message_comes_again(any_broker: RunningBroker, device: MakeDevice) -> None:
+def test_unacknowledged_message_is_redelivered_after_reconnect(any_broker: RunningBroker, device: MakeDevice) -> None:
     with Proxy(any_broker.port) as proxy:
         one = device(any_broker.config("d-1", port=proxy.port), "work")
         two = device(any_broker.config("d-2"))
@@ -158,7 +160,7 @@ def test_unhandled_message_comes_again(any_broker: RunningBroker, device: MakeDe
         assert one.get(ReceivedMessage).payload == b"next"
 
 
-def test_slow_consumer_holds_the_broker_back(any_broker: RunningBroker, device: MakeDevice) -> None:
+def test_slow_consumer_applies_backpressure_to_the_broker(any_broker: RunningBroker, device: MakeDevice) -> None:
     one = device(any_broker.config("d-1", receive_maximum=8), "work")
     two = device(any_broker.config("d-2"))
     for number in range(200):
@@ -182,7 +184,9 @@ def test_denied_publish_reports_the_brokers_reason(
     assert one.session.statistics().rejected == 2
 
 
-def test_will_is_sent_after_a_cut_and_the_last_word_after_close(any_broker: RunningBroker, device: MakeDevice) -> None:
+def test_connection_loss_sends_the_will_and_close_sends_the_goodbye(
+    any_broker: RunningBroker, device: MakeDevice
+) -> None:
     watcher = device(any_broker.config("d-9"), "state/+")
     with Proxy(any_broker.port) as proxy:
         one = device(any_broker.config("d-1", port=proxy.port), will=WILL)
@@ -197,16 +201,14 @@ def test_will_is_sent_after_a_cut_and_the_last_word_after_close(any_broker: Runn
     assert watcher.collect(1) == [b"marker"]
 
 
-def test_the_will_speaks_for_a_device_that_ends_without_a_last_word(
-    any_broker: RunningBroker, device: MakeDevice
-) -> None:
+def test_close_without_a_goodbye_message_triggers_the_will(any_broker: RunningBroker, device: MakeDevice) -> None:
     watcher = device(any_broker.config("d-9"), "state/+")
     device(any_broker.config("d-1"), will=WILL).session.close()
     assert watcher.collect(1) == [b"lost"]
 
 
 @pytest.mark.needs("mosquitto")
-def test_kill_of_the_broker_ends_tokens_and_sends_no_ghost(
+def test_publishes_pending_at_a_broker_kill_count_as_lost_and_are_not_resent(
     mosquitto_broker: Callable[..., Mosquitto], device: MakeDevice
 ) -> None:
     broker = mosquitto_broker(durable=True)
@@ -227,7 +229,7 @@ def test_kill_of_the_broker_ends_tokens_and_sends_no_ghost(
     assert two.session.statistics().lost == 10
 
 
-def test_restart_of_the_broker_is_survived(any_broker: RunningBroker, device: MakeDevice) -> None:
+def test_session_reconnects_and_receives_after_a_broker_restart(any_broker: RunningBroker, device: MakeDevice) -> None:
     one = device(any_broker.config("d-1"), "work")
     any_broker.restart()
     one.get(ConnectionLost)
@@ -269,7 +271,7 @@ def test_close_does_not_wait_for_a_frozen_broker(device: MakeDevice) -> None:
         assert time.monotonic() - began < PATIENCE / 2
 
 
-def test_topic_that_is_none_is_rejected_by_us(any_broker: RunningBroker, device: MakeDevice) -> None:
+def test_publish_to_an_invalid_topic_is_rejected_locally(any_broker: RunningBroker, device: MakeDevice) -> None:
     one = device(any_broker.config("d-1"))
     for topic in ("work/#", "work/+/x", "", "x" * 70_000, "nul\0"):
         with pytest.raises(LocalProtocolError):
@@ -277,7 +279,7 @@ def test_topic_that_is_none_is_rejected_by_us(any_broker: RunningBroker, device:
     assert one.confirmed(one.session.publish("work", b"")) is None
 
 
-def test_missing_key_is_told_before_anything_starts(any_broker: RunningBroker) -> None:
+def test_missing_tls_key_raises_config_error_at_construction(any_broker: RunningBroker) -> None:
     config = any_broker.config("d-1")
     assert config.tls is not None
     broken = TlsFiles(config.tls.ca, config.tls.cert, config.tls.key.with_name("no.key"))

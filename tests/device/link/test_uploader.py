@@ -44,7 +44,7 @@ def uploader(sender: Sender) -> Uploader:
     return Uploader(sender, clock=lambda: 0, on_progress=lambda _: None, chunk=50)
 
 
-def test_each_confirmation_makes_room_for_one_more_chunk(uploader: Uploader, session: Session) -> None:
+def test_each_publish_acknowledgment_releases_one_more_chunk(uploader: Uploader, session: Session) -> None:
     uploader.send_update(ID, UPDATE)
     for token in range(len(FRAMES)):
         assert session.published == FRAMES[: token + 2]
@@ -58,7 +58,7 @@ def test_an_update_resumes_with_the_chunk_that_holds_the_first_missing_byte(
     assert session.published == FRAMES[3:]
 
 
-def test_only_the_abandoned_update_stops(uploader: Uploader, session: Session) -> None:
+def test_abandon_stops_only_the_upload_with_the_matching_id(uploader: Uploader, session: Session) -> None:
     uploader.send_update(ID, UPDATE)
     uploader.abandon(b"another")
     uploader.on_publish_done(PublishDone(0))

@@ -10,7 +10,7 @@ from fleetfed.shared.aggregate.body import decode_body
 from fleetfed.shared.wire.messages import Weighting
 
 
-def test_an_update_is_the_plans_numbers() -> None:
+def test_update_is_quantized_and_weighted_as_the_plan_specifies() -> None:
     prepared = update.prepare(trained(), signed(plan()), CARD, rng=np.random.default_rng(1))
     assert prepared.weight == 50
     assert isinstance(prepared.body, bytes)
@@ -21,7 +21,7 @@ def test_an_update_is_the_plans_numbers() -> None:
     assert abs(values.mean() - 1.4) < 0.05
 
 
-def test_weight_follows_the_plan() -> None:
+def test_update_weight_follows_the_weighting_scheme_of_the_plan() -> None:
     rng = np.random.default_rng(1)
     few = update.prepare(trained(examples=20), signed(plan()), CARD, rng=rng)
     same = update.prepare(trained(examples=20), signed(plan(weighting=Weighting.UNIFORM)), CARD, rng=rng)

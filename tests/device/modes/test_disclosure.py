@@ -53,7 +53,7 @@ def test_every_field_that_a_device_sends_is_classified() -> None:
     assert not (revealing | names(Contribution)) - documented("What leaves a device")
 
 
-def test_a_field_has_the_level_of_the_list_that_names_it() -> None:
+def test_classify_maps_each_field_to_its_disclosure_level() -> None:
     assert _classify("a b") == {"a": Disclosure.PARTICIPATION, "b": Disclosure.PARTICIPATION}
     assert _classify("", amount="c", content="d") == {"c": Disclosure.AMOUNT, "d": Disclosure.CONTENT}
 
@@ -74,7 +74,9 @@ def test_every_field_that_can_treat_devices_differently_is_classified() -> None:
         (UNRESTRICTED, PrivacySpending(participations=1), Disclosure.PARTICIPATION),
     ],
 )
-def test_policy_and_ledger_decide_what_is_said(policy: Policy, spending: PrivacySpending, allowed: Disclosure) -> None:
+def test_policy_and_ledger_determine_which_fields_are_redacted(
+    policy: Policy, spending: PrivacySpending, allowed: Disclosure
+) -> None:
     assert allowed_disclosure(policy, spending) is allowed
     amount, content = allowed >= Disclosure.AMOUNT, allowed >= Disclosure.CONTENT
     presence = Presence(state=MemberState.READY, session=1, work_time=5, held_back="model_worse")
@@ -96,7 +98,7 @@ def test_policy_and_ledger_decide_what_is_said(policy: Policy, spending: Privacy
     ],
     ids=["no limits", "default", "privacy floor"],
 )
-def test_published_models_ask_a_device_nothing_about_its_labels(
+def test_held_back_reports_do_not_let_published_models_probe_device_labels(
     site: Site, monkeypatch: pytest.MonkeyPatch, policy: Policy, told: str
 ) -> None:
     gateway, heard = site.gateway, list[Presence]()

@@ -85,7 +85,7 @@ def prepared(made: Trained, plan: Plan, rng: np.random.Generator) -> PreparedUpd
 
 @given(seed=st.integers(0, 2**32), length=st.floats(1e-3, 1e3))
 @settings(max_examples=40, deadline=None)
-def test_what_leaves_is_never_longer_than_the_clip(seed: int, length: float) -> None:
+def test_dp_update_norm_never_exceeds_the_clip_bound(seed: int, length: float) -> None:
     plan = plan_of(Mechanism.COORDINATOR)
     ring = derive_scheme(plan, SIZES).ring
     rng = np.random.default_rng(seed)
@@ -99,7 +99,7 @@ def test_what_leaves_is_never_longer_than_the_clip(seed: int, length: float) -> 
     assert made.weight == 1
 
 
-def test_a_share_of_the_noise_is_in_it_and_is_not_drawn_from_the_rounding() -> None:
+def test_skellam_update_has_a_noise_share_independent_of_the_rounding_rng() -> None:
     plan = plan_of(Mechanism.DEVICES)
     assert plan.privacy is not None
     layout = derive_scheme(plan, SIZES).ring.layout
@@ -113,14 +113,14 @@ def test_a_share_of_the_noise_is_in_it_and_is_not_drawn_from_the_rounding() -> N
     assert len({values.tobytes() for values in sent}) == 60
 
 
-def test_a_delta_that_is_not_finite_is_rejected_as_ever() -> None:
+def test_non_finite_delta_is_rejected_in_a_dp_round() -> None:
     delta = np.full(sum(SIZES), np.nan, dtype=np.float32)
     with pytest.raises(NonFiniteDeltaError):
         prepared(trained(delta), plan_of(Mechanism.COORDINATOR), np.random.default_rng(1))
 
 
 @pytest.mark.parametrize("result", [TrainingDeclinedError(DeclineReason.DIVERGED, "loss nan"), "not finite"])
-def test_a_training_that_diverges_looks_like_any_other(result: Any) -> None:
+def test_diverged_training_sends_a_zero_update_in_a_dp_round(result: Any) -> None:
     if result == "not finite":
         result = Trained(delta=np.full(sum(SIZES), np.nan, "f4"), examples=1, seen=1, steps=1, training_loss=0.0)
     job = replace(training_jobs.job(), plan=training_jobs.signed(plan_of(Mechanism.COORDINATOR)), card=CARD)
@@ -129,7 +129,7 @@ def test_a_training_that_diverges_looks_like_any_other(result: Any) -> None:
     assert 55**2 < squared_norm(values) <= 65**2
 
 
-def test_the_floor_bounds_all_tasks_together(tmp_path: Path) -> None:
+def test_privacy_floor_bounds_the_combined_spending_of_all_tasks(tmp_path: Path) -> None:
     plan, ledger = plan_of(Mechanism.DEVICES), Ledger(tmp_path / "ledger", disk=Disk())
     assert plan.privacy is not None
     rules, fresh = DifferentialPrivacy(plan, plan.privacy), PrivacySpending()

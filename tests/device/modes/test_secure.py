@@ -95,13 +95,15 @@ def test_a_good_secure_plan_is_accepted() -> None:
         ),
     ],
 )
-def test_a_plan_below_the_policy_says_which_rule_it_breaks(policy: Policy, changes: dict[str, Any], rule: str) -> None:
+def test_plan_below_the_policy_is_rejected_with_the_violated_rule(
+    policy: Policy, changes: dict[str, Any], rule: str
+) -> None:
     verdict = judged(plan(**changes), policy)
     assert verdict.reason is RejectReason.BELOW_POLICY
     assert verdict.detail.startswith(rule)
 
 
-def test_the_default_policy_holds_against_a_stolen_coordinator_key() -> None:
+def test_default_policy_rejects_plans_that_weaken_secure_aggregation() -> None:
     good = plan()
     assert good.secure is not None
     good = replace(
@@ -118,17 +120,17 @@ def test_the_default_policy_holds_against_a_stolen_coordinator_key() -> None:
         assert judged(hostile, Policy()).reason is RejectReason.BELOW_POLICY
 
 
-def test_the_policys_privacy_floor_comes_with_the_verdict() -> None:
+def test_plan_verdict_includes_the_privacy_floor_of_the_policy() -> None:
     floor = PrivacyFloor(max_participations=4)
     assert judged(plan(), replace(UNRESTRICTED, privacy=floor)).floor == floor
 
 
 @pytest.mark.parametrize("changes", [{"secure": None}, {"mode": Mode.PLAIN}])
-def test_mode_and_masks_must_agree(changes: dict[str, Any]) -> None:
+def test_plan_with_inconsistent_mode_and_secure_settings_is_rejected(changes: dict[str, Any]) -> None:
     assert judged(plan(**changes)).reason is RejectReason.WRONG_SHAPE
 
 
-def test_a_promise_of_privacy_that_cannot_be_kept() -> None:
+def test_dp_plan_without_uniform_weights_is_rejected() -> None:
     noisy = Privacy(
         mechanism=Mechanism.COORDINATOR,
         clip=100.0,
@@ -142,7 +144,7 @@ def test_a_promise_of_privacy_that_cannot_be_kept() -> None:
     assert "uniform weights" in verdict.detail
 
 
-def test_a_coordinators_key_of_small_order() -> None:
+def test_plan_with_a_small_order_coordinator_key_is_rejected() -> None:
     assert judged(plan(secure=SITE.secure(seal_key=SMALL_ORDER))).reason is RejectReason.BAD_BOX
 
 
@@ -224,7 +226,7 @@ def signed(
         return update.sign(made, signer=signer, now=NOW, hedge=lambda: hedge)
 
 
-def test_the_update_opens_to_exactly_the_plain_values() -> None:
+def test_unmasked_update_equals_the_plain_update() -> None:
     asked = plan()
     message = signed(SITE, asked)
     FLEET.verifier().header(message.header, kind=MessageKind.UPDATE, now=NOW, sender="d-1")
@@ -243,7 +245,7 @@ def test_the_update_opens_to_exactly_the_plain_values() -> None:
     np.testing.assert_array_equal(meta, wanted_meta)
 
 
-def test_the_header_says_what_a_gateway_checks() -> None:
+def test_secure_update_header_specifies_mode_suite_boxes_and_body_size() -> None:
     asked = plan(SITE)
     message = signed(SITE, asked)
     extension = UpdateExtension.decode(message.header)
@@ -255,7 +257,7 @@ def test_the_header_says_what_a_gateway_checks() -> None:
     assert not header.compressed
 
 
-def test_all_updates_of_a_round_have_one_length_and_look_like_noise() -> None:
+def test_masked_updates_have_equal_length_and_balanced_bits() -> None:
     asked = plan()
     messages = [signed(SITE, asked, seed=seed, scale=scale) for seed, scale in ((1, 0.02), (2, 0.0), (3, 10.0))]
     assert len({len(message.encode()) for message in messages}) == 1
@@ -264,7 +266,7 @@ def test_all_updates_of_a_round_have_one_length_and_look_like_noise() -> None:
         assert abs(bits.mean() - 0.5) < 0.01
 
 
-def test_the_masked_words_are_all_that_is_left_of_the_words() -> None:
+def test_masking_overwrites_the_plaintext_words_in_place() -> None:
     asked = plan()
     made = prepared(asked)
     assert not isinstance(made.body, bytes)
@@ -273,7 +275,7 @@ def test_the_masked_words_are_all_that_is_left_of_the_words() -> None:
     assert np.count_nonzero(made.body == before) < 3
 
 
-def test_a_generator_that_repeats_itself_makes_other_seeds_with_another_hedge() -> None:
+def test_mask_seeds_differ_per_hedge_secret_even_if_the_rng_repeats() -> None:
     asked = plan(SITE)
     ones, others = signed(SITE, asked), signed(SITE, asked, hedge=b"f" * 32)
     assert ones.header.fields.message_id == others.header.fields.message_id, "everything else is the same"
@@ -281,7 +283,7 @@ def test_a_generator_that_repeats_itself_makes_other_seeds_with_another_hedge() 
     assert masking.open_seed(ones.header, SITE.seal()) != masking.open_seed(others.header, SITE.seal())
 
 
-def test_a_generator_that_repeats_itself_makes_other_seeds_for_another_header() -> None:
+def test_mask_seeds_differ_per_header_even_if_the_rng_repeats() -> None:
     """A card that was copied with its hedge secret: what is signed anew has another sequence number."""
     asked, hedge = plan(), b"e" * 32
     signer = DEVICE.signer(sequence=itertools.count(1).__next__, randomness=lambda size: bytes(size))

@@ -15,7 +15,7 @@ from fleetfed.shared.wire.messages import MemberState
 from tests.device.command import run
 
 
-def test_a_pause_ends_at_its_time_but_is_no_consent(tmp_path: Path) -> None:
+def test_timed_pause_expires_without_granting_consent(tmp_path: Path) -> None:
     file = tmp_path / "consent.json"
 
     def paused(now: int) -> tuple[bool, ...]:
@@ -41,13 +41,13 @@ def test_a_corrupt_file_pauses_the_device_and_can_be_replaced(tmp_path: Path, co
     assert not consent.why_paused(file, required=False, now=1)
 
 
-def test_a_copy_of_the_configuration_keeps_the_file(directory: Path) -> None:
+def test_config_copy_with_another_state_directory_keeps_the_consent_file(directory: Path) -> None:
     loaded = config.load(directory / "device.toml")
     assert replace(loaded, state=directory / "other").consent_file == loaded.state / "consent.json"
 
 
 @pytest.mark.parametrize(("until", "words"), [("soon", "expected a time"), ("2001-01-01", "is in the past")])
-def test_a_wrong_time_pauses_nothing(
+def test_pause_with_an_invalid_until_time_is_rejected(
     directory: Path, capsys: pytest.CaptureFixture[str], until: str, words: str
 ) -> None:
     with pytest.raises(SystemExit):
@@ -56,7 +56,7 @@ def test_a_wrong_time_pauses_nothing(
     assert not config.load(directory / "device.toml").consent_file.exists()
 
 
-def test_nothing_about_the_data_leaves_before_consent(
+def test_device_sends_no_information_about_its_data_before_consent(
     site: Site, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(consent, "INTERVAL", 0.02)

@@ -60,7 +60,7 @@ def test_without_conditions_a_device_is_ready(board: Board) -> None:
     assert board.conditions().check() == Readiness()
 
 
-def test_power(board: Board) -> None:
+def test_power_condition_checks_mains_supply_and_battery_level(board: Board) -> None:
     assert board.check(power=PowerSource.MAINS) == "", "a machine without a battery is on mains"
     board.supply("mouse", type="Battery", scope="Device", status="Discharging", capacity="3")
     assert board.check(power=PowerSource.MAINS) == ""
@@ -72,21 +72,21 @@ def test_power(board: Board) -> None:
     assert board.check(power=PowerSource.MAINS) == board.check(power=0.4) == ""
 
 
-def test_what_cannot_be_read_does_not_hold(board: Board) -> None:
+def test_unreadable_condition_makes_the_device_not_ready(board: Board) -> None:
     assert board.check(celsius=70.0) == "temperature cannot be read: this machine has no temperature sensor"
     assert "network cannot be read" in board.check(network=("eth0",))
     board.supply("BAT0", type="Battery", status="Discharging")
     assert "power cannot be read" in board.check(power=0.4)
 
 
-def test_temperature_is_the_hottest_sensors(board: Board) -> None:
+def test_temperature_condition_uses_the_hottest_sensor(board: Board) -> None:
     board.write("sys/class/thermal/thermal_zone0/temp", "41000\n")
     board.write("sys/class/thermal/thermal_zone1/temp", "71400\n")
     assert board.check(celsius=71.0) == "the temperature is 71 °C, above the limit of 71 °C"
     assert board.check(celsius=72.0) == ""
 
 
-def test_the_devices_own_work_is_no_load(board: Board, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_load_excludes_the_cpu_time_of_the_device_process(board: Board, monkeypatch: pytest.MonkeyPatch) -> None:
     """Of 200 seconds of two processors, they are busy for 120, of which this program takes 80."""
     second, own = os.sysconf("SC_CLK_TCK"), 0.0
     monkeypatch.setattr(readiness, "processor_seconds", lambda: own)
@@ -103,12 +103,14 @@ def test_the_devices_own_work_is_no_load(board: Board, monkeypatch: pytest.Monke
     ("hours", "hour", "ready"),
     [("22:00-06:00", 23, True), ("22:00-06:00", 6, False), ("09:00-17:00", 9, True), ("09:00-17:00", 17, False)],
 )
-def test_hours_are_local_and_may_pass_midnight(board: Board, hours: str, hour: int, ready: bool) -> None:
+def test_hours_condition_uses_local_time_and_can_span_midnight(
+    board: Board, hours: str, hour: int, ready: bool
+) -> None:
     board.now = round(datetime(2026, 7, 1, hour).astimezone().timestamp() * 1000)
     assert (board.check(hours=hours) == "") is ready
 
 
-def test_network_is_the_interface_of_the_default_route(board: Board) -> None:
+def test_network_condition_checks_the_default_route_interface(board: Board) -> None:
     head = "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n"
     cellular = "wwan0 00000000 0102A8C0 0003 0 0 700 00000000 0 0 0\n"
     board.write("proc/net/route", head)
@@ -147,7 +149,7 @@ def test_examples_are_new_until_an_update_with_them_is_accepted(board: Board) ->
     assert new(conditions) == "too few new examples since the last update (found 21, need 50)", "a new file"
 
 
-def test_a_command_is_ready_with_exit_status_0(board: Board, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_command_condition_is_met_only_on_exit_status_0(board: Board, monkeypatch: pytest.MonkeyPatch) -> None:
     assert board.check(command="true") == ""
     assert board.check(command="false") == "false exited with status 1"
     assert "command cannot be read: " in board.check(command="no-such-program")
@@ -155,7 +157,7 @@ def test_a_command_is_ready_with_exit_status_0(board: Board, monkeypatch: pytest
     assert "took more than" in board.check(command=f"{sys.executable} -c 'import time; time.sleep(60)'")
 
 
-def test_a_change_counts_when_two_checks_agree() -> None:
+def test_readiness_changes_only_after_two_consecutive_checks_agree() -> None:
     hot, cool = Readiness(Condition.TEMPERATURE, "hot"), Readiness()
     found = iter([cool, hot, cool, hot, hot, hot, cool, cool])
     changes: list[Readiness] = []
@@ -168,7 +170,7 @@ def test_a_change_counts_when_two_checks_agree() -> None:
 
 
 @pytest.mark.parametrize("kind", ["npz", "npy", "fortran", "idx", "csv", "csv of pandas"])
-def test_a_full_window_has_new_examples(board: Board, tmp_path: Path, kind: str) -> None:
+def test_new_examples_are_counted_in_a_fixed_size_sliding_window(board: Board, tmp_path: Path, kind: str) -> None:
     path = tmp_path / "window"
 
     def write(first: int) -> None:

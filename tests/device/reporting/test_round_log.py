@@ -53,6 +53,6 @@ def test_telemetry_counts_a_result_only_if_the_update_is_void(tmp_path: Path) ->
     assert telemetry.rounds == {"void": 1}
 
 
-def test_a_rejected_message_is_counted_in_both_places(tmp_path: Path) -> None:
+def test_rejected_message_is_counted_in_status_and_telemetry(tmp_path: Path) -> None:
     status, telemetry = recorded(tmp_path, lambda each: each.count_rejection(RejectReason.LATE, "", None))
     assert status["rejected"] == telemetry.rejected == {"late": 1}

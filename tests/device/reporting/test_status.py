@@ -14,7 +14,7 @@ from fleetfed.shared.mqtt.meter import ByteCount
 NOW = 1_700_000_000_000
 
 
-def test_the_status_is_touched_where_it_does_not_change(tmp_path: Path) -> None:
+def test_unchanged_status_file_is_touched_periodically(tmp_path: Path) -> None:
     path = tmp_path / "status.json"
     path.write_text("{}")
     status = StatusFile(path, device="d-0", software="test")
@@ -38,7 +38,7 @@ def test_an_outcome_is_urgent_until_it_is_written(tmp_path: Path) -> None:
     assert (before, after, status.urgent) == (False, True, False)
 
 
-def test_the_status_catches_up_with_what_a_crash_kept_from_it(tmp_path: Path) -> None:
+def test_status_is_rebuilt_from_stored_answers_after_a_crash(tmp_path: Path) -> None:
     answers = [
         answer(1, outcome=AnswerOutcome.ACCEPTED, version=2),
         answer(2, outcome=AnswerOutcome.VOID, reason="late"),

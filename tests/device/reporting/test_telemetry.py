@@ -24,7 +24,7 @@ def tell(reporter: TelemetryReporter, now: int = NOW, spending: PrivacySpending 
     )
 
 
-def test_at_rest_it_tells_once_an_hour_and_of_a_change_within_a_minute() -> None:
+def test_telemetry_is_sent_hourly_when_idle_and_within_a_minute_of_a_change() -> None:
     reporter = TelemetryReporter(started=NOW)
     assert reporter.next_deadline(NOW) == NOW
     tell(reporter)
@@ -35,24 +35,24 @@ def test_at_rest_it_tells_once_an_hour_and_of_a_change_within_a_minute() -> None
     assert reporter.next_deadline(NOW + MINUTE) == NOW + MINUTE + HOUR
 
 
-def test_a_clock_that_was_put_back_does_not_silence_it() -> None:
+def test_telemetry_is_due_immediately_after_the_clock_moves_backward() -> None:
     reporter = TelemetryReporter(started=NOW)
     tell(reporter)
     assert reporter.next_deadline(NOW - HOUR) == NOW - HOUR
 
 
-def test_a_gateway_that_began_anew_is_told_at_once() -> None:
+def test_report_at_once_makes_telemetry_due_immediately() -> None:
     reporter = TelemetryReporter(started=NOW)
     tell(reporter)
     reporter.report_at_once()
     assert reporter.next_deadline(NOW + 1) == NOW + 1
 
 
-def test_who_was_told_not_to_says_nothing() -> None:
+def test_disabled_telemetry_schedules_no_report() -> None:
     assert TelemetryReporter(started=NOW, enabled=False).next_deadline(NOW) is None
 
 
-def test_rounds_and_reasons_are_counted() -> None:
+def test_telemetry_counts_round_outcomes_reasons_and_rejections() -> None:
     reporter = TelemetryReporter(started=NOW)
     for outcome in ("accepted", "accepted", "declined:busy", "rejected:late", "unanswered"):
         reporter.count_outcome(outcome)
@@ -68,12 +68,12 @@ def test_rounds_and_reasons_are_counted() -> None:
     assert (told.sent, told.received, told.model_version) == (10, 20, 3)
 
 
-def test_it_tells_the_state_of_its_privacy_ledger() -> None:
+def test_telemetry_reports_privacy_participations_and_their_limit() -> None:
     told = tell(TelemetryReporter(started=NOW), spending=PrivacySpending(participations=2, most=10))
     assert (told.participations, told.most) == (2, 10)
 
 
-def test_the_longest_message_fits() -> None:
+def test_largest_telemetry_message_fits_the_size_limit() -> None:
     reporter = TelemetryReporter(started=NOW)
     for number in range(100):
         reporter.count_outcome(f"declined:a_reason_of_common_length_{number}")

@@ -29,7 +29,7 @@ from fleetfed.shared.wire.messages import NO_MESSAGE, DeclineReason, Eligibility
 # --- A round ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_round_from_plan_to_receipt(ready: Driver) -> None:
+def test_round_proceeds_through_train_sign_send_and_settle(ready: Driver) -> None:
     """
     1. The plan comes and its model is here: train.
     2. Training is done: sign and store.
@@ -72,7 +72,7 @@ def test_another_plan_of_an_answered_round_is_a_conflict(ready: Driver) -> None:
     assert rejection.reason is RejectReason.CONFLICT
 
 
-def test_training_ends_so_that_the_update_arrives_in_the_plans_time(ready: Driver) -> None:
+def test_training_time_budget_subtracts_the_last_upload_duration(ready: Driver) -> None:
     given = Training(seconds=10.0)
     (train,) = ready.plan(1, training=given)
     assert train.time == 10_000
@@ -84,7 +84,7 @@ def test_training_ends_so_that_the_update_arrives_in_the_plans_time(ready: Drive
     assert train.time == 7_000, "the last update took three seconds to deliver"
 
 
-def test_a_resting_device_lets_a_plan_wait(ready: Driver) -> None:
+def test_resting_device_defers_a_plan_until_it_is_ready(ready: Driver) -> None:
     assert ready(events.ReadinessChanged(False)) == []
     assert ready.plan() == []
     assert ready.state is DeviceState.WAITING
@@ -92,7 +92,7 @@ def test_a_resting_device_lets_a_plan_wait(ready: Driver) -> None:
     assert ready(events.ReadinessChanged(True)) == [events.Train(signed(), held(1))]
 
 
-def test_a_device_that_must_rest_while_it_trains_sends_what_is_done(ready: Driver) -> None:
+def test_device_that_becomes_unready_during_training_sends_partial_work(ready: Driver) -> None:
     ready.plan()
     assert ready(events.ReadinessChanged(False)) == [events.FinishTraining()]
     assert ready.train() == [events.SignUpdate(signed(), UPDATE)]
@@ -105,7 +105,7 @@ def test_a_pause_discards_the_training_and_a_resume_repeats_it(ready: Driver) ->
     assert ready(events.PauseChanged(False)) == [events.Train(signed(), held(1))]
 
 
-def test_a_paused_device_sends_nothing_of_a_stored_update() -> None:
+def test_paused_device_does_not_send_its_stored_update() -> None:
     driver = Driver(DurableState(models=(held(1),), answer=answer()))
     assert kinds(driver(events.PauseChanged(True))) == ["SettleAnswer", "AbandonSending", "RecordRound"]
     assert driver(events.Connected()) == [events.Announce()]
@@ -119,7 +119,7 @@ def test_an_older_plan_is_rejected(ready: Driver) -> None:
     assert ready.state is DeviceState.TRAINING
 
 
-def test_a_device_that_is_told_of_its_quarantine_does_not_train_in_that_round(ready: Driver) -> None:
+def test_quarantine_receipt_prevents_training_in_that_round(ready: Driver) -> None:
     def told(round_: int) -> events.ReceiptArrived:
         return receipt(reason=RejectReason.QUARANTINED, message_id=NO_MESSAGE, header=signed(round_).hash)
 
@@ -129,7 +129,7 @@ def test_a_device_that_is_told_of_its_quarantine_does_not_train_in_that_round(re
     assert kinds(ready(told(2))) == ["CancelTraining", "RecordRound"]
 
 
-def test_not_selected_does_nothing(ready: Driver) -> None:
+def test_unselected_device_ignores_the_plan_and_stays_idle(ready: Driver) -> None:
     assert ready.plan(eligibility=Eligibility(fraction=0.0)) == []
     assert ready.state is DeviceState.IDLE
 
@@ -164,7 +164,7 @@ def test_a_plan_waits_for_trust_metadata_as_long_as_the_link_is_busy(ready: Driv
     assert ready.state is DeviceState.WAITING
 
 
-def test_labels_that_do_not_fit_are_declined(ready: Driver) -> None:
+def test_plan_with_mismatched_labels_is_declined(ready: Driver) -> None:
     (store,) = ready.plan(eligibility=Eligibility(labels={"region": "north"}))
     assert isinstance(store, events.SignDecline)
     assert store.reason is DeclineReason.LABELS
@@ -175,7 +175,7 @@ def test_labels_that_do_not_fit_are_declined(ready: Driver) -> None:
     assert events.SendAnswer(declined) in ready(events.Disconnected(), events.Connected())
 
 
-def test_labels_that_fit_train() -> None:
+def test_plan_with_matching_labels_starts_training() -> None:
     driver = Driver(DurableState(models=(held(1),)), labels={"region": "north", "more": "x"})
     assert kinds(driver.plan(eligibility=Eligibility(labels={"region": "north"}))) == ["Train"]
 
@@ -188,14 +188,14 @@ def test_training_that_fails_is_declined(ready: Driver) -> None:
     assert ready.state is DeviceState.IDLE
 
 
-def test_a_plan_that_has_not_begun_waits(ready: Driver) -> None:
+def test_plan_that_opens_in_the_future_delays_training(ready: Driver) -> None:
     assert ready.plan(opened=SLOW_CLOCK + 5000, deadline=SLOW_CLOCK + 9000, expires=SLOW_CLOCK + 9999) == []
     assert ready.state is DeviceState.WAITING
     assert ready.machine.next_deadline() == 5000
     assert kinds(ready(TimerFired(), now=5000)) == ["Train"]
 
 
-def test_a_device_whose_clock_is_slow_does_not_hold_up_the_round(ready: Driver) -> None:
+def test_device_with_a_slow_clock_starts_training_immediately(ready: Driver) -> None:
     assert kinds(ready.plan(opened=ready.now + 120_000, deadline=ready.now + 180_000)) == ["Train"]
 
 
@@ -240,12 +240,12 @@ def test_a_plan_waits_for_its_model(new: Driver) -> None:
     assert new(events.ModelInstalled((held(1),))) == [events.Train(signed(), held(1))]
 
 
-def test_training_may_need_the_version_before(ready: Driver) -> None:
+def test_plan_for_the_previous_model_version_trains_on_that_version(ready: Driver) -> None:
     ready(events.ModelInstalled((held(2), held(1))))
     assert ready.plan(version=1) == [events.Train(signed(), held(1))]
 
 
-def test_a_plan_for_a_version_that_cannot_be_had_is_declined(ready: Driver) -> None:
+def test_plan_for_an_unavailable_model_version_is_declined(ready: Driver) -> None:
     ready.plan(version=2)
     (decline,) = ready(events.ModelUnavailable(2, "large_step: too far"))
     assert (decline.reason, decline.detail) == (DeclineReason.NO_MODEL, "large_step: too far")
@@ -258,7 +258,7 @@ def test_a_plan_for_a_version_that_cannot_be_had_is_declined(ready: Driver) -> N
 # --- Sending ----------------------------------------------------------------------------------------------------------
 
 
-def test_a_short_answer_is_asked_for_with_back_off_and_sent_after_every_connect(ready: Driver) -> None:
+def test_small_answer_polls_for_a_receipt_with_backoff_and_is_resent_on_connect(ready: Driver) -> None:
     ready.plan(expires=10_000_000, deadline=10_000_000)
     ready(trained(1))
     kept = answer(expires=10_000_000)
@@ -277,14 +277,14 @@ def test_a_short_answer_is_asked_for_with_back_off_and_sent_after_every_connect(
     assert ready(events.Connected()) == [events.Announce(), events.SendAnswer(kept)]
 
 
-def test_a_gateway_that_announces_itself_gets_it_again(ready: Driver) -> None:
+def test_pending_answer_is_resent_when_the_gateway_announces_itself(ready: Driver) -> None:
     assert ready(events.NodeReady(False)) == [events.Announce()]
     ready.plan()
     ready.train_and_store()
     assert ready(events.NodeReady(False)) == [events.Announce(), events.SendAnswer(answer())]
 
 
-def test_the_birth_that_follows_a_connect_sends_nothing_twice(ready: Driver) -> None:
+def test_retained_gateway_presence_after_connect_causes_no_second_resend(ready: Driver) -> None:
     ready.plan()
     ready.train_and_store()
     assert events.SendAnswer(answer()) in ready(events.Disconnected(), events.Connected())
@@ -301,7 +301,7 @@ def test_a_rejection_is_settled_with_its_reason(ready: Driver) -> None:
     assert record == events.RecordRound(1, "rejected:late")
 
 
-def test_not_now_is_tried_again(ready: Driver) -> None:
+def test_overloaded_receipt_causes_a_later_retry(ready: Driver) -> None:
     ready.plan()
     ready.train_and_store()
     assert ready(receipt(reason=RejectReason.OVERLOADED)) == []
@@ -311,7 +311,7 @@ def test_not_now_is_tried_again(ready: Driver) -> None:
     assert ready(receipt(reason=RejectReason.INCOMPLETE)) == [events.ResumeSending(answer(), 0)]
 
 
-def test_after_a_reconnect_a_long_update_is_asked_for_and_not_sent_again(ready: Driver) -> None:
+def test_large_update_requests_a_receipt_instead_of_resending_on_reconnect(ready: Driver) -> None:
     ready.plan()
     ready(trained(1))
     long = dataclasses.replace(answer(), size=100_000)
@@ -319,7 +319,7 @@ def test_after_a_reconnect_a_long_update_is_asked_for_and_not_sent_again(ready: 
     assert ready(events.Disconnected(), events.Connected()) == [events.Announce(), events.AskForReceipt(long)]
 
 
-def test_receipts_that_are_not_ours_change_nothing(ready: Driver) -> None:
+def test_receipt_for_another_message_does_not_settle_the_answer(ready: Driver) -> None:
     ready.plan()
     assert ready(receipt()) == []
     ready.train_and_store()
@@ -329,7 +329,7 @@ def test_receipts_that_are_not_ours_change_nothing(ready: Driver) -> None:
     assert ready.state is DeviceState.SENDING
 
 
-def test_a_round_that_ends_without_a_receipt(ready: Driver) -> None:
+def test_round_end_without_a_receipt_marks_the_update_unanswered(ready: Driver) -> None:
     ready.plan()
     ready.train_and_store()
     settle, _, record, _ = ready(events.RoundEnded(RoundEnd(round=1, plan=hash_of(1), outcome=Outcome.COMMITTED)))
@@ -345,7 +345,7 @@ def test_an_aborted_round_voids_an_accepted_update(ready: Driver) -> None:
     assert settle.answer.outcome is AnswerOutcome.VOID
 
 
-def test_an_answer_expires(ready: Driver) -> None:
+def test_expired_answer_is_settled_as_unanswered(ready: Driver) -> None:
     ready.plan()
     ready.train_and_store()
     ready(events.Disconnected())
@@ -354,13 +354,13 @@ def test_an_answer_expires(ready: Driver) -> None:
     assert ready.state is DeviceState.IDLE
 
 
-def test_a_restart_sends_what_was_stored() -> None:
+def test_stored_answer_is_sent_after_a_restart() -> None:
     driver = Driver(DurableState(models=(held(1),), answer=answer()))
     assert driver.state is DeviceState.SENDING
     assert driver(events.Connected()) == [events.Announce(), events.SendAnswer(answer())]
 
 
-def test_a_later_plan_ends_an_answer_without_a_receipt(ready: Driver) -> None:
+def test_later_plan_settles_a_pending_answer_as_unanswered(ready: Driver) -> None:
     ready.plan(1)
     ready.train_and_store()
     out = ready.plan(2)
@@ -371,7 +371,7 @@ def test_a_later_plan_ends_an_answer_without_a_receipt(ready: Driver) -> None:
 # --- Any order --------------------------------------------------------------------------------------------------------
 
 
-def test_the_diagram_comes_from_the_table() -> None:
+def test_state_diagram_shows_only_allowed_transitions() -> None:
     diagram = DeviceMachine.diagram()
     assert "training --> sending" in diagram
     assert "idle --> sending" not in diagram
@@ -398,7 +398,7 @@ _STEPS = st.one_of(
 
 @settings(max_examples=300, deadline=None)
 @given(steps=st.lists(_STEPS, max_size=40))
-def test_whatever_comes_in_whatever_order(steps: list[Any]) -> None:
+def test_any_event_order_yields_at_most_one_durable_answer_per_plan(steps: list[Any]) -> None:
     """No illegal transition, no broken invariant, never two answers to one plan, nothing sent that is not durable."""
     driver = Driver(DurableState(models=(held(1),)))
     made: list[bytes] = []

@@ -204,13 +204,13 @@ def test_a_rejected_plan_is_counted_and_declined(ready: Driver) -> None:
     assert ready.plan(verdict=BELOW) == []
 
 
-def test_a_rejected_plan_that_does_not_select_us_is_counted_only(ready: Driver) -> None:
+def test_unselected_device_counts_a_rejected_plan_without_declining(ready: Driver) -> None:
     out = ready.plan(verdict=BELOW, eligibility=Eligibility(fraction=0.0))
     assert rejections(out) == [RejectReason.BELOW_POLICY]
     assert len(out) == 1
 
 
-def test_a_policy_that_came_while_the_device_trained_counts(ready: Driver) -> None:
+def test_policy_received_during_training_is_enforced(ready: Driver) -> None:
     ready.plan()
     count, decline = ready.train(BELOW)
     assert count.reason is RejectReason.BELOW_POLICY
@@ -219,7 +219,7 @@ def test_a_policy_that_came_while_the_device_trained_counts(ready: Driver) -> No
     assert ready.state is DeviceState.IDLE
 
 
-def test_policy_comes_before_labels_and_labels_before_the_ledger() -> None:
+def test_decline_reason_precedence_is_policy_then_labels_then_ledger() -> None:
     driver = spent(3)
     wants: dict[str, Any] = {"eligibility": Eligibility(labels={"a": "b"}), "privacy": noisy(3)}
     reasons = [driver.plan(1, verdict=BELOW, **wants)[-1].reason, driver.plan(2, **wants)[-1].reason]
@@ -230,7 +230,7 @@ def test_policy_comes_before_labels_and_labels_before_the_ledger() -> None:
 # --- Ledger -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_noisy_round_is_debited_before_its_update_is_made(ready: Driver) -> None:
+def test_dp_round_is_debited_before_its_update_is_signed(ready: Driver) -> None:
     ready.plan(privacy=noisy())
     debit, store = ready.train()
     cost = participation_cost(noisy(), plan(1).train.dimension)
@@ -239,12 +239,12 @@ def test_a_noisy_round_is_debited_before_its_update_is_made(ready: Driver) -> No
     assert isinstance(store, events.SignUpdate)
 
 
-def test_other_rounds_are_not_debited(ready: Driver) -> None:
+def test_round_without_dp_is_not_debited(ready: Driver) -> None:
     ready.plan()
     assert kinds(ready.train()) == ["SignUpdate"]
 
 
-def test_the_budget_is_spent_once() -> None:
+def test_dp_plan_is_declined_when_its_participation_limit_is_reached() -> None:
     driver = spent(3, 4)
     (decline,) = driver.plan(5, privacy=noisy(3))
     assert decline.reason is DeclineReason.PRIVACY_BUDGET
@@ -252,14 +252,14 @@ def test_the_budget_is_spent_once() -> None:
     assert kinds(driver.plan(6, privacy=noisy(4))) == ["Train"]
 
 
-def test_the_policys_cap_counts_where_it_is_lower() -> None:
+def test_lower_participation_limit_of_the_policy_overrides_the_plan() -> None:
     driver = spent(3, 4)
     verdict = events.PlanVerdict(floor=PrivacyFloor(max_participations=3))
     assert driver.plan(5, privacy=noisy(1000), verdict=verdict)[0].reason is DeclineReason.PRIVACY_BUDGET
 
 
 @pytest.mark.parametrize("from_policy", [False, True])
-def test_rounds_that_are_too_near_are_declined(from_policy: bool) -> None:
+def test_dp_round_within_the_minimum_separation_is_declined(from_policy: bool) -> None:
     driver = spent(1, 4)
     floor = PrivacyFloor(min_separation=3 if from_policy else 1)
     wants: dict[str, Any] = {"privacy": noisy(9, 1 if from_policy else 3), "verdict": events.PlanVerdict(floor=floor)}
@@ -269,7 +269,7 @@ def test_rounds_that_are_too_near_are_declined(from_policy: bool) -> None:
     assert kinds(driver.plan(7, **wants)) == ["Train"]
 
 
-def test_a_floor_that_came_while_the_device_trained_counts() -> None:
+def test_privacy_floor_received_during_training_is_enforced() -> None:
     driver = spent(3, 4)
     driver.plan(5, privacy=noisy(10))
     (decline,) = driver.train(events.PlanVerdict(floor=PrivacyFloor(max_participations=3)))

@@ -46,14 +46,14 @@ def started(*answers: Answer) -> Driver:
     ],
     ids=["counted", "left out", "another is left out", "nothing counts"],
 )
-def test_an_accepted_update_learns_its_result(news: RoundResult, after: Answer) -> None:
+def test_result_of_an_accepted_update_is_recorded_once(news: RoundResult, after: Answer) -> None:
     driver = started(ACCEPTED)
     assert driver(told(result(round_=3))) == []
     assert driver(told(news)) == learned(after)
     assert driver(told(news)) == [], "once"
 
 
-def test_older_updates_without_a_receipt_are_asked_about_too() -> None:
+def test_reconnect_requests_receipts_for_older_unanswered_updates() -> None:
     older, latest = answer(outcome=AnswerOutcome.UNANSWERED), answer(2)
     driver = started(older, latest)
     driver(events.Disconnected())
@@ -61,13 +61,13 @@ def test_older_updates_without_a_receipt_are_asked_about_too() -> None:
     assert driver(receipt(1))[0] == events.SettleAnswer(ACCEPTED)
 
 
-def test_results_may_come_before_the_receipt() -> None:
+def test_result_that_precedes_the_receipt_is_applied_on_receipt() -> None:
     driver = started(answer())
     assert driver(told(result())) == []
     assert driver(receipt())[-2:] == learned(replace(ACCEPTED, version=2))
 
 
-def test_who_has_no_receipt_when_the_round_ends_asks_for_it() -> None:
+def test_device_requests_a_missing_receipt_after_the_round_ends() -> None:
     driver = started(answer())
     driver(told(result()))
     lost = answer(outcome=AnswerOutcome.UNANSWERED)
@@ -84,14 +84,16 @@ def test_who_has_no_receipt_when_the_round_ends_asks_for_it() -> None:
     [(RejectReason.LATE, AnswerOutcome.REJECTED), (RejectReason.EXPIRED, AnswerOutcome.UNANSWERED)],
     ids=["never accepted", "forgotten"],
 )
-def test_the_gateway_has_not_accepted_it_or_remembers_nothing(reason: RejectReason, outcome: AnswerOutcome) -> None:
+def test_negative_receipt_settles_an_unanswered_update_and_stops_requests(
+    reason: RejectReason, outcome: AnswerOutcome
+) -> None:
     driver = started(answer(outcome=AnswerOutcome.UNANSWERED))
     settled = driver(receipt(reason=reason))[0]
     assert settled == events.SettleAnswer(answer(outcome=outcome, reason=str(reason)))
     assert "AskForReceipt" not in kinds(driver(events.Disconnected(), events.Connected()))
 
 
-def test_a_device_that_trains_again_still_learns_of_the_update_before() -> None:
+def test_result_of_the_previous_update_is_recorded_after_the_next_round() -> None:
     driver = started(ACCEPTED)
     driver.plan(2)
     driver.train_and_store()
@@ -104,19 +106,19 @@ def test_a_device_that_trains_again_still_learns_of_the_update_before() -> None:
     assert news == [*learned(void), *learned(counted)]
 
 
-def test_a_restarted_device_learns_of_older_updates() -> None:
+def test_restarted_device_records_results_of_older_updates() -> None:
     driver = started(ACCEPTED, answer(2, outcome=AnswerOutcome.REJECTED, reason="late"))
     assert driver(told(result())) == learned(replace(ACCEPTED, version=2))
 
 
-def test_who_was_away_for_too_long_says_that_nobody_knows() -> None:
+def test_update_older_than_the_result_history_is_marked_too_old() -> None:
     driver = started(ACCEPTED)
     rounds = [result(number) for number in range(2, KEPT_ROUNDS + 2)]
     assert driver(told(*rounds[1:])) == []
     assert driver(told(*rounds)) == learned(replace(ACCEPTED, reason="too_old"))
 
 
-def test_an_aborted_round_is_enough_where_a_gateway_tells_no_results() -> None:
+def test_aborted_round_voids_the_update_without_a_results_message() -> None:
     driver = started(ACCEPTED)
     end = RoundEnd(round=1, plan=hash_of(1), outcome=Outcome.ABORTED, reason="operator")
     assert driver(events.RoundEnded(end)) == learned(replace(ACCEPTED, outcome=AnswerOutcome.VOID, reason="operator"))
@@ -124,7 +126,7 @@ def test_an_aborted_round_is_enough_where_a_gateway_tells_no_results() -> None:
 
 
 @pytest.mark.parametrize("reason", ["", "outlier"])
-def test_a_device_asks_about_its_update_where_the_results_are_abridged(reason: str) -> None:
+def test_device_requests_its_result_when_results_are_abridged(reason: str) -> None:
     driver, own = started(ACCEPTED), short_id(ACCEPTED.message_id)
     abridged = replace(result(), abridged=True)
     assert driver(told(abridged)) == [events.AskForResult(ACCEPTED)]

@@ -20,7 +20,7 @@ from fleetfed.shared.wire.selection import is_for, is_selected
 from tests.device.serving.releases import release_of
 
 
-def test_what_applications_have_or_had_is_not_fetched_again(tmp_path: Path) -> None:
+def test_current_and_previous_releases_are_not_downloaded_again(tmp_path: Path) -> None:
     """Although the device itself only keeps the two latest versions."""
     directory, store = ReleaseDirectory(tmp_path / "release"), DeviceStore(tmp_path / "state")
     latest, card = manifest_of(b"latest", CARD, version=9, sha256=digest(b"latest"))
@@ -55,12 +55,14 @@ def test_what_applications_have_or_had_is_not_fetched_again(tmp_path: Path) -> N
         ({"fraction": 0.0}, False),
     ],
 )
-def test_a_release_is_for_the_devices_of_its_stage(site_manifest: Manifest, stage: Any, expected: bool) -> None:
+def test_release_applies_only_to_devices_selected_by_its_stage(
+    site_manifest: Manifest, stage: Any, expected: bool
+) -> None:
     release = release_of(site_manifest, decided=1, **stage)
     assert is_for(release, "d-1", site="north", labels={"class": "pi5", "ward": "3"}) is expected
 
 
-def test_a_larger_stage_keeps_its_devices(site_manifest: Manifest) -> None:
+def test_larger_rollout_fraction_includes_all_devices_of_a_smaller_one(site_manifest: Manifest) -> None:
     devices = [f"d-{number}" for number in range(300)]
     stages = (release_of(site_manifest, decided=1, fraction=part) for part in (0.1, 0.5))
     small, large = ({each for each in devices if is_for(stage, each, site="", labels={})} for stage in stages)
@@ -74,7 +76,7 @@ def site_manifest() -> Manifest:
 
 
 @pytest.mark.parametrize("accepted", [False, True])
-def test_downloads_need_not_show_which_release_was_held_back(tmp_path: Path, accepted: bool) -> None:
+def test_downloads_do_not_reveal_which_release_was_held_back(tmp_path: Path, accepted: bool) -> None:
     directory, store = ReleaseDirectory(tmp_path / "release"), DeviceStore(tmp_path / "state")
 
     def install(version: int) -> Release:

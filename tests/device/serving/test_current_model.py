@@ -47,7 +47,7 @@ def agent(tmp_path: Path) -> Agent:
     return Agent(tmp_path)
 
 
-def test_it_predicts_and_takes_new_versions_over_by_itself(agent: Agent) -> None:
+def test_current_model_predicts_and_loads_new_versions_automatically(agent: Agent) -> None:
     first = agent.release(1)
     model = CurrentModel(agent.directory)
     assert (model.name, model.version) == ("digits", 1)
@@ -63,7 +63,7 @@ def test_it_predicts_and_takes_new_versions_over_by_itself(agent: Agent) -> None
 
 
 @pytest.mark.parametrize(("probabilities", "border"), [(True, 0.5), (False, 0.0)])
-def test_a_single_score_stands_for_the_second_of_two_classes(
+def test_classify_treats_a_single_score_as_the_positive_class(
     agent: Agent, monkeypatch: pytest.MonkeyPatch, probabilities: bool, border: float
 ) -> None:
     agent.release(1, class_names=["calm", "storm"], probabilities=probabilities)
@@ -73,19 +73,19 @@ def test_a_single_score_stands_for_the_second_of_two_classes(
     assert model.classify([0.1]) == "storm"
 
 
-def test_a_model_without_classes_says_so(agent: Agent) -> None:
+def test_classify_rejects_a_regression_model(agent: Agent) -> None:
     agent.release(1, task="regression")
     with pytest.raises(ConfigError, match="digits is a regression model and has no classes"):
         CurrentModel(agent.directory).classify(EXAMPLES)
 
 
-def test_the_file_in_place_of_its_directory_is_rejected(agent: Agent) -> None:
+def test_current_model_rejects_a_file_path_instead_of_a_directory(agent: Agent) -> None:
     agent.release(1)
     with pytest.raises(ConfigError, match=r"is a file\. Pass the device's release directory"):
         CurrentModel(agent.directory / "model.tflite")
 
 
-def test_it_may_start_before_the_first_model(agent: Agent) -> None:
+def test_current_model_can_be_created_before_the_first_release(agent: Agent) -> None:
     model = CurrentModel(agent.directory)
     assert model.version == 0
     with pytest.raises(ConfigError, match="no model yet"):
@@ -95,7 +95,7 @@ def test_it_may_start_before_the_first_model(agent: Agent) -> None:
     assert model.version == 3
 
 
-def test_a_version_that_cannot_be_read_leaves_the_one_before_in_use(agent: Agent) -> None:
+def test_unreadable_version_leaves_the_previous_version_in_use(agent: Agent) -> None:
     agent.release(1)
     model = CurrentModel(agent.directory)
     agent.release(2, inputs=7)
@@ -107,7 +107,7 @@ def test_a_version_that_cannot_be_read_leaves_the_one_before_in_use(agent: Agent
     assert model.version == 4
 
 
-def test_the_usual_lines_of_tflite_code_run_the_released_file(agent: Agent) -> None:
+def test_released_file_runs_in_a_plain_tflite_interpreter(agent: Agent) -> None:
     interpreter = pytest.importorskip("ai_edge_litert.interpreter")
     scores = agent.release(1)
     runtime = interpreter.Interpreter(model_path=str(agent.directory / "model.tflite"))
@@ -118,7 +118,7 @@ def test_the_usual_lines_of_tflite_code_run_the_released_file(agent: Agent) -> N
     np.testing.assert_allclose(found, scores[:1], rtol=1e-5)
 
 
-def test_threads_share_it_while_versions_change(agent: Agent) -> None:
+def test_predict_is_thread_safe_while_versions_change(agent: Agent) -> None:
     scores = {seed: agent.release(seed) for seed in (1, 2, 3)}
     model = CurrentModel(agent.directory)
 
@@ -145,13 +145,13 @@ def test_threads_share_it_while_versions_change(agent: Agent) -> None:
         ({"y": EXAMPLES}, r"`x` has the keys \['y'\], but this model takes a dict of arrays with these keys: x"),
     ],
 )
-def test_what_does_not_fit_is_rejected_with_the_cure(agent: Agent, x: Any, message: str) -> None:
+def test_predict_rejects_mismatched_input_and_suggests_a_fix(agent: Agent, x: Any, message: str) -> None:
     agent.release(1)
     with pytest.raises(ConfigError, match=message):
         CurrentModel(agent.directory).predict(x)
 
 
-def test_a_model_of_another_framework_is_named(agent: Agent, tmp_path: Path) -> None:
+def test_predict_on_a_pytorch_release_requires_the_module_argument(agent: Agent, tmp_path: Path) -> None:
     path = tmp_path / "net.safetensors"
     path.write_bytes(b"weights")
     about = {"version": 5, "suffix": ".safetensors", "name": "net", "inputs": []}
@@ -162,7 +162,7 @@ def test_a_model_of_another_framework_is_named(agent: Agent, tmp_path: Path) -> 
         model.predict(EXAMPLES)
 
 
-def test_an_application_carries_nothing_of_the_agent(agent: Agent) -> None:
+def test_current_model_imports_no_device_agent_modules(agent: Agent) -> None:
     agent.release(1)
     program = (
         "import json, sys; from fleetfed.device import CurrentModel; import numpy\n"
@@ -178,7 +178,7 @@ def test_an_application_carries_nothing_of_the_agent(agent: Agent) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
-def test_a_directory_that_may_not_be_read_says_which_setting_helps(agent: Agent) -> None:
+def test_unreadable_release_directory_error_suggests_release_group(agent: Agent) -> None:
     agent.release(1)
     agent.directory.chmod(0)
     with pytest.raises(ConfigError, match=r"release\.group"):

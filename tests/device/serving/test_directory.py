@@ -41,7 +41,7 @@ def fits(release: Path) -> int:
     return int(said["version"])
 
 
-def test_a_release_replaces_the_one_before_and_keeps_it_beside(tmp_path: Path) -> None:
+def test_new_release_becomes_current_and_keeps_the_previous_one(tmp_path: Path) -> None:
     release = ReleaseDirectory(tmp_path / "release")
     assert release.current() is None
     release.put(model(tmp_path, 1), b"card", about(1))
@@ -59,7 +59,9 @@ def test_a_release_replaces_the_one_before_and_keeps_it_beside(tmp_path: Path) -
     assert current.version == 4
 
 
-def test_a_volume_of_its_own_gets_a_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_model_is_copied_when_a_hard_link_would_cross_file_systems(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def link(source: Path, target: Path) -> None:
         raise OSError(18, "Invalid cross-device link")
 
@@ -71,7 +73,7 @@ def test_a_volume_of_its_own_gets_a_copy(tmp_path: Path, monkeypatch: pytest.Mon
     assert (tmp_path / "release" / "previous.tflite").read_bytes()[0] == 1
 
 
-def test_a_file_of_another_format_stands_under_its_own_suffix(tmp_path: Path) -> None:
+def test_released_file_has_the_suffix_of_its_format(tmp_path: Path) -> None:
     release = ReleaseDirectory(tmp_path / "release")
     release.put(model(tmp_path, 1), b"card", about(1))
     release.put(model(tmp_path, 2), b"card", about(2, ".safetensors"))
@@ -82,7 +84,7 @@ def test_a_file_of_another_format_stands_under_its_own_suffix(tmp_path: Path) ->
     assert not (tmp_path / "release" / "previous.tflite").is_symlink()
 
 
-def test_a_reader_never_sees_files_that_do_not_belong_together(tmp_path: Path) -> None:
+def test_concurrent_reader_always_sees_a_consistent_release(tmp_path: Path) -> None:
     release = ReleaseDirectory(tmp_path / "release")
     release.put(model(tmp_path, 1), b"card", about(1))
     done = threading.Event()
@@ -134,7 +136,7 @@ while ended:
 """
 
 
-def test_kill_9_at_any_step_leaves_a_whole_release(tmp_path: Path) -> None:
+def test_sigkill_at_any_step_leaves_a_complete_release(tmp_path: Path) -> None:
     ReleaseDirectory(tmp_path / "release").put(model(tmp_path, 1), b"card", about(1))
     model(tmp_path, 2)
     arguments: list[str | Path] = [sys.executable, "-c", KILL, tmp_path / "release", json.dumps(about(2))]
@@ -145,7 +147,7 @@ def test_kill_9_at_any_step_leaves_a_whole_release(tmp_path: Path) -> None:
     assert len(list((tmp_path / "release" / "versions").iterdir())) == 2
 
 
-def test_a_full_disk_leaves_the_release_as_it_is(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_full_disk_leaves_the_current_release_unchanged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     release = ReleaseDirectory(tmp_path / "release")
     release.put(model(tmp_path, 1), b"card", about(1))
 
@@ -171,7 +173,7 @@ def open_directory() -> Iterator[Path]:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs a second user")
 @pytest.mark.parametrize("task", ["", "camera"])
-def test_the_group_reads_the_release_and_nothing_else(open_directory: Path, task: str) -> None:
+def test_release_group_can_read_the_release_but_no_other_state(open_directory: Path, task: str) -> None:
     (open_directory / "state").mkdir(mode=0o700)
     state = task_directory(open_directory / "state", task)
     if task:
@@ -201,12 +203,12 @@ def test_the_group_reads_the_release_and_nothing_else(open_directory: Path, task
     assert stat.S_IMODE(state.stat().st_mode) == 0o710
 
 
-def test_a_group_that_is_missing_is_named(tmp_path: Path) -> None:
+def test_nonexistent_release_group_error_suggests_groupadd(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"the group 'visoin' does not exist\. Create it with `groupadd visoin`"):
         ReleaseDirectory(tmp_path / "release", group="visoin")
 
 
-def test_a_release_leaves_the_files_of_other_programs_alone(tmp_path: Path) -> None:
+def test_release_cleanup_preserves_unrelated_files(tmp_path: Path) -> None:
     (tmp_path / "versions" / "mine").mkdir(parents=True)
     (tmp_path / "data").symlink_to("unmounted")
     (tmp_path / "source").write_bytes(b"model")

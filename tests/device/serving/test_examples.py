@@ -44,7 +44,7 @@ def numbers(directory: Path) -> list[int]:
     return load(DataConfig(path=directory)).x[:, 0].astype(int).tolist()
 
 
-def test_a_device_reads_names_as_the_models_classes_and_bytes_as_bytes(tmp_path: Path) -> None:
+def test_stored_examples_load_with_class_indices_and_scaled_uint8_values(tmp_path: Path) -> None:
     examples = Examples(tmp_path / "new")
     examples.add(X[0], "sun")
     examples.extend(X[1:3], ["rain", "thunderstorm"])
@@ -94,7 +94,9 @@ def test_examples_may_have_several_targets_and_a_weight(tmp_path: Path) -> None:
         ([1, 2], " ", "expected numbers or one class name"),
     ],
 )
-def test_an_example_that_would_spoil_the_store_is_rejected(tmp_path: Path, x: Any, label: Any, message: str) -> None:
+def test_invalid_example_is_rejected_and_the_store_is_unchanged(
+    tmp_path: Path, x: Any, label: Any, message: str
+) -> None:
     examples = Examples(tmp_path)
     examples.add([0, 0], "a")
     with pytest.raises(ConfigError, match=message):
@@ -140,7 +142,7 @@ def test_examples_expire_even_if_the_application_has_stopped(tmp_path: Path, clo
     assert numbers(tmp_path) == [1], "the other one was deleted"
 
 
-def test_forgotten_examples_leave_no_trace(tmp_path: Path, clock: list[float]) -> None:
+def test_forget_erases_matching_examples_from_disk(tmp_path: Path, clock: list[float]) -> None:
     examples, days = Examples(tmp_path), [datetime.fromtimestamp(clock[0] + day * DAY, UTC) for day in range(4)]
     for day in range(4):
         examples.extend(np.full((2, 3000), day + 0.123), [0, 1])
@@ -158,7 +160,7 @@ def test_forgotten_examples_leave_no_trace(tmp_path: Path, clock: list[float]) -
     examples.add([1, 2], "another form")
 
 
-def test_a_full_store_has_new_examples_and_never_holds_out_a_trained_one(tmp_path: Path) -> None:
+def test_full_store_counts_new_examples_and_never_holds_out_trained_ones(tmp_path: Path) -> None:
     # The name that applications are likely to choose within the state directory.
     config = DataConfig(path=tmp_path / "examples")
     examples, data, trained = Examples(tmp_path / "examples", keep=500), TrainingData(config), set[float]()
@@ -177,7 +179,7 @@ def test_a_full_store_has_new_examples_and_never_holds_out_a_trained_one(tmp_pat
     assert len(trained) > 700
 
 
-def test_a_running_device_trains_on_what_the_application_adds(site: Site) -> None:
+def test_running_device_trains_on_examples_added_by_the_application(site: Site) -> None:
     examples, rng = Examples(site.directory / "examples"), np.random.default_rng(1)
     site.publish_model()
     site.thread(text='[data]\npath = "examples"\nholdout = 0')
@@ -201,7 +203,7 @@ for number in itertools.count(int(sys.argv[2])):
 """
 
 
-def test_a_writer_that_is_killed_beside_a_reader_loses_nothing_that_it_stored(tmp_path: Path) -> None:
+def test_killed_writer_loses_no_committed_examples_during_concurrent_reads(tmp_path: Path) -> None:
     for start in (0, 1000):
         command = [sys.executable, "-c", WRITER, str(tmp_path), str(start)]
         with subprocess.Popen(command, stdout=subprocess.PIPE) as writer:
@@ -258,7 +260,7 @@ def test_a_device_needs_only_read_access_through_the_group() -> None:
         assert read_as_member_of(os.getgid(), after) == "50"
 
 
-def test_a_corrupt_store_is_reported_to_both_sides(tmp_path: Path) -> None:
+def test_corrupt_store_raises_errors_in_both_writer_and_reader(tmp_path: Path) -> None:
     examples = Examples(tmp_path)
     (tmp_path / store.FILE).write_bytes(b"garbage" * 1000)
     with pytest.raises(StorageError, match="rename the directory"):
@@ -268,13 +270,13 @@ def test_a_corrupt_store_is_reported_to_both_sides(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("labels", [[[0], [1], [1], [1]], np.eye(2, dtype=np.uint8)[[0, 1, 1, 1]]])
-def test_a_column_of_indices_and_one_hot_vectors_are_classes(tmp_path: Path, labels: Any) -> None:
+def test_index_columns_and_one_hot_labels_are_treated_as_classes(tmp_path: Path, labels: Any) -> None:
     examples = Examples(tmp_path, keep_per_class=2)
     examples.extend(X[:4], labels)
     assert (examples.counts(), examples.forget(label=1)) == ({0: 1, 1: 2}, 2)
 
 
-def test_what_needs_classes_says_that_there_are_none(tmp_path: Path) -> None:
+def test_per_class_options_warn_or_fail_without_class_labels(tmp_path: Path) -> None:
     examples = Examples(tmp_path, keep_per_class=2)
     with pytest.warns(UserWarning, match="keep_per_class"):
         examples.add([1], -1.0)
@@ -282,7 +284,7 @@ def test_what_needs_classes_says_that_there_are_none(tmp_path: Path) -> None:
         examples.forget(label=1)
 
 
-def test_a_date_is_a_time_and_wrong_arguments_are_explained(tmp_path: Path) -> None:
+def test_forget_accepts_dates_and_invalid_store_arguments_are_rejected(tmp_path: Path) -> None:
     examples = Examples(tmp_path)
     examples.add([1], 0, weight=0)
     for weight in (-1, np.nan):

@@ -29,19 +29,19 @@ def run(caplog: pytest.LogCaptureFixture) -> Callable[..., str]:
     return run
 
 
-def test_its_output_and_how_it_ended_are_logged(run: Callable[..., str]) -> None:
+def test_hook_output_and_exit_status_are_logged(run: Callable[..., str]) -> None:
     assert "on_model: done: value and an error" in run("echo $NAME and; echo an error >&2").replace("\n", " ")
     assert "on_model: exit status 3" in run("exit 3")
     assert "on_model: ended by signal 15" in run("kill $$")
 
 
-def test_much_output_is_read_and_its_end_is_logged(run: Callable[..., str]) -> None:
+def test_only_the_tail_of_long_hook_output_is_logged(run: Callable[..., str]) -> None:
     said = run("i=0; while [ $i -lt 20000 ]; do echo line $i; i=$((i+1)); done")
     assert "line 19999" in said
     assert len(said) < 3000
 
 
-def test_a_command_that_takes_too_long_is_killed_with_what_it_started(run: Callable[..., str], tmp_path: Path) -> None:
+def test_hook_is_killed_with_its_children_on_timeout(run: Callable[..., str], tmp_path: Path) -> None:
     said = run(f"sleep 1000 & echo $! > {tmp_path}/child; wait", seconds=0.3)
     assert "on_model: killed after 0.3 s. Raise release.on_model_seconds if it needs more time" in said
     child = int((tmp_path / "child").read_text())
@@ -57,15 +57,15 @@ def test_a_command_that_takes_too_long_is_killed_with_what_it_started(run: Calla
     wait_until(is_dead)
 
 
-def test_a_program_that_is_left_behind_holds_nothing_up(run: Callable[..., str]) -> None:
+def test_hook_does_not_wait_for_its_background_process(run: Callable[..., str]) -> None:
     assert "on_model: done: started" in run("sleep 5 & echo started")
 
 
-def test_a_program_that_is_not_there_is_named(run: Callable[..., str]) -> None:
+def test_missing_hook_executable_is_logged_with_its_path(run: Callable[..., str]) -> None:
     assert "on_model: cannot run /no/such: No such file or directory" in run("", program="/no/such")
 
 
-def test_it_can_be_ended_by_signals_that_the_agent_blocks(run: Callable[..., str]) -> None:
+def test_hook_does_not_inherit_the_blocked_signals_of_the_agent(run: Callable[..., str]) -> None:
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     try:
         assert "on_model: ended by signal 15" in run("kill -TERM $$; sleep 5")
@@ -73,7 +73,7 @@ def test_it_can_be_ended_by_signals_that_the_agent_blocks(run: Callable[..., str
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
 
-def test_of_several_that_wait_the_latest_runs(tmp_path: Path) -> None:
+def test_only_the_latest_of_several_queued_hook_runs_executes(tmp_path: Path) -> None:
     """The first runs until the last was asked for."""
     ended: queue.Queue[int] = queue.Queue()
     script = f"echo $N >> {tmp_path}/said; while [ ! -e {tmp_path}/go ]; do sleep 0.01; done"

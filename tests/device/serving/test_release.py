@@ -98,7 +98,7 @@ class ReleaseHarness:
         return about
 
 
-def test_the_latest_version_is_released_with_what_applications_need(tmp_path: Path, trained: Any) -> None:
+def test_latest_version_is_released_with_metadata_and_metric(tmp_path: Path, trained: Any) -> None:
     weights, x, y = trained
     np.savez(tmp_path / "data.npz", x=x, y=y)
     harness = ReleaseHarness(tmp_path)
@@ -122,7 +122,7 @@ def test_named_weights_without_a_graph_are_released_if_they_are_finite(tmp_path:
     assert harness.offer(2, with_weights(np.full(CARD.parameters, np.inf)), card).held_back == HeldBack.NOT_FINITE
 
 
-def test_a_file_that_only_infers_is_measured_and_released(tmp_path: Path, trained: Any) -> None:
+def test_inference_only_model_is_evaluated_and_released(tmp_path: Path, trained: Any) -> None:
     weights, x, y = trained
     np.savez(tmp_path / "data.npz", x=x, y=y)
     harness = ReleaseHarness(tmp_path)
@@ -144,7 +144,7 @@ def test_a_much_worse_version_is_held_back_until_a_good_one_comes(tmp_path: Path
     assert harness.about["version"] == 9
 
 
-def test_a_device_that_got_harder_data_still_takes_new_versions(tmp_path: Path, trained: Any) -> None:
+def test_new_version_is_released_when_local_data_becomes_harder(tmp_path: Path, trained: Any) -> None:
     """What the version in use once reached says nothing about other examples."""
     weights, x, y = trained
     np.savez(tmp_path / "data.npz", x=x, y=y)
@@ -170,7 +170,7 @@ def test_without_examples_a_version_must_load_and_be_finite(tmp_path: Path, trai
     assert (harness.released / "model.tflite").read_bytes() == DIGITS.data
 
 
-def test_a_trainer_of_ones_own_may_measure_versions(tmp_path: Path) -> None:
+def test_release_check_uses_the_measure_method_of_a_custom_trainer(tmp_path: Path) -> None:
     class Own:
         scores = np.ones(50)
 
@@ -188,7 +188,7 @@ def test_a_trainer_of_ones_own_may_measure_versions(tmp_path: Path) -> None:
     assert "KeyError: 'layer'" in state.detail
 
 
-def test_another_kind_of_model_is_not_compared(tmp_path: Path) -> None:
+def test_model_with_different_classes_is_released_without_comparison(tmp_path: Path) -> None:
     class Own:
         def measure(self, card: ModelCard, model: Path, interrupted: Callable[[], bool]) -> Any:
             return np.full(50, float(model.name == "1.tflite"))
@@ -200,7 +200,7 @@ def test_another_kind_of_model_is_not_compared(tmp_path: Path) -> None:
     assert harness.offer(2, with_weights(np.zeros(CARD.parameters)), other) == ReleaseState(2)
 
 
-def test_a_training_interrupts_the_check_which_is_done_afterward(tmp_path: Path) -> None:
+def test_release_check_interrupted_by_training_is_repeated_afterward(tmp_path: Path) -> None:
     story: list[str] = []
 
     class Slow:
@@ -217,7 +217,7 @@ def test_a_training_interrupts_the_check_which_is_done_afterward(tmp_path: Path)
     assert story == ["check", "training", "check"]
 
 
-def test_the_command_is_run_for_each_release_once(tmp_path: Path) -> None:
+def test_on_model_hook_runs_once_per_release(tmp_path: Path) -> None:
     said = tmp_path / "said"
     program = tmp_path / "tell"
     program.write_text(f'#!/bin/sh\necho "$1" "$FLEETFED_MODEL_VERSION" "$FLEETFED_MODEL" >> {said}\n')
@@ -252,7 +252,9 @@ def test_the_command_is_run_for_each_release_once(tmp_path: Path) -> None:
         (100, 0.9, 0.7, True),
     ],
 )
-def test_few_examples_hold_nothing_back(examples: int, before: float, after: float, far: bool) -> None:
+def test_accuracy_drop_holds_back_a_version_only_with_enough_examples(
+    examples: int, before: float, after: float, far: bool
+) -> None:
     """The examples that the new version gets right, the old one did too."""
     old, new = (np.arange(examples) < round(part * examples) for part in (before, after))
     assert is_far_worse(old.astype(float), new.astype(float), Metric.ACCURACY, tolerance=0.05) is far
@@ -271,7 +273,7 @@ def test_equal_versions_are_rarely_held_back_by_chance() -> None:
             assert held <= 10, (examples, metric)
 
 
-def test_a_device_releases_and_its_gateway_hears_of_what_it_holds_back(site: Site) -> None:
+def test_device_reports_a_held_back_version_to_its_gateway(site: Site) -> None:
     site.thread()
     site.publish_model()
     status = site.wait_status(lambda s: s["release"]["version"] == 1)
@@ -286,7 +288,7 @@ def test_a_device_releases_and_its_gateway_hears_of_what_it_holds_back(site: Sit
     assert status["release"]["version"] == 1
 
 
-def test_after_a_start_a_device_says_what_it_held_back_until_it_has_checked_again(site: Site) -> None:
+def test_restarted_device_reports_held_back_status_until_it_rechecks(site: Site) -> None:
     DeviceStore(site.directory / "state").close()
     earlier = StatusFile(site.directory / "state" / "status.json", device="d-1", software="test")
     earlier.release = ReleaseState(1, HeldBack.WORSE)
@@ -298,7 +300,7 @@ def test_after_a_start_a_device_says_what_it_held_back_until_it_has_checked_agai
     site.gateway.wait(lambda: not site.gateway.presence["d-1"].held_back)
 
 
-def test_with_a_privacy_ledger_only_the_devices_own_people_hear_of_it(site: Site) -> None:
+def test_device_with_a_privacy_ledger_reports_held_back_status_only_locally(site: Site) -> None:
     store = DeviceStore(site.directory / "state")
     store.debit(site.device.certificate.fleet, PrivacySpending(participations=1, most=5))
     store.close()
@@ -312,7 +314,7 @@ def test_with_a_privacy_ledger_only_the_devices_own_people_hear_of_it(site: Site
     assert b"model_" not in site.runtime._presence.ready()
 
 
-def test_an_older_version_is_compared_in_a_stage_and_not_in_a_rollback(tmp_path: Path, trained: Any) -> None:
+def test_older_version_is_compared_in_a_canary_release_but_not_in_a_rollback(tmp_path: Path, trained: Any) -> None:
     weights, x, y = trained
     np.savez(tmp_path / "data.npz", x=x, y=y)
     harness = ReleaseHarness(tmp_path)
@@ -322,7 +324,7 @@ def test_an_older_version_is_compared_in_a_stage_and_not_in_a_rollback(tmp_path:
 
 
 @pytest.mark.parametrize(("rollback", "used"), [(0, 7), (7, 7), (8, 9), (9, 9)])
-def test_a_model_rollback_replaces_a_better_version_from_before_it(
+def test_rollback_replaces_a_better_version_that_predates_it(
     tmp_path: Path, trained: Any, rollback: int, used: int
 ) -> None:
     weights, x, y = trained
@@ -332,7 +334,7 @@ def test_a_model_rollback_replaces_a_better_version_from_before_it(
     assert harness.offer(9, DIGITS.data, rollback=rollback).version == used
 
 
-def test_only_a_release_that_succeeded_needs_no_repetition(tmp_path: Path, trained: Any) -> None:
+def test_release_is_settled_only_if_it_was_not_held_back(tmp_path: Path, trained: Any) -> None:
     weights, x, y = trained
     np.savez(tmp_path / "data.npz", x=x, y=y)
     harness = ReleaseHarness(tmp_path)

@@ -188,7 +188,7 @@ def left_by_kills(state: Path, work: Callable[[], None]) -> list[Files]:
 @pytest.mark.slow
 @pytest.mark.smoke
 @pytest.mark.parametrize("story", [stages_and_rollbacks, training_goes_back_to_a_fetched_release])
-def test_a_kill_at_any_step_leaves_a_release_for_this_device(
+def test_kill_at_any_step_leaves_the_previous_or_the_new_release(
     tmp_path: Path, story: Callable[[], Iterator[Decision]]
 ) -> None:
     decisions, restarts = list(story()), 0

@@ -21,7 +21,7 @@ def publish(site: Site, manifest: Manifest, *releases: Release, blobs: tuple[Any
     site.gateway.publish_model(dataclasses.replace(manifest, releases=releases), blobs)
 
 
-def test_applications_follow_the_releases_and_training_the_latest_version(site: Site) -> None:
+def test_applications_use_the_release_while_training_uses_the_latest_version(site: Site) -> None:
     first = release_of(site.manifest, decided=1)
     stop = site.thread()
     publish(site, site.manifest, first, blobs=site.blobs)
@@ -64,7 +64,7 @@ def test_a_device_fetches_a_release_that_it_has_missed(site: Site) -> None:
     assert released(site) == MODEL.data
 
 
-def test_a_release_that_was_rolled_back_does_not_hold_up_the_next(site: Site) -> None:
+def test_rolled_back_release_does_not_block_the_next_release(site: Site) -> None:
     """The file of the first one never arrives."""
     gone, _, _ = next_version(site, 0.01)
     _, _, file = next_version(site, 0.02)
@@ -77,7 +77,7 @@ def test_a_release_that_was_rolled_back_does_not_hold_up_the_next(site: Site) ->
     assert released(site) == MODEL.data
 
 
-def test_a_file_that_is_not_the_named_release_is_rejected(site: Site) -> None:
+def test_release_file_with_a_mismatched_hash_is_rejected(site: Site) -> None:
     wrong = dataclasses.replace(release_of(site.manifest, decided=1), version=5, sha256=bytes(32))
     publish(site, site.manifest, wrong, blobs=site.blobs)
     site.thread()

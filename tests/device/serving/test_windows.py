@@ -10,7 +10,7 @@ from fleetfed.shared.errors import ConfigError
 
 
 @given(size=st.integers(1, 9), step=st.integers(1, 12), cuts=st.lists(st.integers(0, 40)))
-def test_the_windows_do_not_depend_on_the_chunks(size: int, step: int, cuts: list[int]) -> None:
+def test_windows_are_independent_of_input_chunk_boundaries(size: int, step: int, cuts: list[int]) -> None:
     samples, windows, found = np.arange(80, dtype=np.int16).reshape(40, 2), Windows(size, step), []
     for chunk in np.split(samples.copy(), sorted(cuts)):
         found.append(windows.push(chunk))

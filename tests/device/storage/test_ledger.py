@@ -54,7 +54,7 @@ def take_part(store: DeviceStore, round_: int, fleet: str = "demo") -> None:
     store.debit(fleet, debit(store.spending(fleet), made))
 
 
-def test_what_is_spent_is_there_after_a_restart_and_per_fleet(tmp_path: Path) -> None:
+def test_privacy_spending_persists_per_fleet_across_restarts(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     take_part(store, 3)
     take_part(store, 5)
@@ -87,7 +87,7 @@ def test_a_corrupt_ledger_stops_the_device_and_is_not_replaced(tmp_path: Path, h
     DeviceStore(tmp_path).close()
 
 
-def test_a_ledger_that_is_gone_or_older_stops_the_device(tmp_path: Path) -> None:
+def test_missing_or_rolled_back_ledger_stops_the_device(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     take_part(store, 1)
     older = (tmp_path / "ledger").read_bytes()
@@ -102,7 +102,7 @@ def test_a_ledger_that_is_gone_or_older_stops_the_device(tmp_path: Path) -> None
         DeviceStore(tmp_path)
 
 
-def test_a_directory_that_never_spent_anything_begins_with_an_empty_ledger(tmp_path: Path) -> None:
+def test_store_without_privacy_spending_opens_without_a_ledger_file(tmp_path: Path) -> None:
     """Also one of a program that knew no ledger."""
     store = DeviceStore(tmp_path)
     store.raise_floor(7)
@@ -113,7 +113,7 @@ def test_a_directory_that_never_spent_anything_begins_with_an_empty_ledger(tmp_p
     again.close()
 
 
-def test_what_is_spent_is_never_given_back(tmp_path: Path) -> None:
+def test_ledger_rejects_a_decrease_in_privacy_spending(tmp_path: Path) -> None:
     ledger = Ledger(tmp_path / "ledger", disk=Disk())
     ledger.save("demo", PrivacySpending(participations=2, rounds={"": 5}))
     for less in (PrivacySpending(participations=1, rounds={"": 6}), PrivacySpending(participations=2, rounds={"": 4})):
@@ -123,7 +123,7 @@ def test_what_is_spent_is_never_given_back(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("lossy", [False, True])
-def test_a_power_cut_at_every_step_of_a_debit(tmp_path: Path, lossy: bool) -> None:
+def test_ledger_debit_is_atomic_under_power_loss_at_every_step(tmp_path: Path, lossy: bool) -> None:
     """Before or after; and whatever was there before the cut is there again."""
     steps = FragileDisk(lossy=lossy)
     whole = DeviceStore(tmp_path / "whole", disk=steps)
@@ -151,7 +151,7 @@ def test_a_power_cut_at_every_step_of_a_debit(tmp_path: Path, lossy: bool) -> No
     assert seen == {1, 2}
 
 
-def test_rounds_of_a_coordinator_that_is_believed_no_more_stay_spent_but_keep_nobody_out(tmp_path: Path) -> None:
+def test_rounds_of_an_untrusted_coordinator_stay_spent_but_block_no_later_round(tmp_path: Path) -> None:
     """A thief numbers its round as high as numbers go; the separation from the rounds before it still holds."""
     honest, thief = b"h" * 16, b"t" * 16
     far = plan(2**62, privacy=noisy(100))
@@ -182,7 +182,7 @@ def test_rounds_of_a_coordinator_that_is_believed_no_more_stay_spent_but_keep_no
     asks=st.lists(st.tuples(st.integers(1, 30), st.integers(1, 5), st.integers(1, 5)), max_size=40),
     floor=st.none() | st.builds(PrivacyFloor, max_participations=st.integers(1, 5), min_separation=st.integers(1, 5)),
 )
-def test_an_account_never_goes_beyond_what_any_plan_and_the_policy_allow(
+def test_participations_never_violate_plan_or_policy_limits(
     asks: list[tuple[int, int, int]], floor: PrivacyFloor | None
 ) -> None:
     spending = PrivacySpending()
@@ -214,7 +214,7 @@ def test_an_account_never_goes_beyond_what_any_plan_and_the_policy_allow(
         max_size=30,
     )
 )
-def test_what_all_plans_cost_together_stays_within_the_policy(
+def test_total_privacy_cost_of_all_plans_stays_within_the_policy(
     asks: list[tuple[float, int, Mechanism, bool]],
 ) -> None:
     """A coordinator may change noise and mechanism from plan to plan, each of which is honest about itself alone."""
@@ -243,7 +243,7 @@ def test_what_all_plans_cost_together_stays_within_the_policy(
         assert spending.participations == len(costs)
 
 
-def test_the_hedge_secret_is_made_once(tmp_path: Path) -> None:
+def test_hedge_secret_persists_and_is_regenerated_if_truncated(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path / "a")
     secret = store.hedge()
     assert len(secret) == 32

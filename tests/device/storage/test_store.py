@@ -107,7 +107,7 @@ def with_version_one(store: DeviceStore) -> HeldModel:
 # --- Models -----------------------------------------------------------------------------------------------------------
 
 
-def test_a_model_and_the_patch_to_the_next(tmp_path: Path) -> None:
+def test_installed_and_patched_models_persist_across_restarts(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     one = with_version_one(store)
     file, reference, blob = version_two()
@@ -123,7 +123,7 @@ def test_a_model_and_the_patch_to_the_next(tmp_path: Path) -> None:
     again.close()
 
 
-def test_only_one_version_before_is_kept(tmp_path: Path) -> None:
+def test_only_the_current_and_previous_model_versions_are_kept(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     one = with_version_one(store)
     for version in (2, 3):
@@ -136,7 +136,7 @@ def test_only_one_version_before_is_kept(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("how", ["missing", "other", "truncated"])
-def test_a_file_that_is_not_the_manifests_changes_nothing(tmp_path: Path, how: str) -> None:
+def test_file_that_does_not_match_the_manifest_is_not_installed(tmp_path: Path, how: str) -> None:
     store = DeviceStore(tmp_path)
     one = with_version_one(store)
     file = MODEL.data[:-1] + b"z"
@@ -157,7 +157,7 @@ def test_a_file_that_is_not_the_manifests_changes_nothing(tmp_path: Path, how: s
     store.close()
 
 
-def test_a_patch_of_another_model_changes_nothing(tmp_path: Path) -> None:
+def test_patch_for_another_base_model_is_rejected(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     one = with_version_one(store)
     other = zoo.load("digits", seed=2)
@@ -172,7 +172,7 @@ def test_a_patch_of_another_model_changes_nothing(tmp_path: Path) -> None:
     store.close()
 
 
-def test_a_file_that_is_no_model_of_the_card_is_rejected(tmp_path: Path) -> None:
+def test_file_that_does_not_match_the_model_card_is_rejected(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     store.install_card(fetched(store, CARD), Policy())
     file = b"not a model" * 100
@@ -183,7 +183,7 @@ def test_a_file_that_is_no_model_of_the_card_is_rejected(tmp_path: Path) -> None
     store.close()
 
 
-def test_an_absurd_card_is_rejected(tmp_path: Path) -> None:
+def test_oversized_or_malformed_model_card_is_rejected(tmp_path: Path) -> None:
     slot = MODEL.card.tensors[0]
     absurd = dataclasses.replace(MODEL.card, tensors=(dataclasses.replace(slot, shape=(1 << 26, 64)),))
     store = DeviceStore(tmp_path)
@@ -195,7 +195,7 @@ def test_an_absurd_card_is_rejected(tmp_path: Path) -> None:
     store.close()
 
 
-def test_a_corrupt_model_is_forgotten_and_the_floor_is_not(tmp_path: Path) -> None:
+def test_corrupt_model_is_dropped_but_the_version_floor_is_kept(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     one = with_version_one(store)
     store.raise_floor(9)
@@ -231,7 +231,7 @@ def rejects_step(store: DeviceStore, install: Callable[[], object]) -> None:
     assert {path: path.read_bytes() for path in store.directory.rglob("*") if path.is_file()} == before
 
 
-def test_a_version_planted_far_from_the_one_before(tmp_path: Path) -> None:
+def test_version_exceeding_largest_step_is_rejected_as_patch_and_as_file(tmp_path: Path) -> None:
     """A stolen coordinator key publishes trap weights, as a patch and as a whole file."""
     store = DeviceStore(tmp_path)
     one = with_version_one(store)
@@ -247,7 +247,7 @@ def test_a_version_planted_far_from_the_one_before(tmp_path: Path) -> None:
     store.close()
 
 
-def test_trap_weights_that_the_owners_vouch_for_are_taken_and_the_next_step_is_bound_again(tmp_path: Path) -> None:
+def test_policy_listed_model_bypasses_the_step_limit_but_its_successor_does_not(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     one = with_version_one(store)
     file, patch, blob = step_of(MODEL.data, 1, 0.5)
@@ -263,7 +263,7 @@ def test_trap_weights_that_the_owners_vouch_for_are_taken_and_the_next_step_is_b
     store.close()
 
 
-def test_a_device_behind_is_bound_by_every_patch_or_by_the_way_as_a_whole(tmp_path: Path) -> None:
+def test_step_limit_applies_per_patch_or_to_the_net_change_of_a_full_file(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     one = with_version_one(store)
     two, first, first_blob = step_of(MODEL.data, 1, 0.5)
@@ -278,7 +278,7 @@ def test_a_device_behind_is_bound_by_every_patch_or_by_the_way_as_a_whole(tmp_pa
     store.close()
 
 
-def test_a_coordinator_cannot_name_a_step_by_a_number_far_ahead(tmp_path: Path) -> None:
+def test_inflated_version_number_does_not_bypass_the_step_limit(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     with_version_one(store)
     far = bytearray(MODEL.data)
@@ -313,7 +313,7 @@ def test_a_patch_cannot_claim_more_versions_than_its_manifest_advances(tmp_path:
     store.close()
 
 
-def test_a_rollback_to_the_file_before_is_no_step(tmp_path: Path) -> None:
+def test_rollback_to_the_previous_file_is_exempt_from_the_step_limit(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     one = with_version_one(store)
     file, patch, blob = step_of(MODEL.data, 1, 0.5)
@@ -327,7 +327,7 @@ def test_a_rollback_to_the_file_before_is_no_step(tmp_path: Path) -> None:
 # --- Answers ----------------------------------------------------------------------------------------------------------
 
 
-def test_an_answer_comes_back_byte_for_byte(tmp_path: Path) -> None:
+def test_stored_answer_is_byte_identical_after_a_restart(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     made = put(store, 1)
     store.close()
@@ -337,7 +337,7 @@ def test_an_answer_comes_back_byte_for_byte(tmp_path: Path) -> None:
     again.close()
 
 
-def test_one_answer_per_plan_ever(tmp_path: Path) -> None:
+def test_store_rejects_an_answer_for_an_answered_or_earlier_round(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     made = put(store, 2)
     for round_ in (2, 1):
@@ -353,7 +353,7 @@ def test_one_answer_per_plan_ever(tmp_path: Path) -> None:
     again.close()
 
 
-def test_old_answers_do_not_pile_up(tmp_path: Path) -> None:
+def test_number_of_stored_answer_files_is_bounded(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     for round_ in range(1, 30):
         settle(store, put(store, round_), AnswerOutcome.ACCEPTED if round_ % 2 else AnswerOutcome.REJECTED)
@@ -365,7 +365,7 @@ def test_old_answers_do_not_pile_up(tmp_path: Path) -> None:
 # --- Damage and neighbors --------------------------------------------------------------------------------------------
 
 
-def test_a_second_process_is_turned_away(tmp_path: Path) -> None:
+def test_locked_store_cannot_be_opened_a_second_time(tmp_path: Path) -> None:
     store = DeviceStore(tmp_path)
     with pytest.raises(ConfigError, match="another process"):
         DeviceStore(tmp_path)
@@ -374,7 +374,7 @@ def test_a_second_process_is_turned_away(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["record", "answer"])
-def test_a_corrupt_file_is_discarded_and_a_second_answer_is_not_free(
+def test_corrupt_state_file_is_discarded_and_a_repeated_answer_is_debited_again(
     tmp_path: Path, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     store = DeviceStore(tmp_path)
@@ -460,7 +460,7 @@ OPERATIONS: dict[str, tuple[Callable[[Path], None], Callable[[DeviceStore], obje
 
 @pytest.mark.parametrize("lossy", [False, True])
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_a_power_cut_at_every_step_leaves_before_or_after(tmp_path: Path, name: str, lossy: bool) -> None:
+def test_store_operations_are_atomic_under_power_loss_at_every_step(tmp_path: Path, name: str, lossy: bool) -> None:
     """Whatever step power fails at, a restart sees all of the operation or none of it, and can do it again."""
     ready, operation = OPERATIONS[name]
     ready(tmp_path / "before")
@@ -493,7 +493,7 @@ def test_a_power_cut_at_every_step_leaves_before_or_after(tmp_path: Path, name: 
     assert reached == ({True} if before == after else {False, True})
 
 
-def test_a_power_cut_while_tidying_at_the_start_changes_nothing(tmp_path: Path) -> None:
+def test_power_loss_during_startup_cleanup_preserves_the_state(tmp_path: Path) -> None:
     def litter(directory: Path) -> None:
         prepare(directory)
         (directory / "record.new").write_bytes(b"torn")

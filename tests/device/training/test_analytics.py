@@ -33,7 +33,7 @@ class Measuring(Fixed):
         return np.full(500, float(model.name))
 
 
-def test_the_profile_is_of_the_latest_examples_as_the_model_gets_them() -> None:
+def test_data_profile_covers_the_latest_examples_after_scaling() -> None:
     x = np.random.default_rng(0).integers(0, 200, (1500, 6, 2), dtype=np.uint8)
     data = Dataset(x, np.repeat([0, 1, 2], [500, 750, 250]), scales=(0.5,))
     card = replace(CARD, inputs=(Input(shape=(6, 2)),))
@@ -42,7 +42,7 @@ def test_the_profile_is_of_the_latest_examples_as_the_model_gets_them() -> None:
     np.testing.assert_allclose(profile_data(Measuring(data), card, AnalyticsQuery(classes=3, channels=2)), expected)
 
 
-def test_tokens_have_no_statistics_and_each_of_several_labels_counts() -> None:
+def test_data_profile_skips_token_inputs_and_counts_every_multi_label_class() -> None:
     x = join({"words": np.full((2, 4), 7, dtype=np.int32), "age": np.array([[1], [3]], dtype=np.float32)})
     inputs = (Input(name="words", shape=(4,), dtype="int32"), Input(name="age", shape=(1,)))
     data = Dataset(x, np.array([[1, 1, 0], [0, 1, 1]], dtype=np.float32), scales=(0, 1))
@@ -53,7 +53,7 @@ def test_tokens_have_no_statistics_and_each_of_several_labels_counts() -> None:
 @pytest.mark.parametrize(
     ("newer", "held_out", "compared"), [("0.25", 5, True), ("0.25", 0, False), ("nan", 5, False), ("fails", 5, False)]
 )
-def test_an_update_is_made_whatever_becomes_of_its_measurements(newer: str, held_out: int, compared: bool) -> None:
+def test_update_is_produced_even_if_analytics_fail(newer: str, held_out: int, compared: bool) -> None:
     analytics = AnalyticsQuery(classes=10, channels=1, compare=(VersionRef(version=1, sha256=bytes(32)),) * 2)
     work = replace(job(analytics=analytics), compared=(Path(newer), Path("0.5")))
     made = make_update(Measuring("no examples", held_out=held_out), work, lambda: False).training

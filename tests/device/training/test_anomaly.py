@@ -101,7 +101,7 @@ def test_a_device_that_gets_examples_after_the_release_computes_a_threshold(
     assert current.anomaly(normal(1, seed=4, noise=1)[0])
 
 
-def test_another_model_has_no_anomalies(tmp_path: Path) -> None:
+def test_anomaly_detection_rejects_a_model_that_is_not_an_autoencoder(tmp_path: Path) -> None:
     digits = zoo.load("digits")
     with pytest.raises(ConfigError, match="needs an autoencoder"):
         release(tmp_path, digits.data, digits.card).anomaly(np.zeros((8, 8, 1)))

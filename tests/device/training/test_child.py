@@ -11,7 +11,7 @@ import pytest
 from fleetfed.device.training.child import Returned, Signal, receive, send
 
 
-def test_messages_larger_than_the_sockets_buffer_arrive_whole_and_apart() -> None:
+def test_messages_larger_than_the_socket_buffer_keep_their_framing() -> None:
     messages = [Returned(bytes(range(256)) * 4096), Signal.CANCEL]
     ours, theirs = socket.socketpair()
     with ThreadPoolExecutor(1) as thread, ours, theirs:
@@ -20,7 +20,7 @@ def test_messages_larger_than_the_sockets_buffer_arrive_whole_and_apart() -> Non
         assert [pickle.loads(receive(ours)) for _ in messages] == messages
 
 
-def test_a_process_that_ends_in_the_middle_of_a_message_is_noticed() -> None:
+def test_truncated_message_from_a_closed_peer_raises_eof_error() -> None:
     ours, theirs = socket.socketpair()
     with ours:
         with theirs:

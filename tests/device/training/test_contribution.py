@@ -41,7 +41,9 @@ class WithoutHoldout(Fixed):
         ({}, replace(trained(), steps=9, planned=901), "9 of 901 batches"),
     ],
 )
-def test_a_device_without_an_answer_declines_a_secure_round(asked: dict[str, Any], result: Trained, said: str) -> None:
+def test_device_that_cannot_contribute_declines_secure_but_not_plain_rounds(
+    asked: dict[str, Any], result: Trained, said: str
+) -> None:
     with pytest.raises(TrainingDeclinedError, match=f"cannot_answer: .*{said}"):
         make_update(WithoutHoldout(result), job(**SECURE, **asked), lambda: False)
     assert make_update(WithoutHoldout(result), job(**PLAIN, **asked), lambda: False).weight == 1

@@ -24,7 +24,7 @@ def write(path: Path, examples: int, *, label: int = 3) -> None:
     path.write_text(HEADER + f"{label},{','.join(['0.5'] * 64)}\n" * examples)
 
 
-def test_a_file_that_grew_is_read_again_and_one_that_did_not_is_kept(tmp_path: Path) -> None:
+def test_data_file_is_reloaded_only_when_it_changes(tmp_path: Path) -> None:
     path = tmp_path / "d.csv"
     data = TrainingData(DataConfig(path=path, holdout=0.5))
     write(path, 10)
@@ -35,7 +35,7 @@ def test_a_file_that_grew_is_read_again_and_one_that_did_not_is_kept(tmp_path: P
     assert sum(map(len, data.read(CARD))) == 20
 
 
-def test_what_is_gone_is_not_trained_on(tmp_path: Path) -> None:
+def test_emptied_or_deleted_data_file_raises_instead_of_using_the_cache(tmp_path: Path) -> None:
     path = tmp_path / "d.csv"
     data = TrainingData(DataConfig(path=path))
     write(path, 10)
@@ -49,7 +49,9 @@ def test_what_is_gone_is_not_trained_on(tmp_path: Path) -> None:
     assert sum(map(len, data.read(CARD))) == 4
 
 
-def test_a_person_reads_what_there_is(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_describe_summarizes_the_data_and_warns_once_about_skipped_lines(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     path = tmp_path / "d.csv"
     write(path, 10)
     with path.open("a") as file:
@@ -67,19 +69,19 @@ def test_a_person_reads_what_there_is(tmp_path: Path, caplog: pytest.LogCaptureF
     assert [record.getMessage() for record in caplog.records] == ["data: line 12 is incomplete and was skipped"]
 
 
-def test_a_person_is_told_that_the_order_of_columns_is_not_checked(tmp_path: Path) -> None:
+def test_describe_warns_when_column_order_cannot_be_checked(tmp_path: Path) -> None:
     (tmp_path / "d.csv").write_text("light,warmth,label\n0.1,0.2,1\n")
     for columns, told in (((), True), (("warmth", "light"), False)):
         card = replace(CARD, inputs=(Input(shape=(2,), columns=columns),))
         assert ("--columns" in TrainingData(DataConfig(path=tmp_path / "d.csv")).describe(card)) is told
 
 
-def test_names_of_classes_are_shown_without_a_model_too(tmp_path: Path) -> None:
+def test_describe_lists_class_names_without_a_model(tmp_path: Path) -> None:
     np.savez(tmp_path / "d.npz", x=np.ones((3, 2)), y=np.array(["walk", "rest", "walk"]))
     assert "classes    rest: 1, walk: 2\n" in TrainingData(DataConfig(path=tmp_path / "d.npz")).describe(None)
 
 
-def test_numbers_to_learn_and_several_inputs_are_described_too(tmp_path: Path) -> None:
+def test_describe_covers_regression_targets_and_multiple_inputs(tmp_path: Path) -> None:
     inputs = (Input(name="image", shape=(2, 2)), Input(name="place", shape=(1,), dtype="int32", range=(0, 9)))
     card = with_output(replace(CARD, inputs=inputs), task=Task.REGRESSION, classes=0, shape=(1,))
     np.savez(tmp_path / "d.npz", image=np.ones((3, 2, 2)), place=np.full(3, 2), y=np.array([1.5, -2, 7]))
@@ -91,7 +93,9 @@ def test_numbers_to_learn_and_several_inputs_are_described_too(tmp_path: Path) -
     ]
 
 
-def test_the_windows_of_the_documentation_fit_the_wrist_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_documented_windowing_script_produces_valid_wrist_model_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     page = (Path(__file__).parents[3] / "docs" / "how-to/data.md").read_text()
     script = page.partition("```python\n")[2].partition("```")[0]
     monkeypatch.chdir(tmp_path)

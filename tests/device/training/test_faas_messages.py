@@ -14,7 +14,7 @@ def test_white_space_around_a_secret_is_removed() -> None:
 
 
 @pytest.mark.parametrize("secret", ["s" * 15 + "\n", "s" * 16 + "\r\nHost: a", "é" * 16], ids=ascii)
-def test_a_secret_that_is_short_or_unfit_for_a_header_is_rejected_and_not_shown(secret: str) -> None:
+def test_invalid_secret_is_rejected_without_appearing_in_the_error(secret: str) -> None:
     with pytest.raises(ConfigError, match="file: the secret must be") as caught:
         check_secret(secret, where="file")
     assert secret[:15] not in str(caught.value)
@@ -25,5 +25,5 @@ def test_an_unpacked_generator_draws_the_same_numbers() -> None:
     assert unpack_rng(pack_rng(rng)).permutation(100).tolist() == rng.permutation(100).tolist()
 
 
-def test_a_state_of_zeros_does_not_draw_only_zeros() -> None:
+def test_all_zero_rng_state_still_produces_nonzero_values() -> None:
     assert unpack_rng(bytes(32)).bit_generator.random_raw(10).any()

@@ -66,7 +66,7 @@ def bits(trained: Trained) -> dict[str, Any]:
     return asdict(trained) | {"delta": trained.delta.tobytes()}
 
 
-def test_a_function_that_fails_is_called_again_and_gives_the_same_bits(server: FunctionServer) -> None:
+def test_failed_call_is_retried_and_result_matches_local_training(server: FunctionServer) -> None:
     server.fail(503, "die", 429, "garbage")
     there, here = remote(server), local(server.data)
     assert bits(there.train(task(server.data))) == bits(here.train(task(server.data)))
@@ -75,7 +75,7 @@ def test_a_function_that_fails_is_called_again_and_gives_the_same_bits(server: F
     assert there.prepare(MODEL.card) == here.prepare(MODEL.card)
 
 
-def test_the_function_cuts_its_work_to_the_time_that_is_left(server: FunctionServer) -> None:
+def test_function_returns_partial_work_when_the_time_budget_expires(server: FunctionServer) -> None:
     trained = remote(server).train(task(server.data, until=time.monotonic()))
     assert (trained.steps, trained.planned) == (1, 6)
 
@@ -89,7 +89,7 @@ def test_the_function_cuts_its_work_to_the_time_that_is_left(server: FunctionSer
         ((302,), {}, "HTTP 302.*check faas.url"),
     ],
 )
-def test_the_operator_learns_why_there_is_no_update(
+def test_function_failure_declines_the_round_with_the_cause(
     server: FunctionServer, failures: tuple[object, ...], settings: dict[str, Any], words: str
 ) -> None:
     server.fail(*failures)
@@ -98,13 +98,13 @@ def test_the_operator_learns_why_there_is_no_update(
     server.fail()
 
 
-def test_the_end_of_a_round_does_not_wait_for_the_function(server: FunctionServer) -> None:
+def test_cancellation_does_not_wait_for_a_hung_function(server: FunctionServer) -> None:
     server.fail("hang")
     with pytest.raises(TrainingCancelledError):
         remote(server, timeout=3600).train(task(server.data, cancelled=lambda: server.failures == 1))
 
 
-def test_problems_with_the_data_keep_their_labels(server: FunctionServer) -> None:
+def test_remote_data_errors_keep_their_type_and_reason(server: FunctionServer) -> None:
     with pytest.raises(DataError, match=r"the function reported: .*d-02\.npz") as missing:
         remote(server, "d-02").prepare(MODEL.card)
     assert missing.value.problem is DataProblem.MISSING
@@ -138,6 +138,6 @@ def test_secret_and_headers_are_read_for_each_call(server: FunctionServer, tmp_p
         ),
     ],
 )
-def test_wrong_settings_are_named(table: dict[str, Any], words: str) -> None:
+def test_invalid_faas_settings_raise_a_descriptive_error(table: dict[str, Any], words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         config.build(DeviceConfig, DEVICE | table, where="device.toml")

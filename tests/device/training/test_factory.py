@@ -20,7 +20,9 @@ from fleetfed.shared.errors import ConfigError
         ("def factory(settings): raise OSError('no port')", "OSError: no port"),
     ],
 )
-def test_trainers_that_are_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str, says: str) -> None:
+def test_invalid_custom_trainer_raises_config_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, text: str, says: str
+) -> None:
     monkeypatch.syspath_prepend(str(tmp_path))
     (tmp_path / "odd_trainer.py").write_text(text)
     sys.modules.pop("odd_trainer", None)

@@ -49,7 +49,7 @@ def kept(path: Path, rule: Optimizer, *, since: int = 3) -> OptimizerState:
         (Name.NADAM, Adam(lr=0.01, beta1=0.7, clip_norm=2.0, nesterov=True, noise=5)),
     ],
 )
-def test_a_plan_becomes_the_models_rule(name: Name, rule: Optimizer) -> None:
+def test_plan_training_settings_map_to_the_optimizer_rule(name: Name, rule: Optimizer) -> None:
     training = Training(
         optimizer=name, learning_rate=0.01, momentum=0.8, beta1=0.7, nesterov=name is Name.SGD, clip_norm=2.0
     )
@@ -60,7 +60,7 @@ def test_a_plan_becomes_the_models_rule(name: Name, rule: Optimizer) -> None:
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_training_goes_on_as_if_there_had_been_no_round_in_between(tmp_path: Path, rule: Optimizer) -> None:
+def test_restored_optimizer_state_matches_uninterrupted_training(tmp_path: Path, rule: Optimizer) -> None:
     through, first, second, anew = fresh(), fresh(), fresh(), fresh()
     train(through, rule, 5)
     train(first, rule, 5)
@@ -75,7 +75,7 @@ def test_training_goes_on_as_if_there_had_been_no_round_in_between(tmp_path: Pat
     assert np.abs(anew.get_weights() - through.get_weights()).max() > 1e-4
 
 
-def test_a_state_of_another_model_a_rollback_or_another_optimizer_is_not_used(tmp_path: Path) -> None:
+def test_optimizer_state_is_ignored_after_rollback_or_model_or_optimizer_change(tmp_path: Path) -> None:
     state, model = kept(tmp_path, RULES[0]), fresh()
     assert not state.restore(model, RULES[0], since=4, counted=[1])
     assert not state.restore(model, RULES[1], since=3, counted=[1])
@@ -87,7 +87,9 @@ def test_a_state_of_another_model_a_rollback_or_another_optimizer_is_not_used(tm
 
 
 @pytest.mark.parametrize("damage", [lambda raw: raw[:3], lambda raw: raw[:-1], lambda raw: raw[:-9] + b"x" + raw[-8:]])
-def test_a_corrupt_state_costs_no_round(tmp_path: Path, damage: Any, caplog: pytest.LogCaptureFixture) -> None:
+def test_corrupt_optimizer_state_is_logged_and_ignored(
+    tmp_path: Path, damage: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     state, model = kept(tmp_path, RULES[0]), fresh()
     path = tmp_path / "optimizer.bin"
     path.write_bytes(damage(path.read_bytes()))
@@ -95,7 +97,9 @@ def test_a_corrupt_state_costs_no_round(tmp_path: Path, damage: Any, caplog: pyt
     assert "starts without it" in caplog.text
 
 
-def test_a_full_disk_leaves_the_state_before_and_nothing_else(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_full_disk_keeps_the_previous_optimizer_state_and_no_partial_file(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     class Full(Disk):
         def write(self, path: Path, *parts: bytes | bytearray | memoryview, mode: int = 0o600) -> None:
             path.write_bytes(b"half")
@@ -109,7 +113,7 @@ def test_a_full_disk_leaves_the_state_before_and_nothing_else(tmp_path: Path, ca
     assert "cannot be written" in caplog.text
 
 
-def test_a_state_that_diverged_is_not_kept(tmp_path: Path) -> None:
+def test_diverged_optimizer_state_is_not_stored(tmp_path: Path) -> None:
     state, model = kept(tmp_path, RULES[0]), fresh()
     train(model, Sgd(lr=1e30, momentum=0.9), 4)
     state.store(model, RULES[0], since=3, round_=1)

@@ -72,13 +72,15 @@ def test_applications_get_the_tuned_last_layer_and_a_restart_does_not_tune_again
         (SEVENS, PersonalConfig(tensors=("head/*",)), "scores/kernel, scores/bias"),
     ],
 )
-def test_otherwise_they_get_the_fleets_model(tmp_path: Path, holdout: Dataset, personal: Any, why: str) -> None:
+def test_global_model_is_released_when_personalization_is_not_usable(
+    tmp_path: Path, holdout: Dataset, personal: Any, why: str
+) -> None:
     device = OneDevice(tmp_path, holdout=holdout)
     assert not changed(device.offer(1, personal))
     assert why in device.states[0].personal
 
 
-def test_a_round_delays_the_tuning_and_not_the_release(tmp_path: Path) -> None:
+def test_active_round_delays_personalization_but_not_the_release(tmp_path: Path) -> None:
     device = OneDevice(tmp_path)
     first = device.offer(1).fleet_model.read_bytes()
     assert not changed(device.offer(2, busy=True))
@@ -89,12 +91,12 @@ def test_a_round_delays_the_tuning_and_not_the_release(tmp_path: Path) -> None:
     assert previous.fleet_model.read_bytes() == first, "a rollback needs no download"
 
 
-def test_changed_settings_count_from_the_next_start_on(tmp_path: Path) -> None:
+def test_changed_personalization_settings_apply_after_a_restart(tmp_path: Path) -> None:
     device = OneDevice(tmp_path)
     device.offer(1)
     assert changed(device.offer(1, PersonalConfig(tensors=("*/bias",)))) == ["conv1/bias", "conv2/bias", "scores/bias"]
     assert not changed(device.offer(1, None))
 
 
-def test_a_kernel_that_is_stored_in_parts_has_one_name() -> None:
+def test_personal_tensor_name_selects_all_parts_of_a_split_kernel() -> None:
     assert len(personal_tensors(zoo.load("fedkeeper_cnn").card, PersonalConfig(tensors=("hidden/kernel",)))) == 8

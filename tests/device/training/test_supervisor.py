@@ -89,7 +89,7 @@ def process(sensor: Path) -> Iterator[TrainerProcess]:
         ("os.fork() or time.sleep(600); os._exit(7)", DeclineReason.TRAINING_CRASHED, "exited with status 7"),
     ],
 )
-def test_each_way_to_die_has_its_reason(
+def test_each_training_process_failure_maps_to_its_reason(
     process: TrainerProcess, sensor: Path, fault: str, reason: DeclineReason, words: str
 ) -> None:
     (sensor / "fault").write_text(fault)
@@ -98,7 +98,7 @@ def test_each_way_to_die_has_its_reason(
     assert raised.value.reason is reason
 
 
-def test_the_process_survives_errors_stays_for_more_work_and_ends_when_idle(
+def test_training_process_survives_errors_is_reused_and_exits_when_idle(
     process: TrainerProcess, sensor: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def pid() -> int:
@@ -137,7 +137,7 @@ def test_a_reply_cannot_run_code_in_the_device(process: TrainerProcess, sensor: 
         pytest.param(1, 1.0, True, 601, id="a trainer that ignores the end of the round"),
     ],
 )
-def test_slow_work_is_not_a_hang(
+def test_hang_detection_distinguishes_slow_progress_from_a_hang(
     steps: int, processor: float, cancelled: bool, killed_after: int | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 0
@@ -158,7 +158,7 @@ def start(site: Site) -> None:
 
 @pytest.mark.slow
 @pytest.mark.smoke
-def test_a_hang_costs_one_round_and_reaches_the_operator(
+def test_hung_training_loses_one_round_and_is_reported_in_presence(
     site: Site, sensor: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     start(site)
@@ -179,7 +179,7 @@ def test_a_hang_costs_one_round_and_reaches_the_operator(
 
 @pytest.mark.slow
 @pytest.mark.smoke
-def test_repeated_crashes_make_a_device_not_ready_while_releases_go_on(
+def test_repeated_crashes_make_a_device_not_ready_while_releases_continue(
     site: Site, sensor: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(worker, "LOOK_AGAIN", 0.2)
@@ -209,7 +209,7 @@ def test_repeated_crashes_make_a_device_not_ready_while_releases_go_on(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
-def test_the_process_holds_no_key_and_dies_with_the_device(site: Site, sensor: Path) -> None:
+def test_training_process_holds_no_signing_key_and_exits_with_the_device(site: Site, sensor: Path) -> None:
     def holds_key(pid: int) -> bool:
         with Path(f"/proc/{pid}/mem").open("rb", buffering=0) as memory:
             for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
@@ -246,7 +246,7 @@ class Trainer:
 """
 
 
-def test_tasks_train_in_turn_and_a_training_time_starts_with_the_turn(tmp_path: Path) -> None:
+def test_tasks_train_sequentially_and_waiting_does_not_use_the_time_budget(tmp_path: Path) -> None:
     (tmp_path / "takes_turns.py").write_text(TAKES_TURNS)
     slow, quick = tmp_path / "slow", tmp_path / "quick"
     slot = ProcessSlot()

@@ -61,7 +61,7 @@ def task(directory: Path, *, seed: int = 1, eligibility: Eligibility | None = No
     )
 
 
-def test_training_learns_and_counts(files: Path) -> None:
+def test_training_reduces_loss_and_reports_example_and_step_counts(files: Path) -> None:
     trained = TfliteTrainer(settings(files)).train(task(files, epochs=15))
     assert trained.examples == 85
     assert trained.seen == 15 * 85
@@ -82,7 +82,7 @@ def test_the_same_seed_gives_the_same_delta(files: Path) -> None:
     assert not np.array_equal(first, other)
 
 
-def test_a_training_whose_time_is_up_returns_what_is_done(files: Path) -> None:
+def test_training_returns_partial_work_when_the_time_budget_expires(files: Path) -> None:
     trainer = TfliteTrainer(settings(files))
     whole = trainer.train(task(files, epochs=2))
     asked: list[float] = []
@@ -97,7 +97,7 @@ def test_a_training_whose_time_is_up_returns_what_is_done(files: Path) -> None:
     assert min(asked) > 0, "the evaluation after training takes time too"
 
 
-def test_an_update_weighs_the_examples_that_it_was_trained_on(files: Path) -> None:
+def test_example_count_includes_only_the_examples_used_in_training(files: Path) -> None:
     trainer = TfliteTrainer(settings(files))
     some = trainer.train(task(files, epochs=2, samples=30))
     assert (some.examples, some.seen) == (30, 60)
@@ -107,7 +107,7 @@ def test_an_update_weighs_the_examples_that_it_was_trained_on(files: Path) -> No
     assert one_batch.examples == one_batch.seen == CARD.batch
 
 
-def test_the_delta_is_what_the_model_moved_by(files: Path) -> None:
+def test_delta_equals_the_weight_change_and_the_model_file_is_unchanged(files: Path) -> None:
     """One step with a vanishing rate moves nothing; the file itself never changes."""
     trainer = TfliteTrainer(settings(files))
     still = trainer.train(task(files, learning_rate=1e-9, max_steps=1))
@@ -126,14 +126,14 @@ def test_the_delta_is_what_the_model_moved_by(files: Path) -> None:
     assert len(training) == 85
 
 
-def test_the_proximal_term_holds_back(files: Path) -> None:
+def test_proximal_term_reduces_the_delta_norm(files: Path) -> None:
     trainer = TfliteTrainer(settings(files))
     free = trainer.train(task(files, epochs=5, momentum=0.0)).delta
     bound = trainer.train(task(files, epochs=5, momentum=0.0, proximal=5.0)).delta
     assert np.linalg.norm(bound) < 0.7 * np.linalg.norm(free)
 
 
-def test_adam(files: Path) -> None:
+def test_training_with_adam_reduces_the_holdout_loss(files: Path) -> None:
     trained = TfliteTrainer(settings(files)).train(
         task(files, optimizer=Optimizer.ADAM, learning_rate=0.003, epochs=10)
     )
@@ -143,7 +143,7 @@ def test_adam(files: Path) -> None:
 
 
 @pytest.mark.parametrize("how", ["blow up", "bad start"])
-def test_what_diverges_is_declined(files: Path, how: str) -> None:
+def test_diverged_training_declines_the_round(files: Path, how: str) -> None:
     if how == "blow up":
         with np.load(files / "data.npz") as arrays:
             x, y = arrays["x"], arrays["y"]
@@ -160,13 +160,13 @@ def test_what_diverges_is_declined(files: Path, how: str) -> None:
     assert caught.value.reason is DeclineReason.DIVERGED
 
 
-def test_too_few_examples_are_declined(files: Path) -> None:
+def test_training_with_too_few_examples_declines_the_round(files: Path) -> None:
     with pytest.raises(TrainingDeclinedError) as caught:
         TfliteTrainer(settings(files)).train(task(files, eligibility=Eligibility(minimum_examples=86)))
     assert caught.value.reason is DeclineReason.TOO_FEW_EXAMPLES
 
 
-def test_data_that_do_not_fit_are_no_reason_to_decline(files: Path) -> None:
+def test_mismatched_data_raises_data_error_instead_of_declining(files: Path) -> None:
     """The device says that it is not ready, and tries again."""
     np.savez(files / "data.npz", x=np.zeros((5, 3)), y=np.zeros(5))
     trainer = TfliteTrainer(settings(files))
@@ -175,7 +175,7 @@ def test_data_that_do_not_fit_are_no_reason_to_decline(files: Path) -> None:
             use()
 
 
-def test_cancelling_stops_within_a_batch(files: Path) -> None:
+def test_cancellation_stops_training_within_one_batch(files: Path) -> None:
     asked = []
 
     def cancelled() -> bool:
@@ -187,7 +187,7 @@ def test_cancelling_stops_within_a_batch(files: Path) -> None:
     assert len(asked) == 6
 
 
-def test_a_sensor_is_read_forevery_round(files: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sensor_function_is_called_for_every_round(files: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(files))
     (files / "counting_sensor.py").write_text(
         "import numpy as np\nreads = []\n"
@@ -212,7 +212,7 @@ def test_the_example_sensor_fits_the_wrist_model(files: Path, monkeypatch: pytes
 # --- A trainer of one's own -------------------------------------------------------------------------------------------
 
 
-def test_released_pages_come_back(files: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_trim_does_not_change_training_results(files: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory._saving, "is_set", lambda: True)
     trainer = TfliteTrainer(settings(files))
     before = trainer.train(task(files)).delta

@@ -18,7 +18,9 @@ from fleetfed.shared.wire.messages import Training
 @pytest.mark.parametrize(
     ("steps", "planned", "scale", "weight"), [(10, 0, 1, 12), (8, 10, 1.25, 12), (5, 10, 1.5, 16), (1, 100, 1.5, 40)]
 )
-def test_partial_work_is_made_up_for_mostly_by_weight(steps: int, planned: int, scale: float, weight: int) -> None:
+def test_partial_work_is_compensated_mostly_by_update_weight(
+    steps: int, planned: int, scale: float, weight: int
+) -> None:
     result = dataclasses.replace(trained(examples=12), steps=steps, planned=planned)
     before = result.delta.copy()
     rest = (TensorKind.TRAINED,) * (len(CARD.table.splits()) - 1)
@@ -31,7 +33,7 @@ def test_partial_work_is_made_up_for_mostly_by_weight(steps: int, planned: int, 
 
 
 @pytest.mark.parametrize(("seen", "weight"), [(100, 50), (200, 25), (10_000, 4)])
-def test_a_long_update_loses_only_as_much_weight_as_its_work_explains(seen: int, weight: int) -> None:
+def test_large_norm_update_is_downweighted_only_as_far_as_its_work_explains(seen: int, weight: int) -> None:
     quantization = dataclasses.replace(plan().train.quantization, usual_work=100.0)
     result = dataclasses.replace(trained(examples=50), seen=seen)
     result.delta[:] = 2.2 * quantization.clips[0]

@@ -14,7 +14,7 @@ from fleetfed.device.training.work import Measure
 from fleetfed.shared.wire.messages import DeclineReason
 
 
-def test_a_trainer_that_cannot_evaluate_declines_and_says_what_it_lacks() -> None:
+def test_trainer_without_evaluate_declines_and_reports_the_missing_method() -> None:
     with pytest.raises(TrainingDeclinedError, match="Fixed has no evaluate"):
         evaluation().make_update(Fixed(trained()), lambda: False)
 

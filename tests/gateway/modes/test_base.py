@@ -65,7 +65,7 @@ def total_of(noise: RingNoise, *, own: int, below: int = 0, secret: bytes = b"s"
     return values - 3 * partial.count
 
 
-def test_a_revealed_sum_holds_the_noise() -> None:
+def test_revealed_sum_contains_noise_determined_by_secret_and_members() -> None:
     first = total_of(NOISE, own=5)
     assert first.std() == pytest.approx(40.0, rel=0.15)
     another = total_of(NOISE, own=5, secret=b"t" * 32)
@@ -76,13 +76,13 @@ def test_a_revealed_sum_holds_the_noise() -> None:
     assert abs(np.corrcoef(first, larger)[0, 1]) < 0.2
 
 
-def test_every_leaf_adds_its_own_and_a_gateway_above_adds_none() -> None:
+def test_each_gateway_adds_noise_only_for_its_direct_devices() -> None:
     both = total_of(NOISE, own=3, below=4)
     assert both.std() == pytest.approx(40.0 * 2**0.5, rel=0.15)
     passed_on = total_of(NOISE, own=0, below=4)
     assert passed_on.std() == pytest.approx(40.0, rel=0.15)
 
 
-def test_other_rounds_stay_exact() -> None:
+def test_sum_is_exact_when_the_round_has_no_gateway_noise() -> None:
     exact = total_of(RingNoise(), own=4)
     assert not exact.any()

@@ -72,7 +72,7 @@ async def test_an_update_with_an_outlying_norm_is_left_out_and_named(gateway: Ga
 
 @pytest.mark.parametrize("rule", [Robust.TRIMMED_MEAN, Robust.MEDIAN])
 @pytest.mark.parametrize("on_disk", [False, True])
-async def test_a_rule_takes_the_place_of_the_sum(
+async def test_robust_aggregation_rule_replaces_the_plain_sum(
     gateway: GatewayHarness, rule: Robust, on_disk: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if on_disk:
@@ -84,7 +84,7 @@ async def test_a_rule_takes_the_place_of_the_sum(
     assert np.array_equal(await revealed(gateway, hash), robust.robust_sum(matrix, rule))
 
 
-async def test_a_restart_comes_to_the_same_judgment(gateway: GatewayHarness) -> None:
+async def test_outlier_exclusion_is_unchanged_by_a_restart(gateway: GatewayHarness) -> None:
     matrix = honest(9)
     matrix[3] = 127
     names = [f"d-{number:02d}" for number in range(9)]
@@ -111,7 +111,7 @@ def open_without(gateway: GatewayHarness, *devices: str, round: int = 1) -> tupl
     return gateway.open_round(round, eligibility=Eligibility(quarantine=quarantine_digest(listed)))
 
 
-async def test_a_quarantined_device_is_told_and_neither_waited_for_nor_heard(gateway: GatewayHarness) -> None:
+async def test_quarantined_device_is_notified_not_awaited_and_its_update_rejected(gateway: GatewayHarness) -> None:
     gateway.present("d-0", "d-1")
     plan, hash = open_without(gateway, "d-1", "d-2")
     gateway.present("d-2")
@@ -138,7 +138,7 @@ async def test_a_plan_waits_for_the_quarantine_list_that_it_names(gateway: Gatew
     assert gateway.round().expected == {"d-0"}
 
 
-async def test_what_a_device_receives_does_not_grow_with_the_quarantine(gateway: GatewayHarness) -> None:
+async def test_plan_size_is_independent_of_the_quarantine_list_length(gateway: GatewayHarness) -> None:
     gateway.present("d-0")
     for number, count in ((1, 1), (2, 1000)):
         open_without(gateway, *(f"other-{each}" for each in range(count)), round=number)
@@ -149,7 +149,7 @@ async def test_what_a_device_receives_does_not_grow_with_the_quarantine(gateway:
     assert not gateway.receipts("d-0")
 
 
-async def test_the_statistics_of_an_odd_sensor_make_no_outlier(gateway: GatewayHarness) -> None:
+async def test_outlier_detection_ignores_batch_norm_statistics(gateway: GatewayHarness) -> None:
     matrix = honest(9)
     matrix[3, 60:] = np.where(matrix[3, 60:] > 0, -127, 127)
     quantization = replace(gateway.fleet.plan()[0].train.quantization, statistics=(1,))

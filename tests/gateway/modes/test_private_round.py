@@ -59,7 +59,9 @@ def noise_in(site: PrivateRound, words: bytes, *names: str) -> Any:
     return values - sum(site.names.index(name) + 1 for name in names or site.names)
 
 
-async def test_a_gateway_whose_disk_is_put_back_reveals_the_same_bytes(fleet: SignedFleet, tmp_path: Path) -> None:
+async def test_gateway_restored_from_a_snapshot_reveals_an_identical_noisy_sum(
+    fleet: SignedFleet, tmp_path: Path
+) -> None:
     """Two noised copies of one sum would average out, and a backup, or a snapshot of the machine, makes two of them."""
     gateway = GatewayHarness(fleet, tmp_path / "first")
     await gateway.start()
@@ -81,7 +83,9 @@ async def test_a_gateway_whose_disk_is_put_back_reveals_the_same_bytes(fleet: Si
     assert len(set(noise.tolist())) > 5
 
 
-async def test_another_set_on_a_disk_that_was_put_back_gets_other_noise(fleet: SignedFleet, tmp_path: Path) -> None:
+async def test_restored_gateway_uses_different_noise_for_a_different_member_set(
+    fleet: SignedFleet, tmp_path: Path
+) -> None:
     """With the same noise their difference would be a device, exactly."""
     gateway = GatewayHarness(fleet, tmp_path / "first")
     await gateway.start()

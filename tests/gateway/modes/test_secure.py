@@ -28,7 +28,7 @@ from fleetfed.shared.wire.messages import MemberState, Mode
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
 
 
-async def test_a_round_of_one_sum(gateway: GatewayHarness) -> None:
+async def test_secure_round_reveals_a_sum_that_unmasks_to_the_total(gateway: GatewayHarness) -> None:
     site = await (await MaskedGatewayRound(gateway, 5).open()).answer()
     assert all(gateway.receipts(name)[0].reason is None for name in site.names)
     header, proposal = gateway.proposals()[0]
@@ -61,14 +61,14 @@ async def test_a_plain_round_has_no_cosignature_and_no_secret(gateway: GatewayHa
     assert gateway.journal.load().secrets == b""
 
 
-async def test_what_the_commit_leaves_out_is_not_in_the_sum(gateway: GatewayHarness) -> None:
+async def test_updates_excluded_by_the_commit_are_not_in_the_sum(gateway: GatewayHarness) -> None:
     site = await (await MaskedGatewayRound(gateway, 5).open()).answer()
     await site.committed("d-0", "d-2", "d-4")
     reveal = gateway.reveals()[0][1]
     assert np.array_equal(site.unmasked(reveal, "d-0", "d-2", "d-4"), site.sum("d-0", "d-2", "d-4"))
 
 
-async def test_own_contributions_are_released_once_for_each_sum(
+async def test_gateway_contribution_is_added_exactly_once_per_sum(
     gateway: GatewayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whatever a gateway adds to what its devices sent, such as noise, is in the sums that leave, once in each."""
@@ -93,7 +93,7 @@ async def test_own_contributions_are_released_once_for_each_sum(
 
 
 @pytest.mark.parametrize("seed", range(4))
-async def test_no_order_and_no_repetition_changes_the_sum(gateway: GatewayHarness, seed: int) -> None:
+async def test_masked_sum_is_independent_of_message_order_and_duplicates(gateway: GatewayHarness, seed: int) -> None:
     rng = random.Random(seed)
     site = await MaskedGatewayRound(gateway, 6).open()
     order = [name for name in site.names for _ in range(rng.randint(1, 3))]
@@ -115,7 +115,7 @@ async def test_no_order_and_no_repetition_changes_the_sum(gateway: GatewayHarnes
     assert np.array_equal(site.unmasked(reveal), site.sum())
 
 
-async def test_who_drops_out_is_simply_not_there(gateway: GatewayHarness) -> None:
+async def test_dropped_and_late_devices_are_excluded_from_the_masked_sum(gateway: GatewayHarness) -> None:
     site = await (await MaskedGatewayRound(gateway, 6).open()).answer("d-0", "d-1", "d-2")
     gateway.present("d-3", state=MemberState.DISCONNECTED)
     gateway.timer(60_000)
@@ -129,7 +129,7 @@ async def test_who_drops_out_is_simply_not_there(gateway: GatewayHarness) -> Non
     assert np.array_equal(site.unmasked(gateway.reveals()[0][1], *present), site.sum(*present))
 
 
-async def test_a_round_without_own_updates_reveals_nothing(gateway: GatewayHarness) -> None:
+async def test_round_without_local_updates_closes_without_a_reveal(gateway: GatewayHarness) -> None:
     site = await MaskedGatewayRound(gateway, 2).open()
     gateway.timer(60_000)
     await gateway.quiet()
@@ -194,7 +194,7 @@ async def tiers(fleet: SignedFleet, tmp_path: Path) -> Any:
     await made.close()
 
 
-async def test_two_tiers_come_to_the_sum_of_all(tiers: TwoTiers) -> None:
+async def test_two_gateway_tiers_reveal_the_sum_of_all_committed_updates(tiers: TwoTiers) -> None:
     await tiers.start(5)
     assert tiers.top.cosigns()[0].seal_key != tiers.low.cosigns()[0].seal_key, "each has a key of its own"
     await tiers.below.answer()
@@ -215,7 +215,7 @@ async def test_two_tiers_come_to_the_sum_of_all(tiers: TwoTiers) -> None:
     assert np.array_equal(values, tiers.above.sum(*kept_above) + tiers.below.sum(*kept_below))
 
 
-async def test_the_part_of_a_site_below_is_that_sites_business(tiers: TwoTiers) -> None:
+async def test_below_minimum_rejection_of_a_child_gateway_is_forwarded_upstream(tiers: TwoTiers) -> None:
     """Two of five are fewer than the minimum: the lower gateway reveals nothing, and the upper one passes that on."""
     await tiers.start(5, minimum_cohort=3)
     await tiers.below.answer()
@@ -238,7 +238,7 @@ async def test_the_part_of_a_site_below_is_that_sites_business(tiers: TwoTiers) 
     assert rejection.detail.startswith("g-low: the sum has only 2 of 3")
 
 
-async def test_a_masked_sum_from_below_of_another_size(tiers: TwoTiers) -> None:
+async def test_child_reveal_with_the_wrong_length_is_rejected(tiers: TwoTiers) -> None:
     await tiers.start(3)
     await tiers.below.answer()
     await tiers.carry(Verb.PROPOSE)
@@ -256,7 +256,7 @@ async def test_a_masked_sum_from_below_of_another_size(tiers: TwoTiers) -> None:
 # --- What the gateway can see ----------------------------------------------------------------------------------------
 
 
-async def test_every_update_has_one_length_whatever_is_in_it(gateway: GatewayHarness) -> None:
+async def test_masked_update_length_is_independent_of_its_values(gateway: GatewayHarness) -> None:
     site = await MaskedGatewayRound(gateway, 1).open()
     layout = gateway.fleet.ring.layout
     cases = [layout.zeros(), np.full(layout.n_words, 2**64 - 1, dtype=np.uint64)]
@@ -265,7 +265,7 @@ async def test_every_update_has_one_length_whatever_is_in_it(gateway: GatewayHar
     assert len({len(message.header.encode()) for message in messages}) == 1
 
 
-async def test_the_gateway_never_holds_what_a_device_has(fleet: SignedFleet, tmp_path: Path) -> None:
+async def test_gateway_sees_only_uniformly_distributed_masked_words(fleet: SignedFleet, tmp_path: Path) -> None:
     """Every device has the same values; what the gateway opens, adds and stores is uniform, and never the same."""
     fleet.sizes = (20_000,)
     gateway = GatewayHarness(fleet, tmp_path / "state")
@@ -294,7 +294,7 @@ async def test_the_gateway_never_holds_what_a_device_has(fleet: SignedFleet, tmp
     await gateway.close()
 
 
-async def test_large_rounds_are_opened_and_revealed_off_the_loop(fleet: SignedFleet, tmp_path: Path) -> None:
+async def test_large_model_secure_round_reveals_the_correct_sum(fleet: SignedFleet, tmp_path: Path) -> None:
     fleet.sizes = (300_000, 10)
     gateway = GatewayHarness(fleet, tmp_path / "state")
     gateway.budget = 1 << 26
@@ -308,7 +308,7 @@ async def test_large_rounds_are_opened_and_revealed_off_the_loop(fleet: SignedFl
 # --- Plans -----------------------------------------------------------------------------------------------------------
 
 
-async def test_a_plan_below_the_policy_is_not_passed_on(gateway: GatewayHarness) -> None:
+async def test_plan_below_the_policy_is_not_relayed(gateway: GatewayHarness) -> None:
     gateway.verifier.policy = replace(UNRESTRICTED, modes=(Mode.SECURE,), minimum_cohort=5)
     before = gateway.facts()
     gateway.open_round(1)
@@ -329,7 +329,7 @@ def test_a_round_key_of_another_length_in_the_journal_is_corrupt(fleet: SignedFl
         rules.summation(bytes(size))
 
 
-async def test_rounds_of_both_modes_follow_each_other(gateway: GatewayHarness) -> None:
+async def test_secure_and_plain_rounds_can_alternate(gateway: GatewayHarness) -> None:
     keys = set()
     for number in range(1, 5):
         if number % 2:

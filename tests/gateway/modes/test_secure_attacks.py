@@ -61,7 +61,7 @@ async def scene(gateway: GatewayHarness) -> Scene:
     return Scene(site)
 
 
-async def test_an_honest_masked_update_is_taken_so_that_the_rest_means_something(scene: Scene) -> None:
+async def test_valid_masked_update_is_accepted(scene: Scene) -> None:
     scene.gateway.update(EVIL, scene.update())
     await scene.gateway.quiet()
     assert scene.gateway.receipts(EVIL)[0].reason is None
@@ -71,14 +71,14 @@ async def test_an_honest_masked_update_is_taken_so_that_the_rest_means_something
 # --- G1: who ---------------------------------------------------------------------------------------------------------
 
 
-async def test_g1_a_changed_box_breaks_the_signature(scene: Scene) -> None:
+async def test_update_with_a_tampered_box_fails_signature_verification(scene: Scene) -> None:
     message = scene.update()
     extension = message.header.extension[:-1] + bytes([message.header.extension[-1] ^ 1])
     header = replace(message.header, extension=extension, signed=message.header.fields.encode() + extension)
     await scene.rejected(SignedMessage(header, message.body), RejectReason.BAD_SIGNATURE, receipt=False)
 
 
-async def test_g1_a_certificate_of_another_authority(scene: Scene) -> None:
+async def test_masked_update_certified_by_another_authority_is_rejected(scene: Scene) -> None:
     stranger = SignedFleet()
     message = stranger.secure_update(
         EVIL, scene.site.plan, scene.site.hash, gateway_key=scene.gateway.cosigns()[0].seal_key
@@ -86,12 +86,12 @@ async def test_g1_a_certificate_of_another_authority(scene: Scene) -> None:
     await scene.rejected(message, RejectReason.BAD_CERTIFICATE, receipt=False)
 
 
-async def test_g1_a_device_of_another_site(scene: Scene) -> None:
+async def test_masked_update_from_another_site_is_rejected(scene: Scene) -> None:
     message = scene.update("d-south", site="south")
     await scene.rejected(message, RejectReason.WRONG_SITE, device="d-south")
 
 
-async def test_g1_a_revoked_device(scene: Scene) -> None:
+async def test_masked_update_from_a_revoked_device_is_rejected(scene: Scene) -> None:
     message = scene.update()
     serial = scene.gateway.fleet.identity(EVIL, Role.DEVICE, "north").certificate.serial
     revocations = scene.gateway.fleet.revocations(2, (serial,))
@@ -102,13 +102,13 @@ async def test_g1_a_revoked_device(scene: Scene) -> None:
 # --- G2: which plan --------------------------------------------------------------------------------------------------
 
 
-async def test_g2_an_update_for_another_plan_of_the_round(scene: Scene) -> None:
+async def test_masked_update_for_another_plan_of_the_round_is_rejected(scene: Scene) -> None:
     plan, message = scene.gateway.fleet.plan(1, secure=scene.site.plan.secure, quorum=0.5)
     scene.site.plan, scene.site.hash = plan, message.header.hash
     await scene.rejected(scene.update(), RejectReason.WRONG_PLAN)
 
 
-async def test_g2_an_update_from_another_model(scene: Scene) -> None:
+async def test_masked_update_trained_on_another_model_is_rejected(scene: Scene) -> None:
     await scene.rejected(scene.update(model_sha256=bytes(32)), RejectReason.WRONG_MODEL)
 
 
@@ -117,12 +117,12 @@ async def test_g2_another_mode_or_ring(scene: Scene, change: dict[str, Any]) -> 
     await scene.rejected(scene.update(**change), RejectReason.WRONG_SHAPE)
 
 
-async def test_g2_a_plain_update_in_a_secure_round(scene: Scene) -> None:
+async def test_plain_update_in_a_secure_round_is_rejected(scene: Scene) -> None:
     message = scene.gateway.fleet.update(EVIL, scene.site.plan, scene.site.hash)
     await scene.rejected(message, RejectReason.WRONG_SHAPE)
 
 
-async def test_g2_a_masked_update_in_a_plain_round(gateway: GatewayHarness) -> None:
+async def test_masked_update_in_a_plain_round_is_rejected(gateway: GatewayHarness) -> None:
     gateway.present("d-0", EVIL)
     plan, hash = gateway.open_round()
     await gateway.quiet()
@@ -136,7 +136,7 @@ async def test_g2_a_masked_update_in_a_plain_round(gateway: GatewayHarness) -> N
 
 
 @pytest.mark.parametrize("boxes", [0, 1, 3])
-async def test_g2_another_number_of_boxes(scene: Scene, boxes: int) -> None:
+async def test_update_with_the_wrong_number_of_boxes_is_rejected(scene: Scene, boxes: int) -> None:
     def change(_: HeaderFields, body: bytes, sealed: tuple[bytes, ...]) -> tuple[bytes, tuple[bytes, ...]]:
         return body, (*sealed, bytes(BOX_SIZE))[:boxes]
 
@@ -147,11 +147,11 @@ async def test_g2_another_number_of_boxes(scene: Scene, boxes: int) -> None:
 # --- G3: how often ---------------------------------------------------------------------------------------------------
 
 
-async def test_g3_a_second_update_of_the_device(scene: Scene) -> None:
+async def test_second_masked_update_from_a_device_is_rejected_as_duplicate(scene: Scene) -> None:
     await scene.rejected(scene.update("d-0"), RejectReason.DUPLICATE, device="d-0")
 
 
-async def test_g3_the_same_update_again_counts_once_and_gets_the_same_receipt(scene: Scene) -> None:
+async def test_resent_masked_update_counts_once_and_gets_the_same_receipt(scene: Scene) -> None:
     for _ in range(3):
         scene.gateway.update("d-0", scene.site.updates["d-0"])
         await scene.gateway.quiet()
@@ -160,17 +160,17 @@ async def test_g3_the_same_update_again_counts_once_and_gets_the_same_receipt(sc
     assert len(set(scene.gateway.below.on(topic))) == 1
 
 
-async def test_g3_another_devices_message_id(scene: Scene) -> None:
+async def test_masked_update_reusing_the_message_id_of_another_device_is_rejected(scene: Scene) -> None:
     taken = scene.site.updates["d-0"].id
     scene.gateway.fleet.signer(EVIL)._randomness = lambda size: taken
     await scene.rejected(scene.update(), RejectReason.CONFLICT)
 
 
-async def test_g3_a_victims_whole_message_under_another_name(scene: Scene) -> None:
+async def test_masked_update_replayed_by_another_device_is_rejected(scene: Scene) -> None:
     await scene.rejected(scene.site.updates["d-0"], RejectReason.WRONG_SENDER, receipt=False)
 
 
-async def test_g3_a_report_of_an_earlier_round(scene: Scene) -> None:
+async def test_masked_update_for_an_earlier_round_is_rejected_as_late(scene: Scene) -> None:
     message = scene.update()
     scene.gateway.open_round(2, secure=scene.gateway.fleet.secure())
     await scene.gateway.quiet()
@@ -181,7 +181,7 @@ async def test_g3_a_report_of_an_earlier_round(scene: Scene) -> None:
 # --- G4: when --------------------------------------------------------------------------------------------------------
 
 
-async def test_g4_after_the_close(scene: Scene) -> None:
+async def test_masked_update_after_the_deadline_is_rejected_as_late(scene: Scene) -> None:
     message = scene.update()
     scene.gateway.timer(60_000)
     await scene.gateway.quiet()
@@ -189,7 +189,7 @@ async def test_g4_after_the_close(scene: Scene) -> None:
     await scene.rejected(message, RejectReason.LATE)
 
 
-async def test_g4_past_its_own_expiry(scene: Scene) -> None:
+async def test_expired_masked_update_is_rejected(scene: Scene) -> None:
     message = scene.update(lifetime=1000)
     scene.gateway.fleet.now += 1001
     await scene.rejected(message, RejectReason.EXPIRED)
@@ -198,7 +198,7 @@ async def test_g4_past_its_own_expiry(scene: Scene) -> None:
 # --- G5: what is in it -----------------------------------------------------------------------------------------------
 
 
-async def test_g5_a_body_that_is_not_the_signed_one(scene: Scene) -> None:
+async def test_masked_body_modified_after_signing_is_rejected(scene: Scene) -> None:
     message = scene.update()
     await scene.rejected(
         SignedMessage(message.header, message.body[:-1] + bytes([message.body[-1] ^ 1])), RejectReason.BODY_MISMATCH
@@ -236,11 +236,11 @@ def _nothing(_: HeaderFields, body: bytes, boxes: tuple[bytes, ...]) -> tuple[by
 @pytest.mark.parametrize(
     "change", [_flipped_body, _cut_tag, _flipped_box, _swapped_boxes, _of_another_header, _nothing]
 )
-async def test_g5_a_signed_body_or_box_that_does_not_open(scene: Scene, change: Change) -> None:
+async def test_signed_update_with_an_undecryptable_body_or_box_is_rejected(scene: Scene, change: Change) -> None:
     await scene.rejected(scene.update(change=change), RejectReason.BAD_BOX)
 
 
-async def test_g5_a_victims_masked_vector_and_boxes_under_an_accomplices_name(scene: Scene) -> None:
+async def test_body_or_boxes_copied_from_another_device_are_rejected(scene: Scene) -> None:
     """n times the victim's vector would be n times the victim: whatever is copied is bound to the victim's header."""
     victim = scene.site.updates["d-0"]
     boxes = tuple(victim.header.extension[-2 * BOX_SIZE :][i : i + BOX_SIZE] for i in (0, BOX_SIZE))
@@ -249,12 +249,12 @@ async def test_g5_a_victims_masked_vector_and_boxes_under_an_accomplices_name(sc
     await scene.rejected(scene.update(change=lambda _, body, own: (body, boxes)), RejectReason.BAD_BOX)
 
 
-async def test_g5_a_body_sealed_to_another_gateway(scene: Scene) -> None:
+async def test_body_sealed_to_another_gateway_is_rejected(scene: Scene) -> None:
     other = SealSecret.from_bytes(secrets.token_bytes(32)).public
     await scene.rejected(scene.update(gateway_key=other), RejectReason.BAD_BOX)
 
 
-async def test_g5_a_body_sealed_to_the_key_of_another_round(gateway: GatewayHarness) -> None:
+async def test_body_sealed_to_the_key_of_another_round_is_rejected(gateway: GatewayHarness) -> None:
     first = await (await MaskedGatewayRound(gateway, 2).open()).answer()
     old = gateway.cosigns()[-1].seal_key
     gateway.end_round(1, first.hash)
@@ -266,7 +266,7 @@ async def test_g5_a_body_sealed_to_the_key_of_another_round(gateway: GatewayHarn
 
 
 @pytest.mark.parametrize("words", [1, 10**4])
-async def test_g5_another_number_of_words_reserves_nothing(scene: Scene, words: int) -> None:
+async def test_wrong_word_count_is_rejected_before_memory_is_reserved(scene: Scene, words: int) -> None:
     message = scene.update(words=np.zeros(words, dtype=np.uint64))
     first = chunks(message.id, message.encode())[0]
     scene.gateway.receiver.receive(scene.gateway.site.up(MemberKind.DEVICE, EVIL, Verb.UPDATE), first)

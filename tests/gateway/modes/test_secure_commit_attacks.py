@@ -36,7 +36,9 @@ def alarms(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.ERROR]
 
 
-async def test_g6_a_second_commit_with_another_set(gateway: GatewayHarness, caplog: pytest.LogCaptureFixture) -> None:
+async def test_second_commit_with_different_members_is_rejected_as_conflict(
+    gateway: GatewayHarness, caplog: pytest.LogCaptureFixture
+) -> None:
     site = await _proposed(gateway, 4)
     first, second = site.commit(), site.commit("d-0", "d-1", "d-2")
     gateway.commit(first)
@@ -50,7 +52,7 @@ async def test_g6_a_second_commit_with_another_set(gateway: GatewayHarness, capl
     assert "keeps the first" in alarms(caplog)[0]
 
 
-async def test_g6_the_same_commit_again_gets_the_same_reveal(
+async def test_repeated_commit_gets_an_identical_reveal(
     gateway: GatewayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     site = await _proposed(gateway, 3)
@@ -62,7 +64,7 @@ async def test_g6_the_same_commit_again_gets_the_same_reveal(
     assert (gateway.rejections.snapshot(), alarms(caplog)) == ({}, [])
 
 
-async def test_g6_a_commit_that_the_coordinator_did_not_sign(gateway: GatewayHarness) -> None:
+async def test_commit_not_signed_by_the_coordinator_is_rejected(gateway: GatewayHarness) -> None:
     site = await _proposed(gateway, 3)
     before = gateway.facts()
     honest = site.commit()
@@ -105,26 +107,32 @@ async def aborted(gateway: GatewayHarness, reason: RejectReason, caplog: pytest.
     assert "reveals no sum" in alarm
 
 
-async def test_g7_a_cohort_below_the_minimum(gateway: GatewayHarness, caplog: pytest.LogCaptureFixture) -> None:
+async def test_commit_below_the_minimum_cohort_aborts_the_round(
+    gateway: GatewayHarness, caplog: pytest.LogCaptureFixture
+) -> None:
     site = await _proposed(gateway, 4, minimum_cohort=3)
     await site.committed("d-0", "d-3")
     await aborted(gateway, RejectReason.BELOW_MINIMUM, caplog)
 
 
-async def test_g7_a_single_device(gateway: GatewayHarness, caplog: pytest.LogCaptureFixture) -> None:
+async def test_commit_of_a_single_device_aborts_the_round(
+    gateway: GatewayHarness, caplog: pytest.LogCaptureFixture
+) -> None:
     site = await _proposed(gateway, 3)
     await site.committed("d-1")
     await aborted(gateway, RejectReason.BELOW_MINIMUM, caplog)
 
 
-async def test_g7_a_cohort_of_one_owner(gateway: GatewayHarness, caplog: pytest.LogCaptureFixture) -> None:
+async def test_commit_with_too_few_distinct_owners_aborts_the_round(
+    gateway: GatewayHarness, caplog: pytest.LogCaptureFixture
+) -> None:
     gateway.fleet.owners = {f"d-{number}": "mallory" for number in range(1, 4)} | {"d-0": "victim"}
     site = await _proposed(gateway, 4, minimum_owners=3)
     await site.committed()
     await aborted(gateway, RejectReason.BELOW_OWNERS, caplog)
 
 
-async def test_g7_devices_without_an_owner_are_one_owners(
+async def test_devices_without_an_owner_count_as_a_single_owner(
     gateway: GatewayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     site = await _proposed(gateway, 4, minimum_owners=2)
@@ -132,7 +140,7 @@ async def test_g7_devices_without_an_owner_are_one_owners(
     await aborted(gateway, RejectReason.BELOW_OWNERS, caplog)
 
 
-async def test_g7_owners_are_known_after_a_restart(gateway: GatewayHarness) -> None:
+async def test_device_owners_are_restored_after_a_gateway_restart(gateway: GatewayHarness) -> None:
     gateway.fleet.owners = {"d-0": "a", "d-1": "b"}
     site = await _proposed(gateway, 2, minimum_owners=2)
     await gateway.crash()
@@ -141,20 +149,24 @@ async def test_g7_owners_are_known_after_a_restart(gateway: GatewayHarness) -> N
     assert np.array_equal(site.unmasked(gateway.reveals()[0][1]), site.sum())
 
 
-async def test_g7_too_many_left_out(gateway: GatewayHarness, caplog: pytest.LogCaptureFixture) -> None:
+async def test_commit_that_excludes_too_many_updates_aborts_the_round(
+    gateway: GatewayHarness, caplog: pytest.LogCaptureFixture
+) -> None:
     site = await _proposed(gateway, 20)
     await site.committed(*site.names[3:])
     await aborted(gateway, RejectReason.TOO_MANY_EXCLUDED, caplog)
 
 
-async def test_g7_two_left_out_are_not_too_many(gateway: GatewayHarness, caplog: pytest.LogCaptureFixture) -> None:
+async def test_commit_that_excludes_two_of_twenty_updates_is_accepted(
+    gateway: GatewayHarness, caplog: pytest.LogCaptureFixture
+) -> None:
     site = await _proposed(gateway, 20)
     await site.committed(*site.names[2:])
     assert np.array_equal(site.unmasked(gateway.reveals()[0][1], *site.names[2:]), site.sum(*site.names[2:]))
     assert alarms(caplog) == []
 
 
-async def test_g7_a_commit_that_leaves_out_one_of_twenty_twice(
+async def test_differencing_attack_with_two_commits_gets_only_one_reveal(
     gateway: GatewayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The two sums would differ in two devices, and a third one would tell them apart: there is one sum."""
@@ -172,7 +184,9 @@ async def test_g7_a_commit_that_leaves_out_one_of_twenty_twice(
     assert len(alarms(caplog)) == 2
 
 
-async def test_g7_members_that_were_never_proposed(gateway: GatewayHarness, caplog: pytest.LogCaptureFixture) -> None:
+async def test_commit_with_unproposed_members_is_rejected(
+    gateway: GatewayHarness, caplog: pytest.LogCaptureFixture
+) -> None:
     site = await _proposed(gateway, 3)
     before = gateway.facts()
     await site.committed(more=[*site.ids(), bytes(16)])
@@ -183,7 +197,7 @@ async def test_g7_members_that_were_never_proposed(gateway: GatewayHarness, capl
     assert np.array_equal(site.unmasked(gateway.reveals()[0][1]), site.sum()), "the honest one is the first that counts"
 
 
-async def test_g7_a_commit_for_another_proposal_or_gateway(gateway: GatewayHarness) -> None:
+async def test_commit_for_another_proposal_or_gateway_is_rejected(gateway: GatewayHarness) -> None:
     site = await _proposed(gateway, 3)
     before = gateway.facts()
     await site.committed(proposal=bytes(32))
@@ -192,7 +206,7 @@ async def test_g7_a_commit_for_another_proposal_or_gateway(gateway: GatewayHarne
     assert gateway.rejections.snapshot() == {"not_proposed": 2}
 
 
-async def test_g7_a_rejected_commit_is_no_first_one_for_a_better(
+async def test_valid_commit_after_a_rejected_one_is_a_conflict_even_after_restart(
     gateway: GatewayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     site = await _proposed(gateway, 4, minimum_cohort=3)
@@ -206,7 +220,7 @@ async def test_g7_a_rejected_commit_is_no_first_one_for_a_better(
     assert alarms(caplog)
 
 
-async def test_g7_a_rejected_commit_is_not_passed_on(gateway: GatewayHarness) -> None:
+async def test_rejected_commit_is_not_relayed_to_child_gateways(gateway: GatewayHarness) -> None:
     gateway.present("g-low", kind=MemberKind.GATEWAY)
     site = await MaskedGatewayRound(gateway, 3, tiers=2).open()
     below = [site.update(f"e-{i}", site="low", gateway_key=gateway.fleet.seal("g-low").public) for i in range(3)]
@@ -234,7 +248,9 @@ async def test_g7_a_rejected_commit_is_not_passed_on(gateway: GatewayHarness) ->
         (101, 101, RejectReason.COHORT_FULL),
     ],
 )
-def test_g7_the_bounds_of_a_part(fleet: SignedFleet, part: int, proposed: int, reason: RejectReason | None) -> None:
+def test_check_part_enforces_minimum_cohort_and_exclusion_limits(
+    fleet: SignedFleet, part: int, proposed: int, reason: RejectReason | None
+) -> None:
     rules = rules_of(fleet.plan(secure=fleet.secure())[0], fleet.ring)
     if reason is None:
         rules.check_part(["o"] * part, proposed=proposed)
@@ -247,7 +263,7 @@ def test_g7_the_bounds_of_a_part(fleet: SignedFleet, part: int, proposed: int, r
 # --- G8: once ever ---------------------------------------------------------------------------------------------------
 
 
-async def test_g8_members_of_a_round_that_was_revealed(
+async def test_updates_of_a_revealed_round_cannot_be_committed_again(
     gateway: GatewayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     first = await _proposed(gateway, 3)
@@ -268,7 +284,7 @@ async def test_g8_members_of_a_round_that_was_revealed(
     assert len(gateway.reveals()) == reveals
 
 
-async def test_g8_a_commit_after_the_round_is_over(gateway: GatewayHarness) -> None:
+async def test_commit_after_the_round_end_gets_no_reveal(gateway: GatewayHarness) -> None:
     site = await _proposed(gateway, 3)
     commit = site.commit()
     gateway.end_round(1, site.hash)
@@ -281,7 +297,7 @@ async def test_g8_a_commit_after_the_round_is_over(gateway: GatewayHarness) -> N
     assert gateway.journal.load().secrets == b""
 
 
-async def test_g8_the_plan_of_a_revealed_round_opens_no_second_one(gateway: GatewayHarness) -> None:
+async def test_revealed_round_cannot_be_reopened_by_another_plan(gateway: GatewayHarness) -> None:
     site = await _proposed(gateway, 3)
     await site.committed()
     gateway.end_round(1, site.hash)
@@ -296,7 +312,7 @@ async def test_g8_the_plan_of_a_revealed_round_opens_no_second_one(gateway: Gate
 # --- G9: nothing but that sum ----------------------------------------------------------------------------------------
 
 
-async def test_g9_nothing_that_anybody_says_before_the_commit_gets_a_sum_or_a_body_out(gateway: GatewayHarness) -> None:
+async def test_no_message_before_the_commit_extracts_a_sum_or_an_update_body(gateway: GatewayHarness) -> None:
     """Return every kind of message, validly signed by the coordinator and by a gateway, on every subscribed topic."""
     site = await _proposed(gateway, 3)
     before, said = gateway.facts(), len(gateway.above.sent)
@@ -324,7 +340,7 @@ async def test_g9_nothing_that_anybody_says_before_the_commit_gets_a_sum_or_a_bo
     assert not any(body in later for body in bodies)
 
 
-async def test_g9_a_child_cannot_ask_for_what_its_neighbors_sent(gateway: GatewayHarness) -> None:
+async def test_update_bodies_and_the_sum_are_never_published_downstream(gateway: GatewayHarness) -> None:
     site = await _proposed(gateway, 3)
     await site.committed()
     sent = b"".join(payload for _, payload, _ in gateway.below.sent)

@@ -62,7 +62,7 @@ async def _answered(site: Site, coordinator: Peer, **secure: Any) -> tuple[Any, 
     return plan, message.header.hash, updates, header
 
 
-async def test_a_secure_round_whose_gateway_is_killed_before_the_commit(site: Site) -> None:
+async def test_secure_round_completes_after_a_gateway_kill_before_the_commit(site: Site) -> None:
     fleet = site.fleet
     coordinator = await site.coordinator()
     task = await site.start(site.gateway("g-north", "north").run())

@@ -117,7 +117,7 @@ class Story:
         assert set(gateway.rejections.snapshot()) <= {"conflict"}
 
 
-async def test_a_death_at_every_write_of_the_journal_changes_nothing(fleet: SignedFleet, tmp_path: Path) -> None:
+async def test_secure_round_recovers_from_a_crash_at_every_journal_write(fleet: SignedFleet, tmp_path: Path) -> None:
     whole = Story(fleet, tmp_path / "whole")
     await whole.run(-1, after=False)
     whole.check()
@@ -131,7 +131,7 @@ async def test_a_death_at_every_write_of_the_journal_changes_nothing(fleet: Sign
             story.check()
 
 
-async def test_a_commit_that_was_rejected_stays_rejected_whenever_it_dies(fleet: SignedFleet, tmp_path: Path) -> None:
+async def test_rejected_commit_stays_rejected_after_a_gateway_crash(fleet: SignedFleet, tmp_path: Path) -> None:
     for number, after in enumerate((False, True)):
         gateway = GatewayHarness(fleet, tmp_path / str(number))
         gateway.make_journal = MortalJournal
@@ -180,7 +180,7 @@ def gone(gateway: GatewayHarness, stored: bytes) -> None:
     assert gateway.journal.load().secrets == b""
 
 
-async def test_the_key_is_gone_from_the_disk_once_the_reveal_is_durable(gateway: GatewayHarness) -> None:
+async def test_round_key_is_erased_from_disk_once_the_reveal_is_durable(gateway: GatewayHarness) -> None:
     site, stored = await _secrets(gateway)
     await site.committed()
     gone(gateway, stored)
@@ -190,20 +190,20 @@ async def test_the_key_is_gone_from_the_disk_once_the_reveal_is_durable(gateway:
     assert all(gateway.journal.receipt(message_id) is not None for message_id in ids)
 
 
-async def test_the_key_is_gone_when_the_round_ends_without_a_commit(gateway: GatewayHarness) -> None:
+async def test_round_key_is_erased_when_the_round_ends_without_a_commit(gateway: GatewayHarness) -> None:
     site, stored = await _secrets(gateway)
     gateway.end_round(1, site.hash)
     await gateway.quiet()
     gone(gateway, stored)
 
 
-async def test_the_key_is_gone_when_the_commit_is_rejected(gateway: GatewayHarness) -> None:
+async def test_round_key_is_erased_when_the_commit_is_rejected(gateway: GatewayHarness) -> None:
     site, stored = await _secrets(gateway)
     await site.committed("d-0")
     gone(gateway, stored)
 
 
-async def test_the_key_is_gone_when_the_proposal_is_rejected(gateway: GatewayHarness) -> None:
+async def test_round_key_is_erased_when_the_proposal_is_rejected(gateway: GatewayHarness) -> None:
     site, stored = await _secrets(gateway)
     topic = gateway.upstream.down(MemberKind.GATEWAY, gateway.name, Verb.RECEIPT)
     rejection = site.fleet.receipt(gateway.proposals()[0][0], reason=RejectReason.LATE)
@@ -212,7 +212,7 @@ async def test_the_key_is_gone_when_the_proposal_is_rejected(gateway: GatewayHar
     gone(gateway, stored)
 
 
-async def test_the_key_is_gone_a_day_after_a_cloud_that_does_not_come_back(gateway: GatewayHarness) -> None:
+async def test_round_key_is_erased_after_a_day_without_an_upstream_reply(gateway: GatewayHarness) -> None:
     site, stored = await _secrets(gateway)
     gateway.timer(120_000 + KEPT - 1)
     await gateway.quiet()
@@ -224,7 +224,7 @@ async def test_the_key_is_gone_a_day_after_a_cloud_that_does_not_come_back(gatew
     assert gateway.reveals() == []
 
 
-async def test_the_key_is_gone_when_the_next_round_begins(gateway: GatewayHarness) -> None:
+async def test_round_key_is_erased_when_the_next_round_starts(gateway: GatewayHarness) -> None:
     _, stored = await _secrets(gateway)
     gateway.open_round(2, secure=gateway.fleet.secure())
     await gateway.quiet()
@@ -233,7 +233,7 @@ async def test_the_key_is_gone_when_the_next_round_begins(gateway: GatewayHarnes
     assert gateway.journal.load().secrets in content
 
 
-async def test_a_log_that_a_reader_kept_from_being_cut_is_cut_at_the_next_write(gateway: GatewayHarness) -> None:
+async def test_wal_truncation_blocked_by_a_reader_is_retried_at_the_next_write(gateway: GatewayHarness) -> None:
     site, stored = await _secrets(gateway)
     reader = sqlite3.connect(gateway.state / "journal.db", isolation_level=None)
     reader.execute("BEGIN")
@@ -248,7 +248,7 @@ async def test_a_log_that_a_reader_kept_from_being_cut_is_cut_at_the_next_write(
     gone(gateway, stored)
 
 
-async def test_a_log_that_a_dead_process_left_is_cut_at_the_start(
+async def test_wal_left_by_a_crash_is_truncated_at_startup(
     gateway: GatewayHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     site, stored = await _secrets(gateway)
@@ -260,7 +260,7 @@ async def test_a_log_that_a_dead_process_left_is_cut_at_the_start(
     gone(gateway, stored)
 
 
-async def test_secrets_are_in_no_log_line_and_no_repr(
+async def test_round_secrets_never_appear_in_logs_or_reprs(
     gateway: GatewayHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(0)
@@ -274,7 +274,7 @@ async def test_secrets_are_in_no_log_line_and_no_repr(
 # --- The journal alone -----------------------------------------------------------------------------------------------
 
 
-async def test_a_masked_round_without_its_key_is_corrupt(gateway: GatewayHarness) -> None:
+async def test_journaled_secure_round_without_its_key_raises_storage_error(gateway: GatewayHarness) -> None:
     await (await MaskedGatewayRound(gateway, 2).open()).answer("d-0")
     await gateway.crash()
     connection = sqlite3.connect(gateway.state / "journal.db", isolation_level=None)

@@ -65,7 +65,7 @@ def test_the_same_model_gives_the_same_file():
 
 @tensorflow
 @quiet
-def test_the_first_graph_infers_for_programs_that_know_no_signatures():
+def test_first_subgraph_runs_inference_without_the_signature_api():
     from ai_edge_litert.interpreter import Interpreter
 
     from fleetfed.models.builder import build
@@ -83,7 +83,7 @@ def test_the_first_graph_infers_for_programs_that_know_no_signatures():
 
 @tensorflow
 @quiet
-def test_clipping_is_built_in_where_it_is_asked_for():
+def test_gradient_clipping_is_built_in_only_on_request():
     from fleetfed.models.builder import build
 
     assert not build(small(), batch=4).card.clips
@@ -100,7 +100,7 @@ def test_clipping_is_built_in_where_it_is_asked_for():
 
 @tensorflow
 @quiet
-def test_wrong_arguments_are_explained():
+def test_invalid_build_arguments_raise_descriptive_errors():
     from fleetfed.models.builder import build
 
     for options, message in (
@@ -125,7 +125,7 @@ def test_the_module_builds_from_the_command_line(tmp_path, capsys):
     assert "error: model source" in capsys.readouterr().err
 
 
-def test_without_tensorflow_the_message_says_what_to_install(monkeypatch):
+def test_build_without_tensorflow_reports_the_install_command(monkeypatch):
     from fleetfed.models.builder import build_from_source
 
     monkeypatch.setitem(sys.modules, "tensorflow", None)

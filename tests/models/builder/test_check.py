@@ -38,11 +38,11 @@ def problems(tmp_path, monkeypatch):
     return lambda name, **options: [str(each) for each in check(f"{tmp_path}/nets.py:{name}", **options)]
 
 
-def test_a_good_model_has_no_problems(problems):
+def test_check_reports_no_problems_for_a_valid_model(problems):
     assert problems("good") == []
 
 
-def test_everything_is_said_at_once(problems):
+def test_check_reports_all_problems_of_a_model_at_once(problems):
     found = problems("bad")
     for expected in ("was not compiled", "loss='mse'", "FFT2D", "freeze that layer", "vector_u itself"):
         assert any(expected in problem for problem in found), (expected, found)

@@ -28,7 +28,7 @@ def test_a_weight_must_appear_exactly_once(copies: int, message: str) -> None:
         locate(KERNEL.tobytes() + BIAS.tobytes() * copies, ["kernel", "bias"], [KERNEL, BIAS])
 
 
-def test_an_operation_that_the_converter_rejects_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_conversion_error_identifies_the_unsupported_operation(monkeypatch: pytest.MonkeyPatch) -> None:
     programs = trace_model(model_of((3,), L.Dense(2, activation="relu")), batch=2, loss="mse")
     monkeypatch.setitem(FORWARD, "Relu", lambda node: tf.math.digamma(node[0]))
     with pytest.raises(CannotBuildError, match="TFLite has no operation Digamma"):

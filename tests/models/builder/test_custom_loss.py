@@ -53,7 +53,7 @@ def objective(loss, activation="softmax", **options):
 
 
 @pytest.mark.parametrize("loss", [squared, of_numbers, of_rows])
-def test_each_example_has_the_value_that_the_loss_gives_it_alone(loss):
+def test_per_example_loss_matches_the_custom_loss_of_that_example_alone(loss):
     found = objective(loss)
     assert found.output.task == "classification"
     output = np.random.default_rng(0).dirichlet([1, 1, 1], 5).astype(np.float32)
@@ -63,7 +63,7 @@ def test_each_example_has_the_value_that_the_loss_gives_it_alone(loss):
     np.testing.assert_allclose(found.function(found.target(y, "float32"), output), alone, rtol=1e-5)
 
 
-def test_a_loss_of_the_whole_batch_is_marked():
+def test_batch_level_loss_is_flagged_as_batchwise():
     assert objective(root).batchwise
     assert not objective(squared).batchwise
 
@@ -73,7 +73,7 @@ def test_a_loss_that_mixes_examples_is_rejected():
         objective(with_the_batch)
 
 
-def test_a_loss_that_fails_is_named():
+def test_failing_custom_loss_is_reported_with_its_name_and_exception():
     with pytest.raises(ConfigError, match=r"the loss broken fails.*ZeroDivisionError"):
         objective(broken)
 

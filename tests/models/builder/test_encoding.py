@@ -21,13 +21,13 @@ def chain() -> Any:
     return graph.parse(graph.encode(made.model))
 
 
-def test_a_file_reads_the_same_and_is_smaller_than_from_the_usual_writer() -> None:
+def test_encoded_file_is_equivalent_to_and_smaller_than_the_standard_encoding() -> None:
     shared, usual = encode(chain()), graph.encode(chain())
     assert graph.encode(graph.parse(shared)) == usual
     assert len(shared) < 0.9 * len(usual)
 
 
-def test_objects_that_differ_deep_inside_are_not_taken_for_equal() -> None:
+def test_plain_form_distinguishes_objects_with_a_nested_difference() -> None:
     first, second = chain(), chain()
     assert plain(first) == plain(second)
     second.subgraphs[0].tensors[1].shape = np.array([5], np.int32)

@@ -52,7 +52,7 @@ def test_training_and_evaluation_equal_those_of_keras(case):
 
 
 @pytest.mark.parametrize("case", [edge_models.class_and_box, edge_models.box_list], ids=lambda case: case.__name__)
-def test_a_simulation_builds_for_its_data_and_is_judged_by_the_loss(case):
+def test_simulation_builds_the_model_from_its_data_and_uses_loss_as_the_metric(case):
     keras.utils.set_random_seed(1)
     model, arguments = case()
     run = fleetfed.simulate(model, [tuple(arguments.values())] * 3, 4, progress=False)

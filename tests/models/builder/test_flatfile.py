@@ -14,12 +14,12 @@ def parse(data):
     return schema.ModelT.InitFromObj(schema.Model.GetRootAsModel(data, 0))
 
 
-def test_what_is_written_is_what_was_read():
+def test_flatbuffer_round_trips_through_parse_and_encode():
     data = zoo.load("digits").data
     assert plain(parse(encode(parse(data)))) == plain(parse(data))
 
 
-def test_infer_is_first_and_no_subgraph_stands_twice():
+def test_infer_is_the_first_subgraph_and_no_subgraph_is_duplicated():
     model = parse(zoo.load("digits").data)
     assert [each.signatureKey for each in model.signatureDefs if each.subgraphIndex == 0] == [b"infer"]
     graphs = [plain(graph) for graph in model.subgraphs]
@@ -33,7 +33,7 @@ def test_signatures_that_train_share_most_operators():
     assert len(set(descent) & set(adam)) > 0.7 * len(set(descent))
 
 
-def test_a_stack_of_matrices_is_multiplied_by_one_matrix_in_one_go():
+def test_batch_matmul_with_a_single_matrix_is_flattened_to_two_dimensions():
     model = parse(zoo.load("digits").data)
     products = [
         [len(graph.tensors[tensor].shape) for tensor in operator.inputs]
@@ -46,7 +46,7 @@ def test_a_stack_of_matrices_is_multiplied_by_one_matrix_in_one_go():
     assert [4, 2] not in products
 
 
-def test_a_tensor_that_a_runtime_would_overwrite_is_returned():
+def test_tensor_at_risk_of_in_place_overwrite_becomes_a_graph_output():
     # Two reshapes of tensor 0: the product writes into the first view, and the sum then reads the second.
     model, graph = schema.ModelT(), schema.SubGraphT()
     builtins = schema.BuiltinOperator

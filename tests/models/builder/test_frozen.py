@@ -29,7 +29,7 @@ def model():
 
 
 @pytest.mark.parametrize(("kind", "part"), [("float32", 1.0), ("float16", 0.7), ("int8", 0.5)])
-def test_a_frozen_base_can_be_stored_small(model, kind, part):
+def test_frozen_base_in_reduced_precision_shrinks_the_file_and_still_trains(model, kind, part):
     from fleetfed.models.builder import build
 
     built = build(model, batch=4, frozen=kind)

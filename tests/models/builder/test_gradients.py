@@ -246,7 +246,7 @@ def expectation(programs: Any, card: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_loss_gradients_and_steps_are_tensorflows(name, tmp_path):
+def test_built_model_loss_gradients_and_steps_match_tensorflow(name, tmp_path):
     import keras
 
     from fleetfed.models.builder import build

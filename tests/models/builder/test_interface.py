@@ -42,7 +42,7 @@ def test_inputs_without_a_name_are_numbered():
     assert [each.name for each in found] == ["input_0", "input_1"]
 
 
-def test_inputs_by_name_are_fed_by_name():
+def test_dict_inputs_are_routed_to_the_matching_model_inputs():
     import keras
 
     first, second = keras.Input((2,), name="first"), keras.Input((2,), name="second")
@@ -53,7 +53,7 @@ def test_inputs_by_name_are_fed_by_name():
     np.testing.assert_allclose(output, model({"b": feeds["first"], "a": feeds["second"]}))
 
 
-def test_what_has_no_fixed_shape_is_rejected_with_all_reasons_at_once():
+def test_unsupported_inputs_are_rejected_with_all_reasons_at_once():
     import keras
 
     texts, free = keras.Input((2,), dtype="string", name="texts"), keras.Input((None, 3), name="free")

@@ -24,5 +24,5 @@ def test_layers_in_containers_are_found() -> None:
     assert set(layers_of(owner)) == {owner, listed, keyed}
 
 
-def test_other_objects_have_no_layers() -> None:
+def test_layers_of_returns_an_empty_list_for_a_non_layer() -> None:
     assert layers_of("model") == []

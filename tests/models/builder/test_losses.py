@@ -44,7 +44,7 @@ def objective(made: Any, **options: Any) -> Any:
         (2, None, "Huber", "regression", 0, (2,)),
     ],
 )
-def test_the_task_follows_from_the_loss(outputs, activation, loss, task, classes, target):
+def test_task_is_inferred_from_the_loss(outputs, activation, loss, task, classes, target):
     found = objective(model(outputs, activation, compiled=loss))
     assert (found.task, found.classes, found.target_shape) == (task, classes, target)
     # The same without compiling, where the loss is named.
@@ -66,16 +66,16 @@ def test_a_model_is_an_autoencoder_only_if_its_data_has_no_target(y, task, autoe
     assert (found.task, found.autoencodes) == (task, autoencodes)
 
 
-def test_one_number_in_and_one_out_is_a_regression_not_an_autoencoder():
+def test_scalar_input_and_output_is_inferred_as_regression():
     assert objective(model(1, inputs=(1,), compiled="mse")).task == "regression"
 
 
-def test_a_score_below_zero_is_the_first_class_where_the_output_is_no_probability():
+def test_sigmoid_output_is_a_probability_but_hinge_output_is_not():
     assert not objective(model(1, "tanh"), loss="hinge").probabilities
     assert objective(model(1, "sigmoid"), loss="binary_crossentropy").probabilities
 
 
-def test_a_task_can_be_asked_for():
+def test_explicit_task_overrides_the_inferred_task():
     assert objective(model(4, compiled="mse"), task="regression").target_shape == (4,)
 
 
@@ -94,7 +94,7 @@ def test_a_task_can_be_asked_for():
         (3, None, {"loss": "mse", "task": "reconstruction"}, "same shape as the input"),
     ],
 )
-def test_what_is_not_known_is_asked_for(outputs, activation, options, message):
+def test_undeterminable_loss_or_task_raises_config_error(outputs, activation, options, message):
     with pytest.raises(ConfigError, match=message):
         objective(model(outputs, activation), **options)
 

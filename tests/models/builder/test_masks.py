@@ -31,6 +31,6 @@ class Reversed(L.Identity):  # type: ignore[misc]  # Keras has no types.
         return keras.ops.flip(mask, 1)
 
 
-def test_a_mask_that_no_input_explains_is_rejected():
+def test_mask_not_derivable_from_an_input_is_rejected():
     with pytest.raises(CannotBuildError, match="weight 0"):
         padding(L.Masking(0.0), Reversed())

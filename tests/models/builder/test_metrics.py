@@ -62,7 +62,9 @@ def mine(y: Any, predicted: Any) -> Any:
         ),
     ],
 )
-def test_each_metric_is_reported_or_named(output: Output, given: str, reported: list[str], notes: list[str]) -> None:
+def test_each_compiled_metric_is_reported_or_listed_in_a_note(
+    output: Output, given: str, reported: list[str], notes: list[str]
+) -> None:
     import keras
 
     found, said = read_metrics(compiled(metrics=eval(given, {"m": keras.metrics, "mine": mine})), [output])
@@ -77,7 +79,7 @@ def test_only_the_main_output_has_metrics(given: Any) -> None:
     assert (found, notes) == (("accuracy",), ["The metric mae of output box is not reported. Only label has metrics."])
 
 
-def test_weights_of_metrics_are_named() -> None:
+def test_weighted_metric_gets_a_note_that_weights_are_ignored() -> None:
     assert read_metrics(compiled(weighted_metrics=["recall"]), [BINARY])[1] == [
         "The weighted metric recall is reported without weights."
     ]

@@ -40,7 +40,7 @@ def test_a_value_that_depends_on_the_data_is_not_a_constant() -> None:
         node.constant(1)
 
 
-def test_only_a_weight_has_parts() -> None:
+def test_node_reports_split_parts_only_for_weight_inputs() -> None:
     kernel = tf.Variable(tf.ones((2, 2)))
     parts = [(lambda: kernel[:1], 0, 1), (lambda: kernel[1:], 1, 2)]
     node = node_of(lambda x: x @ kernel, (3, 2), [kernel], split=lambda _: parts)

@@ -16,13 +16,13 @@ def drawn(*shape: int, steps: int = 60) -> Any:
     return np.stack([UniformNoise(tf.constant(float(step))).uniform(shape).numpy() for step in range(steps)])
 
 
-def test_remainders_are_exact_forevery_number_that_occurs() -> None:
+def test_float32_remainder_is_exact_over_the_full_input_range() -> None:
     numbers = np.arange(2 * (noise._PRIME - 1) ** 2 + 1)
     assert numbers[-1] < 2**24
     np.testing.assert_array_equal(noise._remainder(tf.constant(numbers, tf.float32)), numbers % noise._PRIME)
 
 
-def test_numbers_are_uniform() -> None:
+def test_noise_is_uniformly_distributed_in_the_unit_interval() -> None:
     values = drawn(64, 100)
     assert values.min() >= 0
     assert values.max() < 1
@@ -38,11 +38,11 @@ def test_masks_are_correlated_no_more_than_by_chance(axes: tuple[int, int, int])
     assert correlations.std() * np.sqrt(masks.shape[1]) < 1.1
 
 
-def test_the_first_examples_have_the_same_numbers_in_a_batch_of_any_size() -> None:
+def test_per_example_noise_is_independent_of_the_batch_size() -> None:
     np.testing.assert_array_equal(drawn(16, 5, 7, steps=2)[:, :3], drawn(3, 5, 7, steps=2))
 
 
-def test_calls_of_one_step_differ() -> None:
+def test_successive_draws_within_one_step_differ() -> None:
     one = UniformNoise(1.0)
     assert not np.any(np.all(one.uniform((8, 50)).numpy() == one.uniform((8, 50)).numpy(), axis=1))
 

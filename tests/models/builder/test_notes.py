@@ -17,7 +17,7 @@ pytestmark = MARKS
     ("name", "expected"),
     [("vae", "use their means"), ("own_compute_loss", "sample_weight"), ("dice", "one value for a whole batch")],
 )
-def test_a_difference_has_a_note(name, expected):
+def test_each_difference_from_keras_produces_a_build_note(name, expected):
     (note,) = notes_on(trace_model(getattr(edge_models, name)()[0], batch=2))
     assert expected in note
 

@@ -23,7 +23,7 @@ pytestmark = MARKS
         (2, None, "huber"),
     ],
 )
-def test_losses_and_metrics_are_keras(outputs, activation, loss):
+def test_objective_losses_and_metrics_match_keras(outputs, activation, loss):
     made = keras.Sequential([L.Input((4,)), L.Dense(outputs, activation=activation)])
     rng = np.random.default_rng(0)
     x = rng.normal(size=(50, 4)).astype(np.float32)

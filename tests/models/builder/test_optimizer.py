@@ -46,7 +46,9 @@ def read(optimizer: Any) -> tuple[Any, str]:
         (lambda: keras.optimizers.SGD(keras.optimizers.schedules.ExponentialDecay(0.05, 1, 0.5)), 3, 1),
     ],
 )
-def test_one_device_follows_keras_without_any_setting(make: Any, rounds: int, epochs: int) -> None:
+def test_single_device_simulation_matches_keras_fit_with_the_compiled_optimizer(
+    make: Any, rounds: int, epochs: int
+) -> None:
     model = compiled(make())
     run = fleetfed.simulate(model, [(X, Y)], rounds, epochs=epochs, holdout=0, progress=False, **EXACT)
     before = model.get_weights()
@@ -57,7 +59,7 @@ def test_one_device_follows_keras_without_any_setting(make: Any, rounds: int, ep
         np.testing.assert_allclose(ours, theirs, atol=0.01 * np.abs(theirs - first).max())
 
 
-def test_unsupported_optimizers_and_options_are_named() -> None:
+def test_unsupported_optimizers_and_options_are_listed_in_notes() -> None:
     assert read("adam")[1] == ""
     training, notes = read(keras.optimizers.RMSprop(0.02))
     assert (training.optimizer, training.learning_rate, "RMSprop" in notes) == (Optimizer.ADAM, 0.02, True)
@@ -67,6 +69,6 @@ def test_unsupported_optimizers_and_options_are_named() -> None:
     assert all(name in notes for name in ("amsgrad", "clipvalue", "use_ema", "gradient_accumulation_steps"))
 
 
-def test_adamw_without_decay_and_loss_scaling_keep_their_meaning() -> None:
+def test_zero_decay_adamw_and_loss_scale_optimizer_are_read_correctly() -> None:
     assert read(keras.optimizers.AdamW(weight_decay=0.0))[0].decay == 0
     assert read(keras.optimizers.LossScaleOptimizer(keras.optimizers.SGD(0.3)))[0].learning_rate == 0.3

@@ -23,5 +23,5 @@ GUESS = "Could not automatically infer the output shape of 'mine'. Error encount
         ("", ""),
     ],
 )
-def test_the_reason_is_found_in_what_keras_says(said: str, reason: str) -> None:
+def test_reason_is_extracted_from_the_keras_error_message(said: str, reason: str) -> None:
     assert reason_of(ValueError(said)) == f"ValueError: {reason}"

@@ -81,7 +81,7 @@ def precise():
     ],
     ids=lambda value: getattr(value, "__name__", None),
 )
-def test_what_to_do_instead_is_named(make, expected):
+def test_unsupported_model_error_suggests_an_alternative(make, expected):
     model = make()
     with pytest.raises(CannotBuildError) as raised, computing_in(model, "float32"):
         trace_model(model, batch=2)

@@ -33,7 +33,7 @@ MODELS = {
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_loss_and_gradients_are_those_of_tensorflow(name: str) -> None:
+def test_replayed_model_loss_and_gradients_match_tensorflow(name: str) -> None:
     shape, layers = MODELS[name]
     check(keras.Sequential([L.Input(shape, dtype="int32" if "masked" in name else "float32"), *layers]))
 
@@ -47,7 +47,7 @@ def test_loss_and_gradients_are_those_of_tensorflow(name: str) -> None:
     ],
     ids=["batch normalization", "penalties", "penalty of a flat layer"],
 )
-def test_what_fills_up_a_short_batch_does_not_matter(layers: list[Any]) -> None:
+def test_padding_of_a_short_batch_does_not_affect_loss_or_gradients(layers: list[Any]) -> None:
     check(keras.Sequential([L.Input(IMAGE), *layers]), real=3)
 
 
@@ -55,12 +55,12 @@ def test_attention_has_the_gradients_of_tensorflow() -> None:
     check(model_of(SEQUENCE, lambda x: L.MultiHeadAttention(2, 3, dropout=0.1)(x, x, use_causal_mask=True)))
 
 
-def test_what_is_not_trained_gets_no_gradient() -> None:
+def test_frozen_weights_get_no_gradient() -> None:
     model = keras.Sequential([L.Input(VECTOR), L.Dense(4, trainable=False), L.Dense(3)])
     assert check(model) == {2, 3}
 
 
-def test_all_that_cannot_be_trained_is_found_at_once() -> None:
+def test_missing_rules_reports_all_unsupported_operations_at_once() -> None:
     model = model_of(
         (8, 8, 3),
         lambda x: keras.ops.while_loop(lambda y: True, lambda y: (y,), (L.RandomHue(0.1)(L.Conv2D(3, 3)(x)),))[0],
@@ -70,6 +70,6 @@ def test_all_that_cannot_be_trained_is_found_at_once() -> None:
     assert any("random_hue" in error.layer for error in found)
 
 
-def test_a_model_with_all_rules_misses_none() -> None:
+def test_missing_rules_is_empty_for_a_supported_model() -> None:
     model = keras.Sequential([L.Input(IMAGE), L.BatchNormalization(), L.Conv2D(3, 3), L.Flatten(), L.Dense(2)])
     assert missing_rules(program_of(model)) == []

@@ -36,14 +36,14 @@ def model_with(front):
 
 
 @pytest.mark.parametrize("front", FRONTS)
-def test_what_comes_before_the_first_weights_decides(front):
+def test_input_scaling_is_detected_from_layers_before_the_first_weights(front):
     from fleetfed.models.builder.interface import read_interface
     from fleetfed.models.builder.scaling import find_scalings
 
     assert find_scalings(read_interface(model_with(front))) == [FRONTS[front][1]]
 
 
-def test_bytes_reach_a_model_that_rescales_them_unchanged():
+def test_uint8_inputs_are_not_scaled_if_the_model_rescales_them():
     from fleetfed.models import builder
 
     x = np.full((2, 8, 8, 2), 200, np.uint8)

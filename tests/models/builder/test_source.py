@@ -15,7 +15,7 @@ from fleetfed.shared.errors import ConfigError
 
 @pytest.mark.tensorflow
 @pytest.mark.filterwarnings("ignore")
-def test_wrong_sources_are_explained(tmp_path):
+def test_invalid_model_sources_raise_descriptive_errors(tmp_path):
     for name in ("broken.keras", "broken.h5"):
         (tmp_path / name).write_bytes(b"not a model")
     (tmp_path / "mine.py").write_text("def fails():\n    return {}['data']\n\ndef forgets():\n    pass\n")
@@ -55,7 +55,7 @@ def test_a_model_with_a_default_name_is_named_after_its_source(source, own, expe
 @pytest.mark.tensorflow
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("name", ["keras2.h5", "keras2.keras"])
-def test_the_advice_for_a_keras_2_file_works(name):
+def test_keras_2_file_is_rejected_and_the_suggested_load_weights_works(name):
     import keras
 
     # tf_keras 2.22 saved these files.

@@ -31,7 +31,7 @@ def compiled(layers, loss="mse"):
         (lambda k: [k.Dense(2, "relu"), k.Dense(4)], "mse"),
     ],
 )
-def test_the_file_and_the_keras_model_take_raw_values(tmp_path, layers, loss):
+def test_standardized_model_and_its_keras_export_accept_raw_inputs(tmp_path, layers, loss):
     import keras
 
     model = compiled(layers, loss)

@@ -22,7 +22,7 @@ def test_the_flag_selects_batch_statistics_or_frozen_ones(live: float, output: l
     assert np.ravel(layer(X, training=True)) == pytest.approx([-1, 1])
 
 
-def test_the_momentum_of_devices_applies_only_during_the_build() -> None:
+def test_batch_norm_momentum_is_overridden_only_during_the_build() -> None:
     layer = L.BatchNormalization(momentum=0.5)
     with statistics.steady(model_of((1,), layer)):
         assert layer.momentum == MOMENTUM

@@ -32,7 +32,7 @@ def test_the_file_holds_every_weight_as_float32_under_its_name() -> None:
     assert card.suffix == ".safetensors"
 
 
-def test_running_averages_are_known_by_their_names() -> None:
+def test_running_mean_and_variance_tensors_are_detected_by_name() -> None:
     _, card = build_from_tensors(WEIGHTS, name="net")
     kinds = {slot.name: kind for slot, kind in zip(card.tensors, card.kinds, strict=True)}
     assert kinds["net.1.running_mean"] is TensorKind.MEAN
@@ -47,7 +47,7 @@ def test_classes_decide_the_task_and_its_metric() -> None:
     assert (other.task, other.metric) == (Task.REGRESSION, Metric.ERROR)
 
 
-def test_flat_weights_are_the_inverse_of_reading_them() -> None:
+def test_flat_weights_contains_every_tensor_value() -> None:
     file, card = build_from_tensors(WEIGHTS, name="net")
     tensors = read_tensors(file, card)
     flat = flat_weights(tensors, card)
@@ -63,7 +63,7 @@ def test_flat_weights_are_the_inverse_of_reading_them() -> None:
         ({"more": np.zeros(1)}, "more is not in the model"),
     ],
 )
-def test_other_weights_than_the_models_are_rejected(change: dict[str, np.ndarray | None], says: str) -> None:
+def test_tensors_that_do_not_match_the_card_are_rejected(change: dict[str, np.ndarray | None], says: str) -> None:
     file, card = build_from_tensors(WEIGHTS, name="net")
     tensors = {name: value for name, value in (read_tensors(file, card) | change).items() if value is not None}
     with pytest.raises(ConfigError, match=says):
@@ -78,7 +78,7 @@ def test_other_weights_than_the_models_are_rejected(change: dict[str, np.ndarray
         ({"w": np.array([1e300])}, "'w' contains NaN"),
     ],
 )
-def test_what_cannot_be_trained_is_rejected(tensors: dict[str, np.ndarray], says: str) -> None:
+def test_untrainable_tensors_and_invalid_model_names_are_rejected(tensors: dict[str, np.ndarray], says: str) -> None:
     with pytest.raises(ConfigError, match=says):
         build_from_tensors(tensors, name="net")
     with pytest.raises(ConfigError, match="Not A Name"):
@@ -105,7 +105,7 @@ def test_a_published_model_is_read_back_from_its_files(tmp_path: Path, suffix: s
 
 
 @pytest.mark.parametrize(("name", "says"), [("w.npz", "corrupt"), ("w.safetensors", "corrupt"), ("w.pt", "save_file")])
-def test_files_of_other_kinds_are_rejected_with_the_way_out(tmp_path: Path, name: str, says: str) -> None:
+def test_unsupported_weight_files_are_rejected_with_a_remedy(tmp_path: Path, name: str, says: str) -> None:
     (tmp_path / name).write_bytes(b"rubbish")
     with pytest.raises(ConfigError, match=says):
         read_arrays(tmp_path / name)

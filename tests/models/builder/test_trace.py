@@ -42,7 +42,7 @@ def test_gradients_flow_from_trained_weights_and_marked_inputs() -> None:
     assert among(program, program.activate([True]).active) == [True, True, False, True]
 
 
-def test_an_axis_that_only_has_the_size_of_the_batch_is_not_the_batch() -> None:
+def test_axis_with_the_same_size_as_the_batch_is_not_treated_as_batched() -> None:
     program = Program(lambda x: [tf.sin(x), tf.reduce_sum(x, 0)], [], [tf.TensorSpec((3, 3))])
     assert among(program, program.batched) == [True, False]
 

@@ -11,7 +11,7 @@ pytestmark = [pytest.mark.tensorflow, pytest.mark.filterwarnings("ignore")]
 
 
 @pytest.mark.parametrize("wrong", ["relu", "gradient", "optimizer", "metric"])
-def test_a_file_that_is_wrong_is_not_handed_out(monkeypatch, wrong):
+def test_build_fails_if_the_converted_file_differs_from_keras(monkeypatch, wrong):
     from fleetfed.models.builder import build, signatures
     from fleetfed.models.builder.rules import BACKWARD, FORWARD
 
@@ -40,7 +40,7 @@ def test_a_file_that_is_wrong_is_not_handed_out(monkeypatch, wrong):
         build(small(), batch=4)
 
 
-def test_a_loss_that_is_not_finite_in_keras_is_not_blamed_on_the_file():
+def test_non_finite_keras_loss_is_not_reported_as_a_conversion_error():
     import keras
 
     from fleetfed.models.builder import build

@@ -27,7 +27,7 @@ def test_a_score_pairs_each_example_with_its_own_label(tmp_path: Path) -> None:
     assert Comparison(tmp_path / "examples.npz", card).score(data) == Score(Metric.ACCURACY, 0.75)
 
 
-def test_an_int8_file_takes_and_gives_real_numbers_and_saturates() -> None:
+def test_int8_predict_quantizes_saturates_and_dequantizes_floats() -> None:
     graph = graph_of(1, 4)
     result = append(graph, Operator.RESHAPE, 0, np.array([1, 4], np.int32), shape=(1, 4))
     signature = graph.model.signatureDefs[0]

@@ -31,7 +31,7 @@ def test_loops_that_share_a_body_keep_their_own_weights():
     assert len(small) < len(data) / 2
 
 
-def test_a_chain_of_constants_becomes_one() -> None:
+def test_chain_of_constant_operations_is_folded_into_one_constant() -> None:
     graph = graph_of(1, 3)
     squared = append(graph, Operator.MUL, numbers(3), numbers(3), shape=(3,), options="Mul")
     append(graph, Operator.ADD, 0, append(graph, Operator.NEG, squared, shape=(3,)), shape=(1, 3), options="Add")
@@ -41,7 +41,7 @@ def test_a_chain_of_constants_becomes_one() -> None:
 
 
 @pytest.mark.parametrize(("unpack", "left"), [(False, [Operator.DEQUANTIZE, Operator.ADD]), (True, [Operator.ADD])])
-def test_weights_that_are_stored_small_are_unpacked_only_on_request(unpack: bool, left: list[int]) -> None:
+def test_float16_weights_are_dequantized_only_on_request(unpack: bool, left: list[int]) -> None:
     graph = graph_of(2)
     weights = append(graph, Operator.DEQUANTIZE, np.array([0.5, 2], np.float16), shape=(2,))
     graph.model.operatorCodes[0].version = 3
@@ -51,7 +51,7 @@ def test_weights_that_are_stored_small_are_unpacked_only_on_request(unpack: bool
     assert compute(graph, np.ones(2, np.float32)).tolist() == [1.5, 3]
 
 
-def test_a_graph_that_needs_its_inputs_shape_takes_one_example() -> None:
+def test_graph_that_reads_its_input_shape_is_folded_to_batch_size_one() -> None:
     graph = graph_of(1, 3)
     append(graph, Operator.RESHAPE, 0, append(graph, Operator.SHAPE, 0, shape=(2,), options="Shape"), shape=(1, 3))
     assert not folding.fold(graph, unpack=False)
@@ -59,7 +59,7 @@ def test_a_graph_that_needs_its_inputs_shape_takes_one_example() -> None:
     assert compute(graph, numbers(1, 3)).tolist() == numbers(1, 3).tolist()
 
 
-def test_only_what_never_changes_leaves_the_state_of_a_loop() -> None:
+def test_only_loop_invariant_constants_are_removed_from_the_loop_state() -> None:
     graph = graph_of(3)
     body, condition = graph_of(3).body, graph_of(3).body
     graph.model.subgraphs += [body, condition]
@@ -84,7 +84,7 @@ def test_only_what_never_changes_leaves_the_state_of_a_loop() -> None:
         np.testing.assert_array_equal(Graph(graph.model, index).constant(tensor), numbers(3))
 
 
-def test_a_variable_without_values_is_named() -> None:
+def test_variable_without_values_raises_config_error() -> None:
     model = parse(zoo.load("digits").data)
     (infer,) = (each for each in model.signatureDefs if each.signatureKey == b"infer")
     with pytest.raises(ConfigError, match="no values for variable"):

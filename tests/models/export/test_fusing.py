@@ -13,7 +13,7 @@ from fleetfed.models.export.graph import Graph, Operator, parse
 from fleetfed.models.export.inference import make_inference_file
 
 
-def test_products_have_constant_weights_and_do_their_bias_themselves():
+def test_exported_conv_and_dense_operators_have_constant_weights_and_fused_bias():
     graph = Graph(parse(make_inference_file(trained("digits")[0])), 0)
     products = list(graph.operators(Operator.CONV_2D, Operator.FULLY_CONNECTED))
     assert len(products) == 3
@@ -46,13 +46,13 @@ def test_a_bias_a_normalization_and_an_activation_become_one_dense_layer() -> No
     assert fused(graph) == [Operator.FULLY_CONNECTED]
 
 
-def test_nothing_moves_in_front_of_an_activation() -> None:
+def test_addition_after_an_activation_is_not_fused() -> None:
     graph, y = product()
     then(graph, "Add", then(graph, "Relu", y), numbers(3))
     assert fused(graph) == [Operator.FULLY_CONNECTED, Operator.ADD]
 
 
-def test_a_product_that_is_subtracted_from_a_constant_stays_apart() -> None:
+def test_product_subtracted_from_a_constant_is_not_fused() -> None:
     graph, y = product()
     then(graph, "Sub", numbers(3), y)
     assert fused(graph) == [Operator.FULLY_CONNECTED, Operator.SUB]
@@ -65,7 +65,7 @@ def test_a_constant_that_differs_by_example_is_not_a_bias(shape: tuple[int, ...]
     assert fused(graph) == [Operator.FULLY_CONNECTED, Operator.ADD]
 
 
-def test_a_result_with_a_second_reader_is_kept() -> None:
+def test_result_with_a_second_consumer_is_not_fused() -> None:
     graph, y = product()
     then(graph, "Add", then(graph, "Relu", y), y)
     assert fused(graph) == [Operator.FULLY_CONNECTED, Operator.RELU, Operator.ADD]
@@ -79,7 +79,7 @@ def test_a_result_with_a_second_reader_is_kept() -> None:
     ],
     ids=["same pixels", "other pixels"],
 )
-def test_a_product_for_each_pixel_becomes_a_convolution(shape: tuple[int, ...], left: list[int]) -> None:
+def test_per_pixel_matmul_is_converted_to_a_convolution(shape: tuple[int, ...], left: list[int]) -> None:
     graph, x = graph_of(1, 2, 3, 4), numbers(1, 2, 3, 4)
     pixels = append(graph, Operator.RESHAPE, 0, np.array([6, 4], np.int32), shape=(6, 4))
     y = append(graph, Operator.BATCH_MATMUL, pixels, numbers(4, 5), shape=(6, 5), options="BatchMatMul")

@@ -12,13 +12,13 @@ from fleetfed.models.export.graph import Graph, Operator, constants, parse, writ
 from fleetfed.models.export.inference import inference_card, make_inference_file
 
 
-def test_constants_are_aligned_as_microcontrollers_need_them():
+def test_exported_constants_are_16_byte_aligned():
     data, card = trained("wrist")
     small = make_inference_file(data)
     assert all(slot.offset % 16 == 0 for slot in inference_card(small, card).tensors)
 
 
-def test_writing_drops_what_nothing_refers_to() -> None:
+def test_write_drops_unreferenced_tensors_and_operator_codes() -> None:
     graph = graph_of(3)
     append(graph, Operator.MUL, 0, numbers(5000, 3), shape=(5000, 3), options="Mul")
     graph.remove(graph.body.operators)
@@ -42,7 +42,7 @@ def test_equal_constants_are_shared_unless_they_may_be_equal_by_chance(values: A
     assert [data[slot.offset : slot.end] for slot in constants(data)] == [values.tobytes()] * copies
 
 
-def test_an_output_of_the_graph_has_no_only_reader() -> None:
+def test_reader_returns_none_for_a_graph_output() -> None:
     graph = graph_of(3)
     first = append(graph, Operator.RELU, 0, shape=(3,))
     second = append(graph, Operator.RELU, first, shape=(3,))

@@ -14,7 +14,7 @@ from fleetfed.shared.patch.delta import apply_patch, make_patch
 
 
 @pytest.mark.parametrize("name", zoo.NAMES)
-def test_the_small_file_infers_what_the_trained_one_does(name):
+def test_inference_export_is_small_and_matches_the_trainable_model(name):
     data, card = trained(name)
     x = np.random.default_rng(2).normal(size=(3, *card.input_shape)).astype(np.float32)
     with Model(data, card) as model:
@@ -25,7 +25,7 @@ def test_the_small_file_infers_what_the_trained_one_does(name):
     assert len(small) < 4 * card.parameters + 10_000
 
 
-def test_it_takes_any_number_of_examples_and_needs_no_signatures():
+def test_inference_export_runs_any_batch_size_without_signatures():
     data, card = trained("digits")
     interpreter = interpreter_of(make_inference_file(data))
     (taken,), (given,) = interpreter.get_input_details(), interpreter.get_output_details()
@@ -38,7 +38,7 @@ def test_it_takes_any_number_of_examples_and_needs_no_signatures():
         assert np.allclose(interpreter.get_tensor(given["index"]), model.infer(x), atol=1e-5)
 
 
-def test_two_versions_are_interchangeable_and_patched_like_any_model():
+def test_exports_of_two_versions_share_a_layout_and_can_be_patched():
     (old, card), (new, _) = trained("digits", 1), trained("digits", 2)
     before, after = make_inference_file(old), make_inference_file(new)
     table = inference_card(before, card).table
@@ -50,7 +50,7 @@ def test_two_versions_are_interchangeable_and_patched_like_any_model():
     assert np.allclose(predict(bytes(patched), x), predict(after, x), atol=1e-3)
 
 
-def test_its_card_is_accepted_by_whoever_reads_cards():
+def test_inference_card_round_trips_and_loads_with_the_export():
     data, card = trained("digits")
     small = make_inference_file(data)
     decoded = ModelCard.decode(inference_card(small, card).encode())
@@ -58,7 +58,7 @@ def test_its_card_is_accepted_by_whoever_reads_cards():
         assert model.infer(np.zeros((1, *card.input_shape), np.float32)).shape == (1, 10)
 
 
-def test_a_file_without_the_signature_is_rejected():
+def test_model_without_an_infer_signature_is_rejected():
     with pytest.raises(ConfigError, match="no `infer` signature"):
         make_inference_file(_without_signatures(trained("digits")[0]))
 

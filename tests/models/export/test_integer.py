@@ -10,7 +10,7 @@ pytestmark = pytest.mark.tensorflow
 
 
 @pytest.mark.parametrize("name", ["digits", "wrist"])
-def test_the_integer_file_is_small_and_nearly_as_exact(name):
+def test_int8_export_is_small_and_close_to_the_float_model(name):
     ready = zoo.load(name)
     x = np.random.default_rng(3).uniform(-1, 1, size=(50, *ready.card.input_shape)).astype(np.float32)
     made = make_integer_file(ready.data, x)

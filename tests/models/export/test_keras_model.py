@@ -21,14 +21,14 @@ def test_the_keras_model_has_the_trained_weights(tmp_path, name):
     assert np.allclose(model.predict(x, verbose=0), predict(ready.data, x), atol=1e-5)
 
 
-def test_another_model_is_rejected(tmp_path):
+def test_keras_export_rejects_a_mismatched_architecture(tmp_path):
     ready = zoo.load("digits")
     with pytest.raises(ConfigError, match="the Keras model has no matching weight"):
         save_keras("fleetfed.models.zoo.models:wrist", ready.data, ready.card, tmp_path / "trained.keras")
     assert not list(tmp_path.iterdir())
 
 
-def test_a_second_instance_is_filled_by_order_and_its_frozen_layers_stay():
+def test_to_keras_assigns_weights_by_order_and_preserves_frozen_layers():
     import keras
 
     def make(layers=1):

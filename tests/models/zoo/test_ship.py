@@ -14,7 +14,7 @@ pytestmark = [pytest.mark.tensorflow, pytest.mark.filterwarnings("ignore")]
 
 
 @pytest.mark.parametrize("name", zoo.NAMES)
-def test_what_is_shipped_is_what_the_builder_builds(name):
+def test_shipped_model_files_match_a_fresh_build(name):
     from fleetfed.models.zoo.ship import shipped_files
 
     directory = Path(zoo.__file__).parent

@@ -37,7 +37,7 @@ async def test_messages_and_errors_arrive_in_the_callers_thread(embedded_broker:
     assert isinstance(await connection.ended, SessionLostError)
 
 
-async def test_a_call_ends_with_its_connection(embedded_broker: Callable[..., Any]) -> None:
+async def test_pending_call_raises_session_lost_on_disconnect(embedded_broker: Callable[..., Any]) -> None:
     broker = embedded_broker(tls=False)
     connection = connect(broker.port, [])
     try:
@@ -50,7 +50,7 @@ async def test_a_call_ends_with_its_connection(embedded_broker: Callable[..., An
         await connection.close()
 
 
-async def test_a_failed_attempt_ends_with_its_cause_and_never_opens() -> None:
+async def test_failed_connection_reports_its_cause_and_never_opens() -> None:
     connection = connect(free_port(), [])
     assert "refused" in str(await connection.ended)
     assert not connection.opened.done()

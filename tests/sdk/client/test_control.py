@@ -34,7 +34,9 @@ from fleetfed.shared.wire.messages import Command, MemberState, Presence, Reques
 from fleetfed.shared.wire.topics import Broadcast
 
 
-async def test_a_command_and_its_answer(operator: OperatorConfig, coordinator: Scripted) -> None:
+async def test_request_sends_the_command_and_returns_its_result(
+    operator: OperatorConfig, coordinator: Scripted
+) -> None:
     async with ControlClient(operator) as client:
         result = await client.request(Command.ROUND_START, {"rounds": 3, "training": {"epochs": 2}})
     assert result == {"command": "round.start"}
@@ -43,7 +45,9 @@ async def test_a_command_and_its_answer(operator: OperatorConfig, coordinator: S
     )
 
 
-async def test_many_answers_find_their_own_questions(operator: OperatorConfig, coordinator: Scripted) -> None:
+async def test_out_of_order_responses_are_matched_to_their_requests(
+    operator: OperatorConfig, coordinator: Scripted
+) -> None:
     held: list[tuple[str, bytes]] = []
 
     def backwards(request: Request, message: MessageId) -> list[tuple[str, bytes]]:
@@ -57,7 +61,7 @@ async def test_many_answers_find_their_own_questions(operator: OperatorConfig, c
     assert [result["command"] for result in results] == [command.value for command in commands]
 
 
-async def test_a_rejection_carries_its_label_and_words(operator: OperatorConfig, coordinator: Scripted) -> None:
+async def test_rejected_error_carries_the_label_and_detail(operator: OperatorConfig, coordinator: Scripted) -> None:
     coordinator.script = lambda _, message: [coordinator.answer(message, error="no_model", detail="publish one first")]
     async with ControlClient(operator) as client:
         with pytest.raises(RejectedError, match="publish one first") as caught:
@@ -65,7 +69,7 @@ async def test_a_rejection_carries_its_label_and_words(operator: OperatorConfig,
     assert caught.value.label == "no_model"
 
 
-async def test_answers_that_are_forged_or_broken_are_counted_and_change_nothing(
+async def test_forged_or_corrupt_responses_are_counted_and_ignored(
     operator: OperatorConfig, coordinator: Scripted, keyring: Keyring
 ) -> None:
     mallory = Identity.load(keyring.identity_directory("mallory"))
@@ -83,7 +87,9 @@ async def test_answers_that_are_forged_or_broken_are_counted_and_change_nothing(
         assert client.rejected == {"truncated": 1, "wrong_role": 1, "body_mismatch": 1}
 
 
-async def test_silence_of_a_coordinator_that_is_there(operator: OperatorConfig, coordinator: Scripted) -> None:
+async def test_timeout_error_reports_that_the_coordinator_is_connected(
+    operator: OperatorConfig, coordinator: Scripted
+) -> None:
     await coordinator.say(Broadcast.NODE, codec.encode(Presence(state=MemberState.READY, session=1)))
     coordinator.script = lambda *_: []
     async with ControlClient(operator, timeout=PATIENCE) as client:
@@ -92,7 +98,7 @@ async def test_silence_of_a_coordinator_that_is_there(operator: OperatorConfig, 
             await client.request(Command.ROUND_STATUS, timeout=0.3)
 
 
-async def test_a_command_is_void_when_its_sender_gives_up(operator: OperatorConfig, coordinator: Scripted) -> None:
+async def test_command_expiry_equals_the_request_timeout(operator: OperatorConfig, coordinator: Scripted) -> None:
     coordinator.script = lambda *_: []
     async with ControlClient(operator, timeout=PATIENCE) as client:
         with pytest.raises(NoAnswerError):
@@ -102,13 +108,15 @@ async def test_a_command_is_void_when_its_sender_gives_up(operator: OperatorConf
     assert header.expires_at - header.issued_at == 300
 
 
-async def test_silence_of_a_coordinator_that_was_never_there(operator: OperatorConfig) -> None:
+async def test_timeout_error_reports_that_the_coordinator_never_connected(operator: OperatorConfig) -> None:
     async with ControlClient(operator, timeout=PATIENCE) as client:
         with pytest.raises(NoAnswerError, match="never connected"):
             await client.request(Command.ROUND_STATUS, timeout=0.3)
 
 
-async def test_silence_of_a_coordinator_that_was_lost(operator: OperatorConfig, coordinator: Scripted) -> None:
+async def test_timeout_error_reports_that_the_coordinator_is_lost(
+    operator: OperatorConfig, coordinator: Scripted
+) -> None:
     await coordinator.say(Broadcast.NODE, codec.encode(Presence(state=MemberState.LOST, session=1)))
     coordinator.script = lambda *_: []
     async with ControlClient(operator, timeout=PATIENCE) as client:
@@ -117,14 +125,14 @@ async def test_silence_of_a_coordinator_that_was_lost(operator: OperatorConfig, 
             await client.request(Command.ROUND_STATUS, timeout=0.3)
 
 
-async def test_no_broker(operator: OperatorConfig, broker: EmbeddedBroker) -> None:
+async def test_unreachable_broker_raises_no_answer_error(operator: OperatorConfig, broker: EmbeddedBroker) -> None:
     await broker.stop()
     with pytest.raises(NoAnswerError, match="is the broker running"):
         async with ControlClient(operator, timeout=0.3):
             pass
 
 
-async def test_a_broker_of_another_fleet(operator: OperatorConfig, tmp_path: Path) -> None:
+async def test_broker_of_another_fleet_is_reported_as_untrusted(operator: OperatorConfig, tmp_path: Path) -> None:
     other = Keyring.create(tmp_path / "other", "demo", now=unix_ms())
     other.issue([NewMember(id="operator", role=MemberRole.OPERATOR)], now=unix_ms())
     make_trust(other, now=unix_ms())
@@ -134,7 +142,7 @@ async def test_a_broker_of_another_fleet(operator: OperatorConfig, tmp_path: Pat
             pass
 
 
-async def test_the_same_bytes_go_out_again_after_a_lost_connection(
+async def test_request_is_resent_unchanged_after_reconnect(
     operator: OperatorConfig, coordinator: Scripted, broker: EmbeddedBroker
 ) -> None:
     coordinator.script = lambda *_: []
@@ -151,7 +159,7 @@ async def test_the_same_bytes_go_out_again_after_a_lost_connection(
     assert len(coordinator.heard) >= 2
 
 
-async def test_a_request_that_the_coordinator_confirmed_and_lost_is_repeated_when_it_is_back(
+async def test_pending_request_is_resent_when_the_coordinator_restarts(
     operator: OperatorConfig, coordinator: Scripted, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("fleetfed.sdk.client.control._FIRST_REPEAT", 2 * PATIENCE)
@@ -166,7 +174,9 @@ async def test_a_request_that_the_coordinator_confirmed_and_lost_is_repeated_whe
     assert first == second
 
 
-async def test_silence_names_the_access_list(operator: OperatorConfig, broker: EmbeddedBroker, tmp_path: Path) -> None:
+async def test_timeout_error_suggests_a_missing_acl_entry(
+    operator: OperatorConfig, broker: EmbeddedBroker, tmp_path: Path
+) -> None:
     (tmp_path / "acl").write_text("user coordinator\ntopic #\n")
     broker.reload()
     async with ControlClient(operator, timeout=PATIENCE) as client:
@@ -187,7 +197,7 @@ async def test_watching_sees_the_retained_status_and_each_change(
         assert await anext(statuses) == second
 
 
-async def test_watching_until_idle_believes_no_status_of_a_coordinator_that_is_away(
+async def test_watch_until_idle_ignores_status_of_an_offline_coordinator(
     operator: OperatorConfig, coordinator: Scripted, capsys: pytest.CaptureFixture[str]
 ) -> None:
     old = Status(state="finished", round=3, version=4)
@@ -240,14 +250,16 @@ async def test_watching_keeps_its_connection_while_commands_run(
     assert log.count(b": connected to ") == 1, log.decode()
 
 
-async def test_a_command_that_cannot_fit_is_not_sent(operator: OperatorConfig, coordinator: Scripted) -> None:
+async def test_oversized_command_is_rejected_before_sending(operator: OperatorConfig, coordinator: Scripted) -> None:
     async with ControlClient(operator) as client:
         with pytest.raises(ConfigError, match="but the limit is 65536"):
             await client.request(Command.MODEL_PUBLISH, {"data": os.urandom(70_000)})
     assert not coordinator.heard
 
 
-async def test_numbers_never_repeat_over_runs(operator: OperatorConfig, coordinator: Scripted) -> None:
+async def test_sequence_numbers_increase_across_client_sessions(
+    operator: OperatorConfig, coordinator: Scripted
+) -> None:
     from fleetfed.shared.wire.envelope import parse_header
 
     for _ in range(3):

@@ -26,7 +26,7 @@ def config(tmp_path: Path) -> ConnectionConfig:
     return ConnectionConfig(host="localhost", client_id="alice", tls=files)
 
 
-def test_each_holder_gets_another_slot_with_its_certificate(config: ConnectionConfig) -> None:
+def test_each_client_gets_a_distinct_slot_and_matching_certificate(config: ConnectionConfig) -> None:
     with contextlib.ExitStack() as held:
         taken = [held.enter_context(own_client_id(config)) for _ in range(SLOTS)]
         assert {each.client_id for each in taken} == {*slot_names("alice")}

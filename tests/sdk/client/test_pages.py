@@ -29,7 +29,7 @@ from fleetfed.shared.wire.messages import Request
     ("limit", "below", "numbers", "questions"),
     [(3, None, [7, 6, 5], 2), (100, None, [7, 6, 5, 4, 3, 2, 1], 4), (2, 3, [2, 1], 1), (9, 1, [], 0)],
 )
-async def test_a_long_list_is_asked_for_in_parts(
+async def test_long_round_list_is_fetched_in_pages(
     operator: OperatorConfig,
     coordinator: Scripted,
     limit: int,
@@ -59,7 +59,7 @@ def asked(coordinator: Scripted, name: str) -> list[Any]:
     return [request.arguments.get(name) or None for request, _, _ in coordinator.heard]
 
 
-async def test_versions_end_at_an_empty_page(operator: OperatorConfig, coordinator: Scripted) -> None:
+async def test_version_pagination_stops_at_an_empty_page(operator: OperatorConfig, coordinator: Scripted) -> None:
     answer_with(
         coordinator, *({"versions": [reply_table(VersionRow, version=n) for n in page]} for page in ((9, 8), (7,), ()))
     )
@@ -68,7 +68,7 @@ async def test_versions_end_at_an_empty_page(operator: OperatorConfig, coordinat
     assert (asked(coordinator, "below"), asked(coordinator, "limit")) == ([None, 8, 7], [5, 3, 2])
 
 
-async def test_gateways_are_asked_for_until_the_last_page(operator: OperatorConfig, coordinator: Scripted) -> None:
+async def test_gateway_pagination_continues_to_the_last_page(operator: OperatorConfig, coordinator: Scripted) -> None:
     answer_with(
         coordinator,
         *(
@@ -81,7 +81,9 @@ async def test_gateways_are_asked_for_until_the_last_page(operator: OperatorConf
     assert asked(coordinator, "after") == [None, "a"]
 
 
-async def test_devices_stop_at_the_limit_and_keep_their_filter(operator: OperatorConfig, coordinator: Scripted) -> None:
+async def test_device_pagination_keeps_the_filter_and_stops_at_the_limit(
+    operator: OperatorConfig, coordinator: Scripted
+) -> None:
     def page(*names: str) -> dict[str, Any]:
         rows = [reply_table(DeviceRow, id=name, site="north", state="ready", gateway="g") for name in names]
         return reply_table(DevicePage, devices=rows, next=names[-1], counts=reply_table(DeviceCounts))
@@ -93,7 +95,7 @@ async def test_devices_stop_at_the_limit_and_keep_their_filter(operator: Operato
     assert [asked(coordinator, name) for name in ("after", "limit", "site")] == [[None, "b"], [3, 1], ["north"] * 2]
 
 
-async def test_costs_leave_out_rounds_that_end_between_two_pages(
+async def test_cost_pagination_excludes_rounds_that_end_between_pages(
     operator: OperatorConfig, coordinator: Scripted
 ) -> None:
     def page(number: int, *, more: bool) -> dict[str, Any]:
@@ -107,7 +109,7 @@ async def test_costs_leave_out_rounds_that_end_between_two_pages(
     assert (asked(coordinator, "last")[1], asked(coordinator, "skip")) == (2, [None, 1])
 
 
-async def test_contributors_are_complete_or_unknown(operator: OperatorConfig, coordinator: Scripted) -> None:
+async def test_ask_contributors_returns_all_pages_or_none(operator: OperatorConfig, coordinator: Scripted) -> None:
     answer_with(coordinator, {"devices": ["a", "b"], "total": 3}, {"devices": ["c"], "total": 3})
     async with ControlClient(operator) as client:
         assert await ask_contributors(client, 4) == ("a", "b", "c")

@@ -85,7 +85,7 @@ def company(tmp_path: Path, fleet_pki: FleetPki) -> Iterator[Company]:
 @pytest.mark.needs("mosquitto")
 @pytest.mark.parametrize("scheme", ["", "http", "socks5"])
 @pytest.mark.parametrize("front", ["", "websocket", "alpn"])
-async def test_two_processes_with_one_password_take_every_way_and_log_no_secret(
+async def test_shared_password_connects_on_every_transport_and_is_not_logged(
     company: Company, scheme: str, front: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG, "fleetfed")
@@ -114,7 +114,7 @@ async def test_two_processes_with_one_password_take_every_way_and_log_no_secret(
 
 
 @pytest.mark.needs("mosquitto")
-async def test_a_wrong_password_is_named_and_a_new_one_is_read(
+async def test_wrong_password_is_diagnosed_and_password_file_is_reread(
     company: Company, caplog: pytest.LogCaptureFixture
 ) -> None:
     (company.directory / "token").write_text("old-secret")
@@ -126,7 +126,7 @@ async def test_a_wrong_password_is_named_and_a_new_one_is_read(
 
 
 @pytest.mark.needs("mosquitto")
-async def test_system_authorities_another_node_and_both_prefixes(
+async def test_session_connects_with_system_ca_fallback_node_and_prefixes(
     company: Company, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SSL_CERT_FILE", str(company.broker.pki.bundle()))
@@ -260,7 +260,7 @@ async def test_failed_attempts_leave_no_socket_and_no_thread(
             gc.enable()
 
 
-async def test_an_attempt_that_is_cancelled_before_the_connack_closes_its_socket() -> None:
+async def test_connect_canceled_before_connack_closes_its_socket() -> None:
     gc.disable()
     try:
         with RawBroker([], silent=True) as silent:
@@ -273,7 +273,7 @@ async def test_an_attempt_that_is_cancelled_before_the_connack_closes_its_socket
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["interrupt", "timeout"])
-async def test_a_command_ends_while_its_handshake_still_hangs(tmp_path: Path, end: str) -> None:
+async def test_command_exits_cleanly_during_a_stalled_handshake(tmp_path: Path, end: str) -> None:
     keyring = Keyring.create(tmp_path / "keys", "demo", now=unix_ms())
     keyring.issue([NewMember(id="alice", role=MemberRole.OPERATOR)], now=unix_ms())
     make_trust(keyring, now=unix_ms())

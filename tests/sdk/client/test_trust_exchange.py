@@ -25,7 +25,7 @@ def path(operator: OperatorConfig, tmp_path: Path) -> Path:
     return path
 
 
-async def test_a_list_and_a_bundle_arrive_byte_for_byte(path: Path, coordinator: Scripted) -> None:
+async def test_revocation_list_and_bundle_are_delivered_unchanged(path: Path, coordinator: Scripted) -> None:
     replies = iter([reply_table(RevocationSummary), reply_table(TrustStatus)])
     coordinator.script = lambda _, message: [coordinator.answer(message, result=next(replies))]
     delivered, _ = await asyncio.to_thread(deliver_list, path, b"the list", again="once more")
@@ -37,13 +37,13 @@ async def test_a_list_and_a_bundle_arrive_byte_for_byte(path: Path, coordinator:
     ]
 
 
-async def test_a_rejected_list_is_an_error_and_not_a_reason_to_try_again(path: Path, coordinator: Scripted) -> None:
+async def test_rejected_revocation_list_raises_rejected_error(path: Path, coordinator: Scripted) -> None:
     coordinator.script = lambda _, message: [coordinator.answer(message, error="invalid", detail="an old version")]
     with pytest.raises(RejectedError, match="an old version"):
         await asyncio.to_thread(deliver_list, path, b"the list", again="once more")
 
 
-async def test_without_an_answer_a_list_waits_and_a_bundle_fails(
+async def test_timeout_defers_list_delivery_and_fails_bundle_delivery(
     path: Path, broker: EmbeddedBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trust_exchange, "ControlClient", functools.partial(ControlClient, timeout=0.05))

@@ -31,7 +31,7 @@ def test_digits_are_those_of_scikit_learn() -> None:
     assert np.array_equal(ours.y, y)
 
 
-def test_validation_and_devices_share_nothing() -> None:
+def test_validation_and_device_partitions_are_disjoint() -> None:
     partition = datasets.load("digits", PartitionConfig(devices=10, seed=3))
     total = sum(len(part) for part in partition.devices) + len(partition.validation)
     assert total == 1797
@@ -40,7 +40,7 @@ def test_validation_and_devices_share_nothing() -> None:
     assert sorted(seen) == sorted(everything)
 
 
-def test_what_is_saved_is_what_a_device_reads(tmp_path: Path) -> None:
+def test_saved_partition_loads_unchanged_on_a_device(tmp_path: Path) -> None:
     part = datasets.load("digits", PartitionConfig(devices=4)).devices[0]
     part.save(tmp_path / "d" / "data.npz")
     read = load_dataset(DataConfig(path=tmp_path / "d" / "data.npz"))
@@ -49,7 +49,7 @@ def test_what_is_saved_is_what_a_device_reads(tmp_path: Path) -> None:
     assert np.array_equal(y, part.y)
 
 
-def test_an_archive_like_mnist(tmp_path: Path) -> None:
+def test_mnist_style_archive_is_split_into_devices_and_validation(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     arrays: dict[str, Any] = {
         "x_train": rng.integers(0, 256, (400, 28, 28), dtype=np.uint8),
@@ -63,7 +63,7 @@ def test_an_archive_like_mnist(tmp_path: Path) -> None:
     assert len(partition.validation) == 50
 
 
-def test_a_file_of_ones_own_is_dealt_out_whatever_is_learned_of_it(tmp_path: Path) -> None:
+def test_custom_file_is_partitioned_for_regression_and_autoencoders(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     numbers = zoo.load_card("digits")
     numbers = with_output(replace(numbers, inputs=(Input(shape=(3,)),)), task=Task.REGRESSION, classes=0, shape=(1,))
@@ -110,13 +110,13 @@ def test_an_archive_like_hmp_gives_one_volunteer_to_each_device(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("name", ["mnist.npz", "hmp.npz"])
-def test_the_real_archives(name: str) -> None:
+def test_real_datasets_give_every_device_enough_examples(name: str) -> None:
     partition = datasets.load(str(real_dataset(name)), PartitionConfig(devices=8))
     assert min(len(part) for part in partition.devices) >= datasets.MINIMUM
     assert partition.validation.y.max() == partition.devices[0].y.max() or name == "mnist.npz"
 
 
-def test_what_is_no_source_is_rejected(tmp_path: Path) -> None:
+def test_invalid_data_source_or_scheme_is_rejected(tmp_path: Path) -> None:
     for text, says in (("", "the file is empty"), ("no archive", "not a readable .npz")):
         (tmp_path / "x.npz").write_text(text)
         with pytest.raises(ConfigError, match=says):
@@ -136,7 +136,7 @@ def write(directory: Path, **files: int) -> None:
         np.savez(directory / f"{name}.npz", x=np.full((size, 3), number, np.float32), y=np.arange(size) % 2)
 
 
-def test_a_directory_has_a_file_for_each_device_and_a_fifth_of_each_measures(tmp_path: Path) -> None:
+def test_directory_maps_files_to_devices_and_holds_out_a_fifth(tmp_path: Path) -> None:
     write(tmp_path / "data", bath=10, kitchen=20)
     partition = datasets.load(str(tmp_path / "data"), PartitionConfig(devices=2))
     assert [len(part) for part in partition.devices] == [8, 16]
@@ -144,19 +144,19 @@ def test_a_directory_has_a_file_for_each_device_and_a_fifth_of_each_measures(tmp
     assert np.bincount(partition.validation.x[:, 0].astype(int)).tolist() == [2, 4]
 
 
-def test_a_validation_file_leaves_the_devices_theirs(tmp_path: Path) -> None:
+def test_devices_keep_all_examples_if_a_validation_file_exists(tmp_path: Path) -> None:
     write(tmp_path / "data", bath=10, kitchen=20, validation=7)
     partition = datasets.load(str(tmp_path / "data"), PartitionConfig(devices=2))
     assert [len(part) for part in (*partition.devices, partition.validation)] == [10, 20, 7]
 
 
-def test_devices_are_called_like_their_files(tmp_path: Path) -> None:
+def test_device_names_are_derived_from_file_names(tmp_path: Path) -> None:
     write(tmp_path / "data", **{"Living room": 5, "g-force": 5, "keys": 5, "d-1": 5})
     (tmp_path / "data" / "notes.txt").write_text("no data")
     assert set(datasets.files(tmp_path / "data")) == {"living-room", "device-g-force", "device-keys", "d-1"}
 
 
-def test_two_files_of_one_name_are_rejected(tmp_path: Path) -> None:
+def test_colliding_device_names_and_empty_directory_are_rejected(tmp_path: Path) -> None:
     write(tmp_path / "data", Bath=5, bath=5)
     with pytest.raises(ConfigError, match="both map to the device name 'bath'"):
         datasets.files(tmp_path / "data")
@@ -165,7 +165,7 @@ def test_two_files_of_one_name_are_rejected(tmp_path: Path) -> None:
         datasets.files(tmp_path / "empty")
 
 
-def test_all_files_that_cannot_be_used_are_named_at_once(tmp_path: Path) -> None:
+def test_all_unusable_files_are_reported_in_one_error(tmp_path: Path) -> None:
     write(tmp_path / "data", bath=10)
     (tmp_path / "data" / "attic.csv").write_text("")
     (tmp_path / "data" / "kitchen.csv").write_text("a,b,c,label\n1,2,nan,0\n")
@@ -179,7 +179,7 @@ def test_all_files_that_cannot_be_used_are_named_at_once(tmp_path: Path) -> None
     ]
 
 
-def test_columns_of_tables_may_have_other_names(tmp_path: Path) -> None:
+def test_csv_label_and_ignored_columns_are_configurable(tmp_path: Path) -> None:
     rows = "".join(f"12:{minute},{minute},5,{minute % 2}\n" for minute in range(10, 40))
     (tmp_path / "d.csv").write_text("time,a,b,rain\n" + rows)
     reading = DataConfig(label="rain", ignore=("time",))

@@ -36,7 +36,9 @@ def cases(draw: st.DrawFn) -> tuple[Labels, int, int, int]:
 
 @pytest.mark.parametrize("name", SCHEMES)
 @given(case=cases())
-def test_every_example_has_one_owner_and_every_owner_enough(name: str, case: tuple[Labels, int, int, int]) -> None:
+def test_each_example_is_assigned_once_and_devices_get_the_minimum(
+    name: str, case: tuple[Labels, int, int, int]
+) -> None:
     labels, devices, minimum, seed = case
     parts = SCHEMES[name](labels, devices, np.random.default_rng(seed), minimum)
     assert len(parts) == devices
@@ -46,7 +48,7 @@ def test_every_example_has_one_owner_and_every_owner_enough(name: str, case: tup
 
 
 @pytest.mark.parametrize("name", SCHEMES)
-def test_a_seed_repeats_a_partition(name: str) -> None:
+def test_same_seed_gives_the_same_partition(name: str) -> None:
     labels = np.random.default_rng(1).integers(0, 10, 500)
     one, two = (SCHEMES[name](labels, 7, np.random.default_rng(5), 4) for _ in range(2))
     other = SCHEMES[name](labels, 7, np.random.default_rng(6), 4)
@@ -59,7 +61,7 @@ def skew(parts: list[Indices], labels: Labels) -> float:
     return float(np.mean([np.bincount(labels[part]).max() / len(part) for part in parts]))
 
 
-def test_a_smaller_alpha_is_less_alike() -> None:
+def test_smaller_dirichlet_alpha_increases_label_skew() -> None:
     labels = np.repeat(np.arange(10), 200)
     skews = [
         np.mean(
@@ -87,7 +89,7 @@ def test_shards_give_each_device_few_labels() -> None:
     assert {len(part) for part in parts} == {60}
 
 
-def test_a_limit_keeps_a_sample() -> None:
+def test_limit_randomly_subsamples_oversized_partitions() -> None:
     parts = [np.arange(100), np.arange(100, 105)]
     kept = schemes.limit(parts, 10, np.random.default_rng(0))
     assert [len(part) for part in kept] == [10, 5]

@@ -20,13 +20,13 @@ from tests.shared.data.examples import detector
 
 @pytest.mark.parametrize("by", ["dirichlet", "shards", "iid", np.arange(300) % 5])
 @pytest.mark.parametrize("y", [Y, Y.astype(str), Y / 7])
-def test_each_example_is_dealt_once_with_its_label(by: Any, y: Any) -> None:
+def test_partition_assigns_each_example_once_with_its_label(by: Any, y: Any) -> None:
     parts = partition(np.arange(300), y, devices=5, by=by).values()
     assert sorted(np.concatenate([x for x, _ in parts])) == list(range(300))
     assert [(y[x] == labels).all() for x, labels in parts] == [True] * 5
 
 
-def test_a_column_names_the_device_of_each_example() -> None:
+def test_partition_by_column_groups_examples_by_device() -> None:
     parts = partition([10, 11, 12], [0, 1, 2], by=["attic", "bath", "attic"])
     assert {name: x.tolist() for name, (x, _) in parts.items()} == {"attic": [10, 12], "bath": [11]}
 
@@ -42,26 +42,26 @@ def test_a_column_names_the_device_of_each_example() -> None:
         ({"by": "uniform", "devices": 3}, "expected 'dirichlet'"),
     ],
 )
-def test_a_partition_that_cannot_be_made_is_named(given: dict[str, Any], words: str) -> None:
+def test_invalid_partition_arguments_raise_config_error(given: dict[str, Any], words: str) -> None:
     arguments: dict[str, Any] = {"x": [10, 11, 12], "y": [0, 1, 2]} | given
     with pytest.raises(ConfigError, match=words):
         partition(**arguments)
 
 
 @pytest.mark.parametrize(("devices", "first"), [(1, "d-01"), (99, "d-01"), (100, "d-001")])
-def test_the_ids_of_a_list_sort_in_its_order(devices: int, first: str) -> None:
+def test_generated_device_ids_sort_in_list_order(devices: int, first: str) -> None:
     ids = list(by_device(["file.npz"] * devices))
     assert (ids[0], len(ids)) == (first, devices)
     assert ids == sorted(ids)
 
 
 @pytest.mark.parametrize("data", [[], {}, X, (X, Y), iter(()), __file__], ids=lambda data: type(data).__name__)
-def test_what_is_not_the_data_of_several_devices_points_to_partition(data: Any) -> None:
+def test_unpartitioned_data_error_suggests_partition(data: Any) -> None:
     with pytest.raises(ConfigError, match="use `partition"):
         by_device(data)
 
 
-def test_a_path_is_fixed_before_a_worker_gets_it_and_keeps_its_own_holdout(
+def test_data_source_resolves_its_path_and_keeps_an_explicit_holdout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -71,7 +71,7 @@ def test_a_path_is_fixed_before_a_worker_gets_it_and_keeps_its_own_holdout(
     assert (plain.path, plain.holdout, own.holdout) == (Path.cwd() / "a.npz", 0.3, 0.1)
 
 
-def test_targets_may_be_a_list_by_output_or_have_the_names_that_keras_has() -> None:
+def test_multi_output_targets_load_from_a_list_or_by_keras_names() -> None:
     x, labels, boxes = np.ones((6, 1)), np.arange(6) % 2, np.arange(12.0).reshape(6, 2)
     card = detector((1,))
     card = replace(card, outputs=(card.outputs[0], replace(card.outputs[1], name="box_xy")))

@@ -11,7 +11,7 @@ from fleetfed.sdk.local.fleet import FleetProcesses
 from fleetfed.sdk.local.layout import FleetDirectory
 
 
-async def test_devices_that_cannot_train_say_why_until_they_start_anew(tmp_path: Path) -> None:
+async def test_not_ready_reason_is_reported_until_the_device_restarts(tmp_path: Path) -> None:
     fleet = FleetProcesses(
         FleetDirectory(tmp_path), topology.plan(devices=2, gateways=1, tiers=1, names=("attic", "bath")), broker=""
     )

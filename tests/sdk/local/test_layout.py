@@ -35,11 +35,11 @@ _TABLES = st.recursive(
 
 @hypothesis.settings(max_examples=30)
 @given(table=_TABLES)
-def test_toml_reads_back_as_it_was(table: dict[str, object]) -> None:
+def test_generated_toml_round_trips_through_tomllib(table: dict[str, object]) -> None:
     assert tomllib.loads(toml(table)) == table
 
 
-def test_every_role_reads_its_settings(tmp_path: Path) -> None:
+def test_generated_config_loads_for_every_role(tmp_path: Path) -> None:
     directory = FleetDirectory(tmp_path / "run")
     directory.prepare()
     tree = topology.plan(devices=3, gateways=2, tiers=2)
@@ -72,7 +72,7 @@ def test_every_role_reads_its_settings(tmp_path: Path) -> None:
     directory.release()
 
 
-async def test_who_is_to_answer_prometheus_is_in_its_settings_and_in_one_file(tmp_path: Path) -> None:
+async def test_metrics_endpoints_appear_in_configs_and_prometheus_targets(tmp_path: Path) -> None:
     directory = FleetDirectory(tmp_path / "run")
     directory.prepare()
     tree = topology.plan(devices=2, gateways=1, tiers=1)
@@ -99,7 +99,7 @@ async def test_who_is_to_answer_prometheus_is_in_its_settings_and_in_one_file(tm
     directory.release()
 
 
-def test_an_earlier_run_is_replaced(tmp_path: Path) -> None:
+def test_prepare_clears_the_directory_of_an_earlier_demo(tmp_path: Path) -> None:
     for _ in range(2):
         directory = FleetDirectory(tmp_path / "run")
         directory.prepare()
@@ -109,7 +109,7 @@ def test_an_earlier_run_is_replaced(tmp_path: Path) -> None:
         directory.release()
 
 
-def test_what_is_no_demo_is_left_alone(tmp_path: Path) -> None:
+def test_prepare_rejects_and_preserves_a_non_demo_directory(tmp_path: Path) -> None:
     (tmp_path / "thesis.tex").write_text("years of work")
     with pytest.raises(ConfigError, match="not from an earlier demo"):
         FleetDirectory(tmp_path).prepare()

@@ -36,18 +36,18 @@ def test_the_policy_enforces_what_the_rounds_use_and_pins_the_model() -> None:
 
 
 @pytest.mark.parametrize("asked", ["", Level.SECURE])
-def test_asking_for_what_cannot_be_is_an_error_that_helps(asked: str) -> None:
+def test_too_few_devices_for_secure_mode_error_suggests_plain_mode(asked: str) -> None:
     with pytest.raises(ConfigError, match=r"at least 4 devices.*--privacy plain"):
         choose(asked, topology.plan(devices=3, gateways=2, tiers=1), fraction=1.0)
 
 
-def test_a_fraction_leaves_room_for_chance() -> None:
+def test_minimum_cohort_leaves_a_margin_for_random_selection() -> None:
     tree = topology.plan(devices=40, gateways=2, tiers=1)
     assert choose("secure", tree, fraction=0.5).minimum_cohort == 5
 
 
 @pytest.mark.parametrize("level", Level)
-def test_every_level_says_who_could_learn_what(level: Level) -> None:
+def test_every_privacy_level_has_a_one_line_summary(level: Level) -> None:
     private = choose(level, topology.plan(devices=10, gateways=2, tiers=1), fraction=1.0)
     said = private.who_learned_what()
     assert said.startswith("Privacy: ")

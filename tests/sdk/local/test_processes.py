@@ -25,7 +25,7 @@ def python(code: str) -> tuple[str, ...]:
 WAITS = "import time; print('ready', flush=True); time.sleep(60)"
 
 
-async def test_a_line_on_stdout_says_when_it_is_ready(tmp_path: Path) -> None:
+async def test_wait_line_returns_the_ready_line_or_raises_on_exit_or_timeout(tmp_path: Path) -> None:
     supervisor = Supervisor(tmp_path)
     running = await supervisor.start("one", python("print('warming up'); print('ready on 4711'); input()"), pipe=True)
     with pytest.raises(ProcessEndedError):
@@ -38,7 +38,7 @@ async def test_a_line_on_stdout_says_when_it_is_ready(tmp_path: Path) -> None:
     await supervisor.stop(["two"])
 
 
-async def test_whoever_dies_is_named_with_the_end_of_its_log(tmp_path: Path) -> None:
+async def test_failed_process_is_reported_with_exit_status_and_log_tail(tmp_path: Path) -> None:
     supervisor = Supervisor(tmp_path)
     await supervisor.start("fine", python(WAITS))
     await supervisor.start("ill", python("import sys; print('last words', file=sys.stderr); sys.exit(7)"))
@@ -50,7 +50,7 @@ async def test_whoever_dies_is_named_with_the_end_of_its_log(tmp_path: Path) -> 
     await supervisor.stop()
 
 
-async def test_a_signal_is_named(tmp_path: Path) -> None:
+async def test_killed_process_error_names_the_signal(tmp_path: Path) -> None:
     supervisor = Supervisor(tmp_path)
     await supervisor.start("victim", python(WAITS))
     os.kill(supervisor.pid("victim"), signal.SIGKILL)
@@ -58,7 +58,9 @@ async def test_a_signal_is_named(tmp_path: Path) -> None:
     await supervisor.stop()
 
 
-async def test_stopping_is_no_failure_and_is_thorough(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stop_escalates_to_sigkill_and_reports_no_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(processes, "STOP_SECONDS", 0.2)
     stubborn = """
         import signal, time
@@ -76,7 +78,7 @@ async def test_stopping_is_no_failure_and_is_thorough(tmp_path: Path, monkeypatc
     assert running.process.returncode == -signal.SIGKILL
 
 
-async def test_a_killed_one_may_be_started_again(tmp_path: Path) -> None:
+async def test_killed_process_can_be_started_again(tmp_path: Path) -> None:
     supervisor = Supervisor(tmp_path)
     await supervisor.start("one", python(WAITS))
     first = supervisor.pid("one")
@@ -87,7 +89,7 @@ async def test_a_killed_one_may_be_started_again(tmp_path: Path) -> None:
     await supervisor.stop()
 
 
-async def test_what_somebody_stops_starts_again_if_that_is_wanted(tmp_path: Path) -> None:
+async def test_externally_killed_process_is_restarted_if_enabled(tmp_path: Path) -> None:
     restarted: asyncio.Queue[str] = asyncio.Queue()
     supervisor = Supervisor(tmp_path, on_restart=restarted.put_nowait)
     await supervisor.start("one", python(WAITS))

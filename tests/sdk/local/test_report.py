@@ -43,18 +43,18 @@ def made() -> report.Report:
     return small_report()
 
 
-def test_every_promised_key_is_there(made: report.Report) -> None:
+def test_json_report_contains_all_required_keys(made: report.Report) -> None:
     table = json.loads(json.dumps(made.to_json()))
     assert set(REQUIRED) <= set(table)
 
 
-def test_numbers_are_called_by_the_models_metric(made: report.Report) -> None:
+def test_report_keys_are_named_after_the_model_metric(made: report.Report) -> None:
     table = replace(made, metric=Metric.ERROR).to_json()
     assert (table["final_error"], table["error_by_round"]) == (0.9, [0.5, 0.9])
     assert not [name for name in table if "accuracy" in name or "score" in name]
 
 
-def test_the_figures(made: report.Report) -> None:
+def test_report_computes_scores_traffic_and_timings(made: report.Report) -> None:
     assert made.score_by_round == [0.5, 0.9]
     assert (made.rounds, made.final_score) == (2, 0.9)
     assert (made.update_bytes_mean, made.patch_bytes_mean) == (100, 50)
@@ -69,18 +69,18 @@ def test_the_figures(made: report.Report) -> None:
     assert made.identical
 
 
-def test_one_device_on_another_file_is_seen(made: report.Report) -> None:
+def test_report_detects_a_device_with_a_different_model_hash(made: report.Report) -> None:
     made.device_model_sha256["d-2"] = "bb"
     assert not made.identical
 
 
 @given(st.lists(st.tuples(st.integers(0, 40), st.integers(0, 40)), max_size=8))
-def test_the_union_is_what_counting_moments_says(intervals: list[tuple[int, int]]) -> None:
+def test_interval_union_matches_a_brute_force_count(intervals: list[tuple[int, int]]) -> None:
     moments = sum(any(start <= t < end for start, end in intervals) for t in range(5, 30))
     assert report.union(intervals, within=(5, 30)) == moments
 
 
-def test_the_plot_is_a_picture(made: report.Report, tmp_path: Path) -> None:
+def test_report_plot_writes_a_png_file(made: report.Report, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     report.plot(made, tmp_path / "accuracy.png")
     assert (tmp_path / "accuracy.png").read_bytes().startswith(b"\x89PNG")

@@ -67,7 +67,9 @@ def survivors(directory: Path) -> list[str]:
     return found
 
 
-def test_a_small_fleet_learns_and_ends_on_one_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_small_fleet_learns_and_all_devices_end_with_the_same_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     # Without what macOS lacks, and in a directory that is too deep for the address of a socket.
     monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests" / "support" / "macos"))
     directory = tmp_path / ("deep" * 25)
@@ -94,7 +96,7 @@ def test_a_small_fleet_learns_and_ends_on_one_file(tmp_path: Path, monkeypatch: 
 
 @pytest.mark.slow
 @pytest.mark.needs("mosquitto")
-def test_a_taller_tree_over_mosquitto(tmp_path: Path) -> None:
+def test_two_tier_fleet_completes_its_rounds_over_mosquitto(tmp_path: Path) -> None:
     report = run(
         tmp_path / "run",
         *("--devices", "4", "--gateways", "2", "--tiers", "2", "--rounds", "3", "--broker", "mosquitto"),
@@ -103,7 +105,7 @@ def test_a_taller_tree_over_mosquitto(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_the_default_demo_reaches_its_figures(tmp_path: Path) -> None:
+def test_default_demo_reaches_the_accuracy_in_the_readme(tmp_path: Path) -> None:
     report = run(tmp_path / "run")
     assert max(report["accuracy_by_round"]) >= 0.93
     readme = (ROOT / "README.md").read_text()
@@ -146,7 +148,7 @@ class Kept:
 
 
 @pytest.mark.slow
-def test_an_interrupt_stops_everything(tmp_path: Path) -> None:
+def test_interrupt_stops_all_processes_and_exits_130(tmp_path: Path) -> None:
     with Kept(tmp_path / "run", "--devices", "2", "--gateways", "1", "--rounds", "1000") as fleet:
         fleet.wait_for("accuracy")
         fleet.process.send_signal(signal.SIGINT)
@@ -157,7 +159,7 @@ def test_an_interrupt_stops_everything(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_whatever_is_killed_starts_again_and_the_rounds_go_on(tmp_path: Path) -> None:
+def test_killed_processes_restart_and_rounds_continue(tmp_path: Path) -> None:
     with Kept(tmp_path / "run", "--devices", "2", "--gateways", "1", "--rounds", "1000") as fleet:
         fleet.wait_for("accuracy")
         for name in ("d-02", "g-north", "coordinator"):
@@ -173,7 +175,7 @@ def test_whatever_is_killed_starts_again_and_the_rounds_go_on(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_a_kept_fleet_answers_the_command_line(tmp_path: Path) -> None:
+def test_fleet_started_with_keep_responds_to_cli_commands(tmp_path: Path) -> None:
     with Kept(tmp_path / "run", "--devices", "2", "--gateways", "1", "--rounds", "2", "--keep") as fleet:
         fleet.wait_for("keeps running")
         config = fleet.directory / "operator.toml"
@@ -239,7 +241,7 @@ def test_a_kept_fleet_answers_the_command_line(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_page_shows_the_fleet_for_as_long_as_it_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_option_serves_the_dashboard_while_the_fleet_runs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # This command receives the address in place of a browser.
     monkeypatch.setenv("BROWSER", "true")
     with Kept(tmp_path / "run", "--open", "--devices", "2", "--gateways", "1", "--rounds", "1") as fleet:

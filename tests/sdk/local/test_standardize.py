@@ -24,7 +24,7 @@ from fleetfed.shared.model.card import Scaling
         (200.0, Scaling.RAW, False),
     ],
 )
-def test_the_values_and_the_model_decide(value, scaling, expected):
+def test_need_to_standardize_depends_on_values_and_input_scaling(value, scaling, expected):
     card = zoo.load("digits", 1).card
     card = replace(card, inputs=(replace(card.inputs[0], scaling=scaling),))
     devices = [Examples(np.full((4, 8, 8, 1), value), np.zeros(4))] * 2

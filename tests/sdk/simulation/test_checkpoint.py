@@ -42,13 +42,13 @@ def test_only_the_interrupted_round_is_repeated(tmp_path: Path, settings: dict[s
     assert rows[0]["round"] == 3
 
 
-def test_a_call_that_has_ended_trains_on_only_for_more_rounds(tmp_path: Path) -> None:
+def test_finished_run_resumes_only_if_more_rounds_are_requested(tmp_path: Path) -> None:
     stopped = run(4, stop=bool, checkpoint=tmp_path / "kept")
     assert run(4, checkpoint=tmp_path / "kept").history == stopped.history
     assert results(run(5, checkpoint=tmp_path / "kept")) == results(run(5))
 
 
-def test_a_call_that_gave_up_after_aborted_rounds_tries_again(tmp_path: Path) -> None:
+def test_run_stopped_by_aborted_rounds_resumes_from_its_checkpoint(tmp_path: Path) -> None:
     with pytest.warns(UserWarning, match="10 aborted rounds"):
         run(1, pace=lambda *_: None, checkpoint=tmp_path / "kept")
     last = run(1, pace=lambda *_: 0, checkpoint=tmp_path / "kept").history[-1]
@@ -67,7 +67,9 @@ def test_a_call_that_gave_up_after_aborted_rounds_tries_again(tmp_path: Path) ->
         ({"data": PARTS | {"d-01": PARTS["d-02"]}}, "its data"),
     ],
 )
-def test_another_call_is_told_what_differs(tmp_path: Path, changes: dict[str, Any], words: str) -> None:
+def test_checkpoint_mismatch_error_names_the_changed_arguments(
+    tmp_path: Path, changes: dict[str, Any], words: str
+) -> None:
     path = tmp_path / "kept"
     run(checkpoint=path)
     before = path.read_bytes()
@@ -91,12 +93,14 @@ def test_a_corrupt_file_and_an_unusable_path_are_rejected(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     "settings", [{"server": HeavyBall()}, {"weighting": "uniform", "privacy": {"epsilon": 8.0, "participations": 5}}]
 )
-def test_state_that_it_cannot_hold_is_rejected_before_the_first_round(tmp_path: Path, settings: dict[str, Any]) -> None:
+def test_settings_incompatible_with_checkpoints_are_rejected(tmp_path: Path, settings: dict[str, Any]) -> None:
     with pytest.raises(ConfigError, match="`checkpoint` cannot be combined with"):
         run(checkpoint=tmp_path / "kept", **settings)
 
 
-def test_the_command_says_which_rounds_it_found(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_simulate_command_reports_the_round_of_its_checkpoint(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     command = ["simulate", "digits", "digits", "--rounds=1", f"--checkpoint={tmp_path / 'kept'}"]
     assert app.run(command) == app.run(command) == 0
     printed = capsys.readouterr().out

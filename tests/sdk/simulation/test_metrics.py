@@ -27,7 +27,7 @@ def trained() -> Run:
     return run(3, epochs=5)
 
 
-def test_the_metrics_of_the_fleet_and_of_its_sites_are_those_of_the_pooled_data(trained: Run) -> None:
+def test_fleet_and_site_metrics_equal_those_of_the_pooled_data(trained: Run) -> None:
     parts = partition(DIGITS.x[:1200], DIGITS.y[:1200], devices=8)
     sites = dict(zip(parts, ["north"] * 3 + ["south"] * 3 + ["east"] * 2, strict=True))
     labels = {device: {"site": site} for device, site in sites.items()}
@@ -46,14 +46,14 @@ def test_the_metrics_of_the_fleet_and_of_its_sites_are_those_of_the_pooled_data(
 
 
 @pytest.mark.parametrize("settings", [{}, {"update_bytes": 2000}])
-def test_metrics_cost_their_counts_and_do_not_change_the_model(settings: dict[str, Any]) -> None:
+def test_metrics_add_only_count_bytes_and_do_not_change_the_model(settings: dict[str, Any]) -> None:
     without, counted = run(**settings), run(metrics=["recall"], **settings)
     assert without.sha256 == counted.sha256
     assert counted.history[0]["bytes_up"] - without.history[0]["bytes_up"] == len(PARTS) * 8 * (3 + 100)
     assert "holdout_recall" not in without.history[0]
 
 
-def test_a_validation_set_has_a_confusion_matrix_without_being_asked() -> None:
+def test_validation_set_yields_a_confusion_matrix_by_default() -> None:
     found = run(validation=TEST)
     assert np.trace(found.confusion_matrix()) == round(found.history[-1]["accuracy"] * len(TEST[1]))
 
@@ -64,7 +64,7 @@ def test_the_metrics_of_the_card_are_the_default(trained: Run) -> None:
     assert "holdout_auc" not in run(1, compiled, metrics=[]).history[-1]
 
 
-def test_monitor_decides_the_target(capsys: pytest.CaptureFixture[str]) -> None:
+def test_target_applies_to_the_monitored_metric(capsys: pytest.CaptureFixture[str]) -> None:
     *earlier, last = run(30, monitor="auc", target=0.8, validation=TEST, progress=True).history
     assert max(row["auc"] for row in earlier) < 0.8 <= last["auc"]
     assert last["accuracy"] < 0.8
@@ -85,7 +85,7 @@ def test_a_run_stops_early_and_keeps_its_best_model(validation: Any, tmp_path: P
     assert (resumed.sha256, resumed.best.sha256, resumed.metrics) == (found.sha256, best.sha256, found.metrics)
 
 
-def test_a_run_without_scores_says_so() -> None:
+def test_run_without_scores_warns_and_has_no_best_model() -> None:
     with pytest.warns(UserWarning, match="no round had a usable score"):
         found = run(holdout=0, early_stopping=1)
     with pytest.warns(UserWarning, match="no round measured recall, auc"):
@@ -141,7 +141,7 @@ def test_only_a_classifier_has_metrics_per_class(trained: Run) -> None:
         regression.class_metrics()
 
 
-def test_the_plots_show_the_numbers() -> None:
+def test_plots_match_the_confusion_matrix_and_metric_values() -> None:
     found = run(metrics=["recall"], validation=TEST)
     matrix = found.plot_confusion_matrix(axes=Figure().subplots())
     assert [int(text.get_text()) for text in matrix.texts] == found.confusion_matrix().ravel().tolist()

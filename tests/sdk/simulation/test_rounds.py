@@ -34,7 +34,7 @@ def test_a_device_trains_on_the_executor_that_has_its_data() -> None:
         ({"combine": lambda updates: np.median([delta for _, delta in updates.values()], axis=0)}, 0.01),
     ],
 )
-def test_robust_rules_withstand_a_device_that_turns_the_mean(rule: dict[str, Any], step: float) -> None:
+def test_robust_rules_limit_the_effect_of_a_sign_flipping_device(rule: dict[str, Any], step: float) -> None:
     def trainer(device: str, data: Any) -> Fixed:
         return Fixed(trained(-0.2 if device == "d-01" else 0.01, examples=50))
 
@@ -63,7 +63,7 @@ def test_an_update_after_the_deadline_does_not_count() -> None:
 
 
 @pytest.mark.parametrize("pace", [-1.0, float("nan")])
-def test_a_pace_that_is_not_a_time_is_rejected(pace: float) -> None:
+def test_invalid_pace_return_value_raises_config_error(pace: float) -> None:
     with pytest.raises(ConfigError, match=f"`pace` returned {pace} for d-01"):
         run(1, pace=lambda *_: pace)
 
@@ -94,14 +94,14 @@ def test_a_patch_that_cannot_meet_its_budget_is_reported() -> None:
         run(4, update_bytes=300, server={"name": "momentum"})
 
 
-def test_a_custom_mean_gets_whole_updates() -> None:
+def test_custom_combine_with_update_bytes_is_rejected() -> None:
     with pytest.raises(ConfigError, match="`combine` receives whole updates"):
         run(1, combine=lambda updates: 0, update_bytes=4000)
 
 
 @pytest.mark.tensorflow
 @pytest.mark.filterwarnings("ignore")
-def test_a_sketch_leaves_frozen_layers_alone_and_learns_with_batch_normalization() -> None:
+def test_sketch_keeps_frozen_layers_and_learns_with_batch_norm() -> None:
     import keras
 
     keras.utils.set_random_seed(1)

@@ -23,7 +23,7 @@ from fleetfed.shared.model.table import read_weights
 from fleetfed.shared.wire.messages import Command
 
 
-def test_an_own_optimizer_keeps_its_state_as_an_object_and_as_a_factory() -> None:
+def test_custom_optimizer_keeps_its_state_as_object_or_factory() -> None:
     same = (HeavyBall(), "fleetfed_testing.trainers:HeavyBall", {"name": "momentum", "beta1": 0.5})
     (file,) = {run(server=each).sha256 for each in same}
     assert file != run().sha256
@@ -38,7 +38,7 @@ class Hoarding:
         return mean
 
 
-def test_a_state_that_cannot_be_kept_is_not_lost_in_silence() -> None:
+def test_unserializable_optimizer_state_raises_step_error() -> None:
     with pytest.raises(StepError, match="means has type list"):
         run(server=f"{__name__}:Hoarding")
 
@@ -56,7 +56,7 @@ def test_a_model_of_four_weights_converges(seed: int) -> None:
     np.testing.assert_allclose(read_weights(result.model, card.table), [0.5, 1, 2, 3], atol=0.01)
 
 
-def test_private_rounds_cost_epsilon_and_devices_keep_their_ledgers() -> None:
+def test_dp_rounds_spend_epsilon_until_device_budgets_are_exhausted() -> None:
     privacy = {"noise_multiplier": 5.0, "participations": 2, "clip": 0.1, "epsilon": 8.0}
     with pytest.warns(UserWarning, match="privacy_budget"):
         result = run(3, privacy=privacy, weighting="uniform")
@@ -65,9 +65,7 @@ def test_private_rounds_cost_epsilon_and_devices_keep_their_ledgers() -> None:
         run(1, result, privacy=privacy, weighting="uniform")
 
 
-async def test_the_rounds_of_a_real_coordinator_are_found_with_their_plans_and_contributors(
-    world: World, north: ScriptedGateway
-) -> None:
+async def test_recorded_rounds_returns_coordinator_plans_and_contributors(world: World, north: ScriptedGateway) -> None:
     hashes = []
     await world.ask(Command.ROUND_START, rounds=3)
     for devices in (["a", "b", "c"], ["a", "c"]):
@@ -83,7 +81,7 @@ async def test_the_rounds_of_a_real_coordinator_are_found_with_their_plans_and_c
     ]
 
 
-def test_a_replay_creates_no_database_where_there_is_none(tmp_path: Path) -> None:
+def test_replay_without_a_database_fails_and_creates_none(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"has no coordinator\.db"):
         recorded_rounds(tmp_path)
     assert not list(tmp_path.iterdir())

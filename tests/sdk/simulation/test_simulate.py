@@ -18,13 +18,13 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 
 
-def test_it_learns_and_stops_at_its_target() -> None:
+def test_simulation_learns_and_stops_at_the_target_accuracy() -> None:
     history = run(30, epochs=5, validation=(DIGITS.x[300:600], DIGITS.y[300:600]), target=0.6).history
     assert history[-2]["accuracy"] < 0.6 <= history[-1]["accuracy"]
     assert history[-1]["participants"] == tuple(PARTS)
 
 
-def test_only_the_seed_decides_and_neither_workers_nor_order_nor_a_pause(tmp_path: Path) -> None:
+def test_result_depends_on_seed_but_not_on_workers_order_or_pauses(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"fraction": 0.7, "server": "momentum"}
     for name, (x, y) in PARTS.items():
         np.savez(tmp_path / f"{name}.npz", x=x, y=y)
@@ -35,7 +35,7 @@ def test_only_the_seed_decides_and_neither_workers_nor_order_nor_a_pause(tmp_pat
     assert run(model=as_run("digits"), seed=2, **settings).sha256 != whole
 
 
-def test_tables_are_read_by_their_column_names_and_raw_units_are_named(tmp_path: Path) -> None:
+def test_csv_columns_are_matched_by_name_and_raw_units_cause_a_warning(tmp_path: Path) -> None:
     names = np.array([*(f"p{n}" for n in range(64)), "label"])
 
     def write(orders: list[Any]) -> Path:
@@ -82,12 +82,12 @@ def test_tables_are_read_by_their_column_names_and_raw_units_are_named(tmp_path:
         ({"model": 7}, "got int"),
     ],
 )
-def test_mistakes_are_named(given: dict[str, Any], words: str) -> None:
+def test_invalid_simulate_arguments_raise_config_error(given: dict[str, Any], words: str) -> None:
     with pytest.raises(ConfigError, match=words):
         run(**given)
 
 
-def test_a_cohort_that_was_lowered_for_few_devices_is_announced(capsys: pytest.CaptureFixture[str]) -> None:
+def test_automatically_lowered_minimum_cohort_prints_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
     few = dict(list(PARTS.items())[:3])
     for data, given, warned in ((few, {}, True), (few, {"minimum_cohort": 3}, False), (PARTS, {}, False)):
         run(1, data=data, progress=True, max_steps=1, **given)

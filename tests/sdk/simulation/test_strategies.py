@@ -79,7 +79,7 @@ def accuracy(rounds: int, data: Any, **settings: Any) -> float:
 
 
 @pytest.mark.parametrize("dissimilarity", [1, 10])
-def test_scaffold_finds_the_minimum_however_the_gradients_differ(dissimilarity: float) -> None:
+def test_scaffold_converges_despite_gradient_dissimilarity(dissimilarity: float) -> None:
     """Karimireddy et al. 2020, section 7.2: two devices, ten local steps; the mean of both has its minimum at 0."""
     devices = {"a": Quadratic(2, dissimilarity), "b": Quadratic(0, -dissimilarity)}
     settings: dict[str, Any] = {"epochs": 10, "learning_rate": 0.05, "momentum": 0}
@@ -87,7 +87,7 @@ def test_scaffold_finds_the_minimum_however_the_gradients_differ(dissimilarity: 
     assert abs(minimum_found(devices, 25, scaffold=True, **settings)) < 0.01
 
 
-def test_scaffold_in_tflite_gives_each_device_the_others_gradients() -> None:
+def test_scaffold_in_tflite_corrects_a_device_toward_the_fleet_step() -> None:
     """With one step on all examples, a corrected device moves as the whole fleet did in the round before."""
     data = {"a": (X[:16], Y[:16]), "b": (X[16:32], Y[16:32])}
     settings: dict[str, Any] = {"data": data, "holdout": 0, "momentum": 0, "learning_rate": 0.003, **EXACT}
@@ -104,7 +104,7 @@ def test_scaffold_in_tflite_gives_each_device_the_others_gradients() -> None:
 
 
 @pytest.mark.parametrize("momentum", [0, 0.9])
-def test_fednova_does_not_favour_the_device_that_works_more(momentum: float) -> None:
+def test_fednova_does_not_favor_the_device_with_more_local_steps(momentum: float) -> None:
     """Wang et al. 2020, section 3: the minima are -1 and 1, and one device takes four times as many steps."""
     devices = {"a": Quadratic(1, 1), "b": Quadratic(1, -1)}
     settings: dict[str, Any] = {
@@ -143,7 +143,7 @@ def on_uneven_data(**server: Any) -> float:
     ],
     ids=lambda server: server["name"],
 )
-def test_server_optimizers_beat_fedavg_on_uneven_data(server: dict[str, Any]) -> None:
+def test_server_optimizers_beat_fedavg_on_non_iid_data(server: dict[str, Any]) -> None:
     """Hsu et al. 2019, section 4.2, and Reddi et al. 2021, section 5: Dirichlet(0.1), one epoch, ten devices."""
     assert on_uneven_data(**server) > on_uneven_data(name="fedavg") + 0.1
 
@@ -177,6 +177,6 @@ def beside_hostile_devices(rule: str) -> float:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", ["median", "trimmed_mean"])
-def test_robust_rules_learn_beside_hostile_devices(rule: str) -> None:
+def test_robust_rules_learn_despite_byzantine_devices(rule: str) -> None:
     """Blanchard et al. 2017, section 6: 20 devices with even data; here a fifth of them send Gaussian noise."""
     assert beside_hostile_devices("none") < 0.3 < 0.6 < beside_hostile_devices(rule)

@@ -37,7 +37,7 @@ class Killing(Executor):
         return self._submit(task, *arguments)
 
 
-def test_processes() -> None:
+def test_process_pool_executor_gives_the_same_model() -> None:
     with ProcessPoolExecutor(2, multiprocessing.get_context("spawn")) as executor:
         assert run(executor=executor).sha256 == run().sha256
 
@@ -52,7 +52,7 @@ print(serializer.serialize(function(*arguments, **named)), end="")
 """
 
 
-def test_tasks_and_results_travel_as_globus_compute_sends_them() -> None:
+def test_tasks_and_results_survive_globus_compute_serialization() -> None:
     """The service cannot be run without an account; its SDK turns a call into text, which another process runs."""
     serializer = pytest.importorskip("globus_compute_sdk.serialize").ComputeSerializer()
 
@@ -71,7 +71,7 @@ def test_tasks_and_results_travel_as_globus_compute_sends_them() -> None:
         assert run(data=data, executor={"d-01": one, "d-02": other}).sha256 == run(data=data).sha256
 
 
-def test_dask_goes_on_without_a_worker(tmp_path: Path) -> None:
+def test_dask_run_gives_the_same_model_after_a_worker_is_killed(tmp_path: Path) -> None:
     distributed = pytest.importorskip("distributed")
     with distributed.Client(n_workers=2, threads_per_worker=1, host="127.0.0.1", dashboard_address=None) as client:
         executor = Killing(client.get_executor(pure=False).submit, tmp_path / "killed")
@@ -79,7 +79,7 @@ def test_dask_goes_on_without_a_worker(tmp_path: Path) -> None:
     assert (tmp_path / "killed").exists()
 
 
-def test_ray_goes_on_without_a_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ray_run_gives_the_same_model_after_a_worker_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # Ray then stays on the loopback interface, and reports nothing to its makers.
     monkeypatch.setenv("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")
     monkeypatch.setenv("RAY_USAGE_STATS_ENABLED", "0")

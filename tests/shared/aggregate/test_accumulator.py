@@ -73,7 +73,7 @@ def in_lanes(ring: Ring, updates: list[Update]) -> np.ndarray:
 
 
 @pytest.mark.parametrize("bits", [2, 4, 7, 8, 9, 12])
-def test_hundreds_of_contributions_are_what_their_lanes_add_up_to(bits: int) -> None:
+def test_accumulating_hundreds_of_updates_equals_packed_lane_sum(bits: int) -> None:
     ring = ring_for((30, 7), bits, 700)
     rng = np.random.default_rng(bits)
     extreme = np.full(ring.layout.dimension, -levels(bits), dtype=np.int8 if bits <= 8 else np.int16)
@@ -91,7 +91,7 @@ def test_hundreds_of_contributions_are_what_their_lanes_add_up_to(bits: int) -> 
 
 @given(st.data())
 @settings(max_examples=60)
-def test_what_is_taken_out_and_put_in_never_leaves_the_ring(data: st.DataObject) -> None:
+def test_any_sequence_of_adds_and_subtracts_matches_the_lane_sum(data: st.DataObject) -> None:
     bits = data.draw(st.integers(2, 8))
     # No lane wider than it must be: between two flushes the change may be larger than any sum.
     lane = data.draw(st.integers(max(4, bits), 16))
@@ -149,7 +149,7 @@ def trees(draw: st.DrawFn) -> tuple[Ring, list[Update], Callable[[list[Update]],
 
 @given(trees())
 @settings(max_examples=150)
-def test_flat_equals_any_tree_in_any_order_bit_for_bit(
+def test_tree_aggregation_in_any_order_equals_flat_sum_bit_for_bit(
     case: tuple[Ring, list[Update], Callable[[list[Update]], PartialSum]],
 ) -> None:
     ring, updates, tree = case
@@ -162,7 +162,7 @@ def test_flat_equals_any_tree_in_any_order_bit_for_bit(
 
 
 @given(trees(), st.data())
-def test_subtracting_equals_never_having_added(
+def test_subtracting_updates_equals_the_sum_of_the_remaining_ones(
     case: tuple[Ring, list[Update], Callable[[list[Update]], PartialSum]], data: st.DataObject
 ) -> None:
     ring, updates, _ = case
@@ -178,7 +178,7 @@ def test_subtracting_equals_never_having_added(
 
 
 @given(st.integers(0, 8), st.data())
-def test_masked_words_add_merge_and_leave_like_plain_ones(members: int, data: st.DataObject) -> None:
+def test_masked_sum_is_exact_after_merge_and_unmerge_in_any_order(members: int, data: st.DataObject) -> None:
     """Words that mean nothing: no order, no tier and no detour over the wire changes their sum; what leaves is gone."""
     ring = ring_for()
     rng = np.random.default_rng(data.draw(st.integers(0, 2**32)))
@@ -214,7 +214,7 @@ def test_masked_words_are_not_copied_and_their_size_is_checked() -> None:
     assert reason(lambda: decode_masked(raw, ring, count=ring.capacity + 1)) is RejectReason.COHORT_FULL
 
 
-def test_what_was_never_merged_cannot_be_taken_out() -> None:
+def test_unmerge_rejects_excess_count_and_different_ring() -> None:
     ring = ring_for()
     total = Accumulator(ring, capacity=5)
     partial = flat(ring, [update(ring, 1)])
@@ -236,7 +236,7 @@ def test_extreme_values_of_a_full_cohort_do_not_overflow() -> None:
     check_partial(partial)
 
 
-def test_a_report_consumes_the_sum() -> None:
+def test_accumulator_cannot_be_used_after_report() -> None:
     ring = ring_for()
     total = Accumulator(ring, capacity=5)
     one = update(ring, 1)
@@ -259,7 +259,7 @@ def reason(call: Callable[[], object]) -> RejectReason:
     return error.value.reason
 
 
-def test_a_rejected_contribution_changes_nothing() -> None:
+def test_rejected_contribution_leaves_the_accumulator_unchanged() -> None:
     ring = ring_for()
     total = Accumulator(ring, capacity=3)
     values, meta = update(ring, 1)
@@ -288,7 +288,7 @@ def test_a_rejected_contribution_changes_nothing() -> None:
     assert np.array_equal(partial.words, in_lanes(ring, [(values, meta)]))
 
 
-def test_capacity_is_what_the_lanes_can_hold() -> None:
+def test_capacity_of_zero_or_above_the_lane_limit_is_rejected() -> None:
     ring = ring_for(bits=4, cap=50)
     with pytest.raises(ValueError, match="capacity"):
         Accumulator(ring, capacity=ring.capacity + 1)
@@ -297,7 +297,7 @@ def test_capacity_is_what_the_lanes_can_hold() -> None:
     assert ring.capacity * 7 <= ring.layout.lane_max < (ring.capacity + 1) * 7
 
 
-def test_the_callers_memory_is_used_in_place() -> None:
+def test_accumulator_uses_the_supplied_buffer_in_place() -> None:
     ring = ring_for()
     words = ring.layout.zeros()
     total = Accumulator(ring, capacity=10, words=words)
@@ -306,7 +306,7 @@ def test_the_callers_memory_is_used_in_place() -> None:
     assert words.any()
 
 
-def test_a_wrong_sum_does_not_pass_for_a_partial() -> None:
+def test_partial_sum_with_corrupt_word_or_wrong_count_is_rejected() -> None:
     ring = ring_for()
     partial = flat(ring, [update(ring, i) for i in range(3)])
     wrong = partial.words.copy()
@@ -317,7 +317,7 @@ def test_a_wrong_sum_does_not_pass_for_a_partial() -> None:
         encode_words(PartialSum(ring, wrong, 3))
 
 
-def test_a_partial_body_is_bound_to_its_count() -> None:
+def test_partial_sum_body_decodes_only_with_matching_count_and_ring() -> None:
     ring = ring_for()
     partial = flat(ring, [update(ring, i) for i in range(5)])
     body = encode_words(partial)
@@ -331,7 +331,7 @@ def test_a_partial_body_is_bound_to_its_count() -> None:
     assert reason(lambda: decode_words(body, ring_for((40, 3, 99)), count=5)) is RejectReason.DECOMPRESSION
 
 
-def test_ring_parts_must_fit() -> None:
+def test_ring_rejects_mismatched_lane_and_meta_layouts() -> None:
     ring = ring_for()
     with pytest.raises(ValueError, match="does not match"):
         Ring(ring.layout, ring_for((40, 3)).meta, 4)
@@ -347,7 +347,7 @@ def narrow_sum(*rows: list[int]) -> PartialSum:
     return total.report()
 
 
-def test_a_sum_of_more_updates_than_expected_counts_unless_it_wrapped() -> None:
+def test_sum_of_more_updates_than_expected_is_accepted_unless_it_wraps() -> None:
     fits = narrow_sum(*[[25, -25, 3]] * 5)
     assert (check_partial(fits).count, fits.values().tolist()) == (5, [125, -125, 15])
     for row in ([26, 0, 0], [0, 0, -26], [26, -26, 0]):
@@ -358,7 +358,7 @@ def test_a_sum_of_more_updates_than_expected_counts_unless_it_wrapped() -> None:
             assert caught.value.reason is RejectReason.WRAPPED
 
 
-def test_the_checksum_tells_corruption_from_wrap_around() -> None:
+def test_checksum_distinguishes_corruption_from_wraparound() -> None:
     partial = narrow_sum([1, 2, 3], [1, 2, 3])
     partial.words[0] += np.uint64(1)
     with pytest.raises(RemoteProtocolError) as caught:

@@ -23,7 +23,9 @@ def added(*each: list[int]) -> list[int]:
 
 
 @given(st.lists(st.tuples(st.floats(0, 1), st.floats(-3e7, 3e7), st.floats(0, 3e7)), min_size=1, max_size=8))
-def test_the_sum_has_mean_and_variance_of_the_devices_that_answered(drawn: list[tuple[float, float, float]]) -> None:
+def test_analytics_sum_decodes_to_mean_and_variance_of_responding_devices(
+    drawn: list[tuple[float, float, float]],
+) -> None:
     profiles = [(share, 1 - share, mean, deviation) for share, mean, deviation in drawn]
     words = added(*(encode_analytics(ANALYTICS, None, profile) for profile in (*profiles, ())))
     comparison, summed = decode_analytics(ANALYTICS, words, count=len(profiles) + 1, metric=Metric.ACCURACY)
@@ -41,13 +43,13 @@ def test_scores_are_weighted_by_examples_and_each_device_has_one_vote() -> None:
     assert decode_analytics(ANALYTICS, words, count=3, metric=Metric.ACCURACY) == (expected, None)
 
 
-def test_numbers_beyond_a_word_are_cut() -> None:
+def test_oversized_analytics_values_are_clamped_and_still_decode() -> None:
     huge = Comparison(examples=100, newer=1e30, older=0.0, better=0, worse=1)
     words = added(encode_analytics(ANALYTICS, huge, (0.5, 0.5, -1e30, 1e30)))
     assert None not in decode_analytics(ANALYTICS, words, count=1, metric=Metric.ERROR)
 
 
-def test_a_device_can_inflate_no_word() -> None:
+def test_inflated_analytics_words_are_rejected_as_out_of_range() -> None:
     honest = encode_analytics(ANALYTICS, BETTER, (0.5, 0.5, -3.0, 2.0))
     lies = [[word + (at == place) * 2**30 for at, word in enumerate(honest)] for place in range(len(honest))]
     for words in (

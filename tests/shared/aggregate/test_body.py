@@ -31,7 +31,7 @@ def vector(peak: int, dimension: int, seed: int = 0) -> np.ndarray:
 
 @pytest.mark.parametrize("peak", PEAKS)
 @pytest.mark.parametrize("dimension", [1, 2, 3, 5, 16, 1001])
-def test_round_trip_at_every_width(peak: int, dimension: int) -> None:
+def test_body_round_trips_at_every_symbol_width(peak: int, dimension: int) -> None:
     values = vector(peak, dimension)
     meta = np.array([1, 2**63, 5], dtype=np.uint64)
     body = encode_body(values, meta, limit=peak)
@@ -44,7 +44,7 @@ def test_round_trip_at_every_width(peak: int, dimension: int) -> None:
 
 
 @given(st.lists(st.integers(-7, 7), min_size=1, max_size=60), st.sampled_from([np.int8, np.int16, np.int64]))
-def test_round_trip_of_any_four_bit_symbols(values: list[int], kind: type) -> None:
+def test_body_round_trips_any_four_bit_symbols(values: list[int], kind: type) -> None:
     array: NDArray[Any] = np.array(values, dtype=kind)
     back, meta = decode_body(encode_body(array, limit=7), dimension=array.size, limit=7)
     assert back.dtype == np.int8
@@ -103,7 +103,7 @@ def body_of(peak: int, packed: bytes) -> bytes:
     return peak.to_bytes(8, "little") + compress(packed, level=1)
 
 
-def test_each_attack_has_its_reason() -> None:
+def test_invalid_body_is_rejected_with_the_matching_reason() -> None:
     good = encode_body(vector(7, 9), limit=7)
     assert reason(good[:5]) is RejectReason.TRUNCATED
     assert reason(good[:-1]) is RejectReason.TRUNCATED
@@ -121,12 +121,12 @@ def test_each_attack_has_its_reason() -> None:
     assert reason(body_of(200, bytes([145, *bytes(8), 1, *bytes(8)])), limit=200) is RejectReason.OUT_OF_RANGE
 
 
-def test_encoding_rejects_what_the_receiver_would() -> None:
+def test_encode_body_rejects_values_above_the_limit() -> None:
     with pytest.raises(ValueError, match="magnitude 8"):
         encode_body(np.array([1, -8]), limit=7)
 
 
-def test_sparse_four_bit_symbols_come_close_to_their_entropy() -> None:
+def test_sparse_four_bit_symbols_compress_to_near_their_entropy() -> None:
     rng = np.random.default_rng(3)
     values = np.clip(np.rint(rng.normal(0, 0.8, 500_000)), -7, 7).astype(np.int8)
     _, counts = np.unique(values, return_counts=True)

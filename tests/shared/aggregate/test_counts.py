@@ -19,7 +19,7 @@ def words(counts: tuple[float, ...]) -> np.ndarray:
     )
 
 
-def test_a_device_that_did_not_count_adds_nothing() -> None:
+def test_device_without_prediction_counts_is_excluded_from_totals() -> None:
     assert LAYOUT.decode(words(())).counts is None
     found = LAYOUT.decode(words(HONEST) + words(()) + words(HONEST)).counts
     assert found is not None
@@ -34,7 +34,7 @@ def test_impossible_counts_are_rejected(place: int, word: int) -> None:
         LAYOUT.decode(forged)
 
 
-def test_a_device_counts_for_at_most_four_usual_ones_in_a_plain_round() -> None:
+def test_plain_round_caps_device_counts_at_four_times_the_typical_size() -> None:
     each = [words(HONEST), words(HONEST), words((1e9, 0, 0, 1e9, 0, 0, 1e9, 0))]
     found = LAYOUT.decode(LAYOUT.level_holdout(np.sum(each, axis=0), each)).counts
     assert found is not None

@@ -67,7 +67,7 @@ def test_the_layout_is_planar_with_meta_words_at_the_end() -> None:
 
 
 @pytest.mark.parametrize("lane_bits", [4, 7, 8, 9, 16, 21, 32, 33, 64])
-def test_more_coordinates_than_one_step_and_every_boundary_value(lane_bits: int) -> None:
+def test_large_vector_of_boundary_values_round_trips_through_lanes(lane_bits: int) -> None:
     layout = LaneLayout(dimension=50_001, lane_bits=lane_bits)
     edge = np.array([layout.lane_min, layout.lane_max, 0, -1, 1])
     values = np.resize(edge, layout.dimension)
@@ -102,7 +102,7 @@ def test_lane_bits_follow_the_overflow_rule(bits: int, cap: int, guard: int, exp
 
 
 @given(st.integers(2, 16), st.integers(1, 100_000), st.integers(0, 4))
-def test_no_wider_lane_is_free_and_none_overflows(bits: int, cap: int, guard: int) -> None:
+def test_chosen_lane_width_maximizes_lanes_per_word_without_overflow(bits: int, cap: int, guard: int) -> None:
     k = choose_lane_bits(bits, cap, guard)
     assert cap * levels(bits) <= 2 ** (k - 1 - guard) - 1
     assert 64 // (k + 1) < 64 // k
@@ -122,7 +122,7 @@ def test_impossible_layouts_are_rejected() -> None:
             LaneLayout(*bad)
 
 
-def test_what_does_not_fit_is_rejected_and_changes_nothing() -> None:
+def test_add_rejects_invalid_values_and_leaves_words_unchanged() -> None:
     layout = LaneLayout(dimension=5, lane_bits=8, meta_words=1)
     words, meta = layout.zeros(), np.array([1], dtype=np.uint64)
     rejected: tuple[tuple[NDArray[Any], NDArray[Any], RejectReason], ...] = (

@@ -28,7 +28,7 @@ ONE = Contribution(
 COUNT, WEIGHT, EXAMPLES, TRAINING, HELD, SCORE, LOSS, WORK, CLIPPED, RMS = 0, 1, 2, 3, 4, 5, 6, 7, 8, 10
 
 
-def test_a_lie_about_held_out_examples_has_one_devices_say() -> None:
+def test_inflated_holdout_count_is_capped_at_the_median() -> None:
     layout = MetaLayout(sizes=(3,), weight_cap=9)
 
     def words(examples: int, correct: int) -> Words:
@@ -53,7 +53,7 @@ def test_a_lie_about_held_out_examples_has_one_devices_say() -> None:
     assert said.holdout_loss == pytest.approx(0.5, abs=1e-3)
 
 
-def test_words_are_as_the_table_says() -> None:
+def test_contribution_encodes_to_the_documented_meta_words() -> None:
     assert LAYOUT.words == meta_words(2) == 12
     assert LAYOUT.encode(ONE).tolist() == [
         1,
@@ -71,12 +71,12 @@ def test_words_are_as_the_table_says() -> None:
     ]
 
 
-def test_a_perfect_accuracy_may_have_a_rounding_error() -> None:
+def test_accuracy_just_above_one_decodes_as_one() -> None:
     perfect = replace(ONE, holdout_examples=10**6, holdout_score=1 + 1e-7)
     assert LAYOUT.decode(LAYOUT.encode(perfect), count=1).holdout_score == 1
 
 
-def test_one_contribution_comes_back() -> None:
+def test_single_contribution_round_trips_through_meta_words() -> None:
     meta = LAYOUT.decode(LAYOUT.encode(ONE), count=1)
     assert (meta.count, meta.weight, meta.examples) == (1, 4, 600)
     assert meta.training_loss == 0.5
@@ -131,7 +131,7 @@ def test_sums_decode_to_the_exact_totals_and_means(cohort: list[Contribution]) -
         assert meta.log2_rms[i] == pytest.approx(np.mean([c.log2_rms[i] for c in cohort]), abs=2.0**-8)
 
 
-def test_an_error_may_be_any_number_up_to_what_a_word_holds() -> None:
+def test_error_metric_may_exceed_one_and_is_clamped_to_the_word_range() -> None:
     layout = replace(LAYOUT, metric=Metric.ERROR)
     errors = [12.5, 1e300]
     each = [layout.encode(replace(ONE, holdout_score=error)) for error in errors]
@@ -141,7 +141,7 @@ def test_an_error_may_be_any_number_up_to_what_a_word_holds() -> None:
     assert total.holdout_score == pytest.approx((20 * 12.5 + 2**30) / 40)
 
 
-def test_tensors_that_did_not_move_and_absurd_ones_stay_within_a_word() -> None:
+def test_infinite_rms_and_huge_losses_are_clamped_to_the_word_range() -> None:
     words = LAYOUT.encode(replace(ONE, log2_rms=(-math.inf, math.inf), holdout_loss=1e300, training_loss=math.inf))
     meta = LAYOUT.decode(words, count=1)
     assert meta.log2_rms == (-24.0, 8.0)
@@ -171,7 +171,7 @@ def test_the_largest_cohort_cannot_overflow_a_word() -> None:
         {"log2_rms": (0.0,)},
     ],
 )
-def test_nonsense_is_not_encoded(bad: dict) -> None:
+def test_encoding_an_invalid_contribution_raises_value_error(bad: dict) -> None:
     with pytest.raises(ValueError):
         LAYOUT.encode(replace(ONE, **bad))
 
@@ -193,7 +193,7 @@ def test_nonsense_is_not_encoded(bad: dict) -> None:
         (RMS + 1, 32 * 256 + 1, r"log2_rms\[1\]"),
     ],
 )
-def test_each_impossible_word_is_rejected_by_name(word: int, value: int, name: str) -> None:
+def test_out_of_range_meta_word_is_rejected_with_its_field_name(word: int, value: int, name: str) -> None:
     words = LAYOUT.encode(ONE)
     words[word] = value
     with pytest.raises(RemoteProtocolError, match=name) as error:

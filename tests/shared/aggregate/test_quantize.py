@@ -26,7 +26,7 @@ GRID = Grid(sizes=(40_000, 3, 70_000), clips=(0.01, 2.0, 1e-4), bits=4)
 
 
 @pytest.mark.parametrize("bits", [2, 3, 4, 8, 9, 16])
-def test_values_never_leave_the_range_whatever_the_delta(bits: int) -> None:
+def test_extreme_deltas_are_clipped_to_the_quantization_range(bits: int) -> None:
     grid = Grid((6,), (1.0,), bits)
     delta = np.array([1e30, -1e30, 1.0, -1.0, np.nextafter(1, 2), 0.0], dtype=np.float32)
     for seed in range(200):
@@ -36,7 +36,7 @@ def test_values_never_leave_the_range_whatever_the_delta(bits: int) -> None:
 
 
 @pytest.mark.parametrize(("bits", "kind"), [(2, np.float32), (4, np.float32), (8, np.float64), (12, np.float32)])
-def test_rounding_is_unbiased(bits: int, kind: type) -> None:
+def test_stochastic_rounding_is_unbiased(bits: int, kind: type) -> None:
     grid = Grid((400,), (1.0,), bits)
     delta: NDArray[Any] = rng(1).uniform(-1, 1, 400).astype(kind)
     draws, source = 2000, rng(2)
@@ -67,7 +67,7 @@ def test_the_sum_of_many_devices_gives_the_weighted_mean_within_the_rounding_bou
     assert np.abs(mean - exact / sum(weights)).max() > 0
 
 
-def test_a_device_with_little_weight_moves_the_sum_in_proportion() -> None:
+def test_quantized_values_scale_with_device_weight() -> None:
     grid = Grid((10_000,), (1.0,), bits=8, weight_cap=10)
     delta = np.full(10_000, 0.5, dtype=np.float32)
     q = quantize(delta, grid, weight=1, rng=rng())
@@ -75,14 +75,14 @@ def test_a_device_with_little_weight_moves_the_sum_in_proportion() -> None:
     assert q.log2_rms[0] == pytest.approx(math.log2(0.05), abs=1e-5)
 
 
-def test_a_delta_too_large_for_its_square_is_still_clipped_and_counted() -> None:
+def test_delta_whose_square_overflows_is_clipped_and_counted() -> None:
     q = quantize(np.full(5, 1e30, dtype=np.float32), Grid((5,), (1.0,), bits=4), weight=1, rng=rng())
     assert q.values.tolist() == [7] * 5
     assert q.clipped == (5,)
     assert q.log2_rms == (math.inf,)
 
 
-def test_a_hostile_weight_cannot_exceed_the_cap() -> None:
+def test_quantize_rejects_weight_below_one_or_above_the_cap() -> None:
     for weight in (0, -1, 9):
         with pytest.raises(ValueError, match="weight"):
             quantize(deltas(GRID, 0), Grid(GRID.sizes, GRID.clips, 4, weight_cap=8), weight=weight, rng=rng())
@@ -100,7 +100,7 @@ def test_clip_counts_and_rms_are_reported_per_tensor() -> None:
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("at", [0, 40_001, 109_999])
 @pytest.mark.parametrize("bits", [4, 16])
-def test_nan_and_infinity_are_rejected_wherever_they_are(bad: float, at: int, bits: int) -> None:
+def test_quantize_rejects_nan_and_infinity_at_any_position(bad: float, at: int, bits: int) -> None:
     grid = Grid(GRID.sizes, GRID.clips, bits)
     delta = deltas(grid, 0)
     delta[at] = bad
@@ -108,7 +108,7 @@ def test_nan_and_infinity_are_rejected_wherever_they_are(bad: float, at: int, bi
         quantize(delta, grid, weight=1, rng=rng())
 
 
-def test_inputs_are_left_alone_and_the_generator_alone_decides() -> None:
+def test_quantize_is_deterministic_per_seed_and_does_not_modify_inputs() -> None:
     delta = deltas(GRID, 0)
     before = delta.copy()
     first = quantize(delta, GRID, weight=1, rng=rng(7))
@@ -120,7 +120,7 @@ def test_inputs_are_left_alone_and_the_generator_alone_decides() -> None:
 
 
 @given(st.integers(2, 16), st.floats(1e-8, 1e8), st.integers(0, 2**32))
-def test_scale_does_not_matter(bits: int, clip: float, seed: int) -> None:
+def test_scaling_delta_and_clip_together_preserves_quantized_values(bits: int, clip: float, seed: int) -> None:
     unit = Grid((50,), (1.0,), bits)
     scaled = Grid((50,), (clip,), bits)
     delta = rng(seed).standard_normal(50)
@@ -130,7 +130,7 @@ def test_scale_does_not_matter(bits: int, clip: float, seed: int) -> None:
     assert np.count_nonzero(a - b) <= 2
 
 
-def test_memory_stays_near_the_results() -> None:
+def test_quantize_peak_memory_is_close_to_the_output_size() -> None:
     grid = Grid((500_000,), (0.01,), bits=4)
     delta = deltas(grid, 0)
     tracemalloc.start()

@@ -64,7 +64,7 @@ def honest_updates(count: int, seed: int = 1) -> np.ndarray:
 
 
 @pytest.mark.parametrize("rule", RULES)
-def test_a_fifth_of_hostile_updates_hardly_moves_the_sum(rule: Robust) -> None:
+def test_robust_rule_tolerates_twenty_percent_byzantine_updates(rule: Robust) -> None:
     matrix = honest_updates(20)
     clean = matrix[4:].astype(np.int64).sum(axis=0) * 20 / 16
     matrix[:4] = 127
@@ -79,7 +79,7 @@ def test_a_fifth_of_hostile_updates_hardly_moves_the_sum(rule: Robust) -> None:
     rule=st.sampled_from(RULES),
     seed=st.integers(0, 2**32),
 )
-def test_a_rule_is_exact_bounded_and_blind_to_order(count: int, rule: Robust, seed: int) -> None:
+def test_robust_rule_is_exact_bounded_and_order_independent(count: int, rule: Robust, seed: int) -> None:
     rng = np.random.default_rng(seed)
     matrix = rng.integers(-7, 8, (count, 9)).astype(np.int8)
     out = robust_sum(matrix, rule)

@@ -26,7 +26,7 @@ def reports(directory: Path, *, since: int = 0) -> list[AuditReport]:
     return list(read_logs(directory / LOG, NEW, since=since, wanted=lambda entry: entry.what == "round.start").values())
 
 
-def test_the_log_of_an_earlier_key_is_read_behind_the_current_one(tmp_path: Path) -> None:
+def test_log_of_previous_key_is_reported_after_the_current_log(tmp_path: Path) -> None:
     append(tmp_path, OLD, NEW)
     assert [(each.problem, each.entries[0].who) for each in reports(tmp_path)] == [("", "c-new"), ("", "c-old")]
 
@@ -43,14 +43,14 @@ def test_the_entries_of_an_uncertified_signer_are_not_shown(tmp_path: Path, sign
     assert not earlier.entries
 
 
-def test_a_missing_earlier_log_matters_only_for_the_period_that_is_checked(tmp_path: Path) -> None:
+def test_missing_earlier_log_is_reported_only_within_the_checked_period(tmp_path: Path) -> None:
     append(tmp_path, OLD, NEW)
     next(tmp_path.glob("audit-*.jsonl")).unlink()
     assert "is missing" in reports(tmp_path)[0].problem
     assert reports(tmp_path, since=T0 + 2)[0].problem == ""
 
 
-def test_an_anchor_reveals_a_rollback_and_is_not_replaced_by_it(tmp_path: Path) -> None:
+def test_anchor_detects_log_rollback_on_every_check(tmp_path: Path) -> None:
     path, anchors = tmp_path / LOG, tmp_path / "anchors"
     anchors.mkdir()
     append(tmp_path, NEW)

@@ -37,7 +37,7 @@ def problem(path: Path) -> str:
     return read_log(path, key=KEY.public).problem
 
 
-def test_a_log_is_read_as_it_was_written(tmp_path: Path) -> None:
+def test_audit_entries_round_trip_and_can_be_filtered(tmp_path: Path) -> None:
     path = written(tmp_path)
     AuditLog(tmp_path, KEY).append(AuditEntry(who="bob", what="model.publish", rejected="no_round"), now=NOW + 9)
     report = read_log(path, key=KEY.public)
@@ -59,7 +59,7 @@ def test_each_line_is_plain_json(tmp_path: Path) -> None:
     }
 
 
-def test_entries_are_bounded_and_hold_no_bytes(tmp_path: Path) -> None:
+def test_audit_entries_are_size_limited_and_redact_binary_values(tmp_path: Path) -> None:
     about = {"bundle": b"secret", "text": '"\\\n\x1b\U0001f600' * 1000, "table": {b"key": b"secret"}}
     AuditLog(tmp_path, KEY).append(
         AuditEntry(who="\U0001f600" * 999, what="\x00" * 999, rejected="\x00" * 999, about=about), now=NOW
@@ -76,7 +76,7 @@ def test_entries_are_bounded_and_hold_no_bytes(tmp_path: Path) -> None:
 
 
 @given(st.data())
-def test_every_changed_removed_swapped_or_added_line_is_found(
+def test_changed_removed_swapped_or_inserted_log_line_is_detected(
     tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
 ) -> None:
     path = written(tmp_path_factory.mktemp("log"), 5)
@@ -103,7 +103,9 @@ def test_every_changed_removed_swapped_or_added_line_is_found(
 
 
 @given(st.data())
-def test_a_log_cut_off_anywhere_is_found(tmp_path_factory: pytest.TempPathFactory, data: st.DataObject) -> None:
+def test_log_truncation_at_any_offset_is_detected(
+    tmp_path_factory: pytest.TempPathFactory, data: st.DataObject
+) -> None:
     path = written(tmp_path_factory.mktemp("log"))
     text = path.read_bytes()
     size = data.draw(st.integers(0, len(text) - 1))
@@ -112,7 +114,7 @@ def test_a_log_cut_off_anywhere_is_found(tmp_path_factory: pytest.TempPathFactor
     assert problem(path).startswith(f"entry {whole + 1} ")
 
 
-def test_a_log_that_was_rewritten_with_right_hashes_does_not_fit_its_head(tmp_path: Path) -> None:
+def test_rewritten_log_with_valid_hashes_fails_the_signed_head_check(tmp_path: Path) -> None:
     path = written(tmp_path / "real")
     forged = AuditLog(tmp_path, SigningKey.generate())
     for _ in range(2):
@@ -125,7 +127,7 @@ def test_a_log_that_was_rewritten_with_right_hashes_does_not_fit_its_head(tmp_pa
 
 
 @pytest.mark.parametrize("head", [b"", b"{}", b"[" * 99_999, b'{"entries": 3}'])
-def test_a_corrupt_head_is_named_and_the_entries_are_still_shown(tmp_path: Path, head: bytes) -> None:
+def test_corrupt_head_is_reported_and_entries_are_still_returned(tmp_path: Path, head: bytes) -> None:
     path = written(tmp_path)
     head_of(path).write_bytes(head)
     report = read_log(path)
@@ -134,7 +136,7 @@ def test_a_corrupt_head_is_named_and_the_entries_are_still_shown(tmp_path: Path,
     assert len(report.entries) == 3
 
 
-def test_nobody_else_can_sign_a_shorter_log(tmp_path: Path) -> None:
+def test_truncated_log_with_forged_head_fails_the_signature_check(tmp_path: Path) -> None:
     path = written(tmp_path)
     lines = path.read_bytes().splitlines(keepends=True)
     path.write_bytes(b"".join(lines[:2]))
@@ -144,7 +146,7 @@ def test_nobody_else_can_sign_a_shorter_log(tmp_path: Path) -> None:
     assert "signature" in problem(path)
 
 
-def test_a_missing_head_is_named(tmp_path: Path) -> None:
+def test_missing_head_and_deleted_log_are_reported(tmp_path: Path) -> None:
     path = written(tmp_path)
     head_of(path).unlink()
     assert "is missing" in problem(path)
@@ -154,7 +156,7 @@ def test_a_missing_head_is_named(tmp_path: Path) -> None:
         read_log(tmp_path)
 
 
-def test_a_log_that_somebody_removed_begins_again_with_its_date(tmp_path: Path) -> None:
+def test_deleted_log_restarts_with_a_timestamped_begin_entry(tmp_path: Path) -> None:
     path = written(tmp_path)
     path.unlink()
     head_of(path).unlink()
@@ -166,7 +168,7 @@ def test_a_log_that_somebody_removed_begins_again_with_its_date(tmp_path: Path) 
 # --- Crashes and repairs ----------------------------------------------------------------------------------------------
 
 
-def test_what_a_crash_left_of_an_unconfirmed_entry_is_removed_and_logged(tmp_path: Path) -> None:
+def test_partial_entry_after_crash_is_removed_and_the_repair_is_logged(tmp_path: Path) -> None:
     path = written(tmp_path)
     with path.open("ab") as file:
         file.write(b'{"entry":4,"at":"20')
@@ -215,7 +217,7 @@ def test_a_new_key_begins_a_new_log_and_keeps_the_old_one(tmp_path: Path) -> Non
     assert problem(old) == ""
 
 
-def test_a_log_that_was_cut_off_is_kept_as_evidence(tmp_path: Path) -> None:
+def test_truncated_log_is_archived_as_evidence(tmp_path: Path) -> None:
     path = written(tmp_path)
     os.truncate(path, 10)
     AuditLog(tmp_path, KEY).append(AuditEntry(who="alice", what="round.pause"), now=NOW)
@@ -223,7 +225,7 @@ def test_a_log_that_was_cut_off_is_kept_as_evidence(tmp_path: Path) -> None:
     assert problem(tmp_path / f"audit-{NOW}.jsonl") != ""
 
 
-def test_a_full_disk_stops_the_deed_and_the_next_entry_is_whole(
+def test_append_on_full_disk_fails_and_next_append_repairs_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = written(tmp_path)
@@ -240,9 +242,7 @@ def test_a_full_disk_stops_the_deed_and_the_next_entry_is_whole(
     assert [entry.what for entry in read_log(path).entries[3:]] == ["log.repair", "kept"]
 
 
-def test_a_head_that_cannot_be_read_at_present_begins_no_new_log(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_transient_head_read_error_does_not_start_a_new_log(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = written(tmp_path)
 
     def busy(_: Path) -> bytes:
@@ -256,7 +256,7 @@ def test_a_head_that_cannot_be_read_at_present_begins_no_new_log(
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root writes in another user's directory")
-def test_a_log_that_root_begins_belongs_to_the_services_user(tmp_path: Path) -> None:
+def test_log_created_by_root_is_owned_by_the_directory_owner(tmp_path: Path) -> None:
     os.chown(tmp_path, 1234, 1234)
     assert written(tmp_path).stat().st_uid == 1234
 
@@ -270,7 +270,7 @@ def deed(log: AuditLog, who: str = "mallory", *, what: str = "round.start", now:
 
 @pytest.mark.parametrize("restart", [False, True])
 @pytest.mark.parametrize("attack", ["old head", "old head and log", "no files", "other entries"])
-def test_a_log_that_was_put_back_is_found_by_its_anchor(tmp_path: Path, attack: str, restart: bool) -> None:
+def test_log_rollback_is_detected_by_the_anchor(tmp_path: Path, attack: str, restart: bool) -> None:
     path = written(tmp_path)
     old = {each: each.read_bytes() for each in (head_of(path), path)}
     log = AuditLog(tmp_path, KEY)
@@ -288,7 +288,7 @@ def test_a_log_that_was_put_back_is_found_by_its_anchor(tmp_path: Path, attack: 
     assert "the log had 4" in str(broken.about["why"])
 
 
-def test_growth_a_restore_and_a_strangers_anchor_are_no_break(tmp_path: Path) -> None:
+def test_log_growth_restore_and_foreign_anchor_are_not_reported_as_tampering(tmp_path: Path) -> None:
     path = written(tmp_path / "state")
     backup = {each: each.read_bytes() for each in (head_of(path), path)}
     log, stranger = AuditLog(path.parent, KEY), AuditLog(tmp_path, SigningKey.generate())
@@ -314,7 +314,7 @@ def test_growth_a_restore_and_a_strangers_anchor_are_no_break(tmp_path: Path) ->
     assert read_log(path).entries[-1].what == BROKEN
 
 
-async def test_a_check_that_fails_is_logged_and_repeated(
+async def test_failed_audit_log_check_is_logged_and_retried(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(audit, "_WATCH_SECONDS", 0)

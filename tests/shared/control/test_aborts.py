@@ -23,7 +23,7 @@ def row(**changes: Any) -> RoundRow:
     return reply(RoundRow, **known | changes)
 
 
-def test_every_reason_comes_with_its_count() -> None:
+def test_abort_explanation_lists_each_reason_with_its_count() -> None:
     found = explain(row(declined={"busy": 1, "labels": 8}, rejected={"late": 2}, excluded={"revoked": 1}, expected=13))
     assert found == (
         "only 0 of 2 required contributors; 9 declined: labels (8), busy (1); 2 rejected by gateways: late (2); "
@@ -31,26 +31,26 @@ def test_every_reason_comes_with_its_count() -> None:
     )
 
 
-def test_an_outlier_has_answered() -> None:
+def test_rejected_outlier_is_not_counted_as_unresponsive() -> None:
     found = explain(row(committed=3, declined={}, rejected={"outlier": 1}, expected=4))
     assert found.endswith("; 1 rejected by gateways: outlier (1)")
 
 
-def test_an_operators_reason_is_given_as_it_is() -> None:
+def test_operator_abort_reason_is_reported_verbatim() -> None:
     assert explain(reply(RoundRow, reason="wrong learning rate")) == "wrong learning rate"
 
 
-def test_a_round_that_was_cut_short_blames_nobody_for_silence() -> None:
+def test_round_aborted_by_operator_reports_no_unresponsive_devices() -> None:
     cut = row(reason="aborted by an operator", declined={})
     assert (explain(cut), remedy(cut, {})) == ("aborted by an operator", "")
 
 
-def test_the_remedy_names_the_labels_that_were_asked_for() -> None:
+def test_abort_remedy_includes_the_requested_labels() -> None:
     assert "fleetfed fleet devices --label class=pi5`" in remedy(row(), {"class": "pi5"})
     assert remedy(row(declined={}, committed=8), {}) == ""
 
 
-def test_the_remedy_for_silent_devices_is_more_time() -> None:
+def test_remedy_for_unresponsive_devices_suggests_a_longer_deadline() -> None:
     assert remedy(row(declined={}), {}).endswith("if they need more time, raise the deadline")
 
 
@@ -68,7 +68,7 @@ def test_the_remedy_for_silent_devices_is_more_time() -> None:
         ({"outcome": "committed"}, 10, False),
     ],
 )
-def test_rounds_pause_where_every_device_declines_for_good(
+def test_rounds_pause_when_all_devices_decline_persistently(
     changes: dict[str, Any], failures: int, pauses: bool
 ) -> None:
     history = [row() for _ in range(9)] + [row(**changes)]

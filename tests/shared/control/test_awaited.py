@@ -16,28 +16,28 @@ def status(*expected: str, gone: tuple[str, ...] = (), **changes: object) -> Sta
     return Status(**{"state": "collecting", "round": 3, "version": 2, "missing": missing, **changes})  # type: ignore[arg-type]
 
 
-def test_the_awaited_are_named_with_their_sites_and_the_time_that_is_left() -> None:
+def test_awaited_members_are_listed_with_site_and_remaining_time() -> None:
     assert awaited(status("d-07", gone=("d-09",)), now=NOW) == "d-07 (north), at most 3 min 20 s more"
 
 
-def test_many_are_counted() -> None:
+def test_long_list_of_awaited_members_is_truncated_with_a_count() -> None:
     many = status(*(f"d-{number}" for number in range(9)), accepted=90, expected=200)
     assert awaited(many, now=NOW).startswith("d-0 (north), d-1 (north), d-2 (north), d-3 (north), d-4 (north) and 105 ")
 
 
-def test_a_gateway_of_the_coordinators_own_site_is_named_alone() -> None:
+def test_gateway_in_the_coordinator_site_is_listed_without_site() -> None:
     missing = (MissingAnswer(member="g-south", site="_", until=NOW + 8_000),)
     assert awaited(status(missing=missing), now=NOW) == "g-south, at most 8 s more"
 
 
-def test_a_name_cannot_steer_the_terminal() -> None:
+def test_terminal_escape_sequences_in_member_names_are_escaped() -> None:
     assert awaited(status("d\x1b[2J"), now=NOW).startswith("d\\x1b[2J (north)")
 
 
-def test_a_status_that_is_old_says_no_negative_time() -> None:
+def test_stale_status_reports_zero_remaining_time() -> None:
     assert awaited(status("d-07"), now=NOW + 10**9).endswith("at most 0 s more")
 
 
-def test_absent_members_are_named_apart() -> None:
+def test_absent_members_are_listed_separately_from_awaited_members() -> None:
     assert absent(status("d-07", gone=("d-08", "d-09"))) == "d-08 (north), d-09 (north)"
     assert awaited(status(gone=("d-09",)), now=NOW) == absent(status("d-07")) == ""

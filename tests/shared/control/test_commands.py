@@ -25,7 +25,7 @@ def test_every_command_has_a_class() -> None:
         commands.StartRounds(settings={"training": {"epochs": 2}, "privacy": None}),
     ],
 )
-def test_a_command_is_decoded_as_it_was_sent(operation: commands.Operation[Any]) -> None:
+def test_command_round_trips_through_its_arguments(operation: commands.Operation[Any]) -> None:
     assert commands.OPERATIONS[operation.command].from_arguments(operation.arguments()) == operation
 
 

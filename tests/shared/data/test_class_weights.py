@@ -24,12 +24,12 @@ def weights(setting: Any, y: Any, card: Any = CARD, *, w: Any = None, x: Any = N
     return weighted(card, data.y, w, class_weights(setting, card, data))
 
 
-def test_balanced_weights_are_those_of_scikit_learn() -> None:
+def test_balanced_class_weights_match_scikit_learn() -> None:
     y = np.random.default_rng(0).choice([0, 1, 4], 50, p=[0.7, 0.2, 0.1])
     np.testing.assert_allclose(weights("balanced", y), compute_sample_weight("balanced", y), rtol=1e-6)
 
 
-def test_padding_and_ignored_labels_do_not_count_in_the_balance() -> None:
+def test_balanced_class_weights_exclude_padding_and_ignored_labels() -> None:
     card = with_output(CARD, shape=(3, 5), steps=(3,), ignore_class=255, padding=Padding())
     found = weights("balanced", [[1, 1, 0], [1, 2, 255]], card, x=[[7, 7, 0], [7, 7, 7]])
     np.testing.assert_allclose(found[:, :2], [[2 / 3, 2 / 3], [2 / 3, 2]], rtol=1e-6)
@@ -56,6 +56,6 @@ def test_only_the_output_with_classes_is_weighted() -> None:
         ("balanced", with_output(CARD, shape=(3, 5)), "a loss that combines many labels"),
     ],
 )
-def test_a_setting_that_the_model_cannot_follow_is_rejected(setting: Any, card: Any, message: str) -> None:
+def test_class_weights_incompatible_with_the_model_are_rejected(setting: Any, card: Any, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         class_weights(setting, card)

@@ -26,7 +26,7 @@ class Frame:
         return np.array([self.columns[name] for name in names]).T
 
 
-def test_named_columns_are_found_by_their_names(tmp_path: Path) -> None:
+def test_columns_are_matched_by_name_and_missing_ones_are_rejected(tmp_path: Path) -> None:
     first, other = DataConfig(path=tmp_path / "first.csv"), DataConfig(path=tmp_path / "other.csv")
     (tmp_path / "first.csv").write_text("warmth,label,light\n1,0,2\n")
     (tmp_path / "other.csv").write_text("time,Light,warmth,label\n10:00,2,1,0\n")

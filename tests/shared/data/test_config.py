@@ -11,7 +11,7 @@ from fleetfed.shared.data.config import DataConfig
 from fleetfed.shared.errors import ConfigError
 
 
-def test_settings_are_checked(tmp_path: Path) -> None:
+def test_data_config_rejects_conflicting_settings_and_resolves_the_path(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="remove one"):
         config.build(DataConfig, {"path": "a.npz", "function": "m:f"}, where="device.toml")
     with pytest.raises(ConfigError, match="`labels` is set but `path` is not"):

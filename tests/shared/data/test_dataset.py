@@ -45,7 +45,9 @@ from tests.shared.data.examples import X, Y, card, write_npz
         (np.zeros((3, 4)), "the labels have dtype float64 and shape \\(3, 4\\)"),
     ],
 )
-def test_labels_of_arrays(tmp_path: Path, y: np.ndarray, read: list[int] | str) -> None:
+def test_array_labels_are_mapped_to_class_indices_or_rejected(
+    tmp_path: Path, y: np.ndarray, read: list[int] | str
+) -> None:
     config = DataConfig(path=write_npz(tmp_path / "d.npz", x=X[:3], y=y))
     model = card(class_names=("rest", "walk", "climb"))
     if isinstance(read, str):
@@ -57,7 +59,7 @@ def test_labels_of_arrays(tmp_path: Path, y: np.ndarray, read: list[int] | str) 
         assert data.names == ("rest", "walk", "climb")
 
 
-def test_a_file_that_was_written_again_has_another_stamp(tmp_path: Path) -> None:
+def test_source_stamp_changes_when_the_file_is_rewritten(tmp_path: Path) -> None:
     config = DataConfig(path=tmp_path / "d.npz")
     missing = sources.stamp(config)
     write_npz(tmp_path / "d.npz", x=X, y=Y)
@@ -73,7 +75,7 @@ def test_a_file_that_was_written_again_has_another_stamp(tmp_path: Path) -> None
 AUTOENCODER = with_output(card(), task=Task.RECONSTRUCTION, classes=0, shape=(2, 2, 1))
 
 
-def test_a_model_that_learns_its_own_input_needs_no_labels(tmp_path: Path) -> None:
+def test_autoencoder_data_loads_without_labels(tmp_path: Path) -> None:
     np.save(tmp_path / "x.npy", X)
     (tmp_path / "bare.csv").write_text("a,b,c,d\n1,2,3,4\n5,6,7,8\n")
     (tmp_path / "marked.csv").write_text("a,label,b,c,d\n1,odd,2,3,4\n5,,6,7,8\n")
@@ -118,7 +120,7 @@ def importable(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) 
     holdout=st.floats(0, 0.9),
     seed=st.integers(0, 2**32 - 1),
 )
-def test_a_split_is_a_partition_that_only_the_seed_decides(labels: list[int], holdout: float, seed: int) -> None:
+def test_holdout_split_is_a_deterministic_partition_for_a_seed(labels: list[int], holdout: float, seed: int) -> None:
     y = np.array(labels, dtype=np.int32)
     data = Dataset(np.arange(len(y), dtype=np.int64)[:, None], y)
     training, held = split(data, holdout=holdout, seed=seed)
@@ -141,7 +143,9 @@ def large_batches() -> Iterator[Any]:
 @pytest.mark.parametrize(
     "kind", ["float32", "float64", "fortran", "idx", "inputs", "words", "masks", "function", "csv"]
 )
-def test_data_are_in_memory_once(tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loading_and_splitting_do_not_duplicate_data_in_memory(
+    tmp_path: Path, kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     x, y, model = np.ones(LARGE, np.float32), np.zeros(LARGE[0], int), card(shape=(16, 16))
     source = DataConfig(path=tmp_path / "d.npz")
     arrays: dict[str, Any] = {"x": x, "y": y}
@@ -183,7 +187,7 @@ def test_data_are_in_memory_once(tmp_path: Path, kind: str, monkeypatch: pytest.
     assert peak < 1.45 * sum(each.nbytes for each in arrays.values())
 
 
-def test_the_real_digits_when_they_are_here() -> None:
+def test_mnist_loads_and_splits_with_the_requested_holdout() -> None:
     path = real_dataset("mnist.npz")
     data = load(DataConfig(path=path, x="x_test", y="y_test"), zoo.load_card("fedkeeper_cnn"))
     assert len(dataset.split(data, holdout=0.1, seed=1)[1]) == pytest.approx(1000, abs=100)

@@ -70,7 +70,7 @@ READ: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("name", READ)
-def test_a_table_with_one_meaning_is_read(tmp_path: Path, name: str) -> None:
+def test_unambiguous_csv_variants_load_the_same_examples(tmp_path: Path, name: str) -> None:
     content = READ[name]
     path = tmp_path / "DATA.CSV"
     path.write_bytes(content if isinstance(content, bytes) else content.encode())
@@ -80,7 +80,7 @@ def test_a_table_with_one_meaning_is_read(tmp_path: Path, name: str) -> None:
     assert len(data.notes) == ("torn" in name or "power cut" in name)
 
 
-def test_names_of_classes_are_labels(tmp_path: Path) -> None:
+def test_class_names_are_accepted_as_csv_labels(tmp_path: Path) -> None:
     path = tmp_path / "d.csv"
     path.write_bytes("label,a,b\nrest,0.5,1\nWALK,1.5,0\nGröße,2.5,1\n".encode("latin-1"))
     assert load(DataConfig(path=path), NAMED).y.tolist() == LABELS
@@ -88,13 +88,13 @@ def test_names_of_classes_are_labels(tmp_path: Path) -> None:
     assert [data.names[label] for label in data.y] == ["rest", "WALK", "Größe"]
 
 
-def test_a_cell_may_have_line_breaks(tmp_path: Path) -> None:
+def test_quoted_csv_cell_may_contain_line_breaks(tmp_path: Path) -> None:
     path = tmp_path / "d.csv"
     path.write_text('label,note,a,b\n0,"two\nlines",0.5,1\n1,,1.5,0\n2,x,2.5,1\n')
     assert load(DataConfig(path=path, ignore=("note",)), CARD).x.tolist() == ROWS
 
 
-def test_numbered_columns_stand_in_their_order(tmp_path: Path) -> None:
+def test_numbered_columns_in_lexicographic_order_are_rejected(tmp_path: Path) -> None:
     card = dataclasses.replace(CARD, inputs=(Input(shape=(12,)),))
     names = [f"p{number}" for number in range(12)]
     path = tmp_path / "d.csv"
@@ -147,7 +147,7 @@ def test_numbered_columns_stand_in_their_order(tmp_path: Path) -> None:
         ("MZ\0\0", "line 1: the file contains null bytes.*data.function"),
     ],
 )
-def test_a_table_without_a_clear_meaning_is_rejected(tmp_path: Path, text: str, says: str) -> None:
+def test_ambiguous_csv_is_rejected_with_its_path(tmp_path: Path, text: str, says: str) -> None:
     path = tmp_path / "d.csv"
     path.write_text(text, newline="")
     with pytest.raises(DataError, match=says) as caught:
@@ -163,20 +163,20 @@ def test_a_table_without_a_clear_meaning_is_rejected(tmp_path: Path, text: str, 
         "PK,[b],label\n2,3,1\n4,5,0\n",
     ],
 )
-def test_row_names_of_r_and_names_like_a_signature_are_read(tmp_path: Path, text: str) -> None:
+def test_csv_with_r_row_names_or_header_resembling_magic_bytes_loads(tmp_path: Path, text: str) -> None:
     (tmp_path / "d.csv").write_text(text)
     data = load(DataConfig(path=tmp_path / "d.csv"), CARD)
     assert (data.x.tolist(), data.y.tolist()) == ([[2, 3], [4, 5]], [1, 0])
 
 
-def test_columns_that_are_no_inputs_are_left_out(tmp_path: Path) -> None:
+def test_ignored_columns_are_excluded_from_inputs(tmp_path: Path) -> None:
     path = tmp_path / "d.csv"
     path.write_text("time,label,a,id,b\n10:00,1,2,7,3\n")
     assert load(DataConfig(path=path, ignore=("Time", "id")), CARD).x.tolist() == [[2, 3]]
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
-def test_a_file_that_may_not_be_read(tmp_path: Path) -> None:
+def test_unreadable_file_reports_permission_denied(tmp_path: Path) -> None:
     path = tmp_path / "d.csv"
     path.write_text(TABLE)
     path.chmod(0)
@@ -184,7 +184,7 @@ def test_a_file_that_may_not_be_read(tmp_path: Path) -> None:
         load(DataConfig(path=path))
 
 
-def test_a_pipe_does_not_hold_the_program_up(tmp_path: Path) -> None:
+def test_named_pipe_is_rejected_without_blocking(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "pipe")
     with pytest.raises(DataError, match="is not a regular file"):
         load(DataConfig(path=tmp_path / "pipe"))
@@ -199,14 +199,14 @@ Y = np.array(LABELS)
 
 @pytest.mark.parametrize("dtype", ["u1", "i8", "f2", "f4", "f8", ">f8", ">i2", "?"])
 @pytest.mark.parametrize("order", ["C", "F"])
-def test_arrays_of_any_number_type(tmp_path: Path, dtype: str, order: Any) -> None:
+def test_npz_arrays_load_with_any_numeric_dtype_and_memory_order(tmp_path: Path, dtype: str, order: Any) -> None:
     np.savez_compressed(tmp_path / "d.NPZ", X=np.asarray(X, dtype=dtype, order=order), y=Y)
     (tmp_path / "d.NPZ.npz").rename(tmp_path / "d.NPZ")
     x, _ = load(DataConfig(path=tmp_path / "d.NPZ", scale=1.0), CARD).batch(np.arange(3))
     np.testing.assert_array_equal(x, X.astype(dtype).astype(np.float32))
 
 
-def test_a_pair_of_npy(tmp_path: Path) -> None:
+def test_npy_inputs_load_only_with_a_separate_labels_file(tmp_path: Path) -> None:
     np.save(tmp_path / "x.npy", X)
     np.save(tmp_path / "y.npy", Y)
     data = load(DataConfig(path=tmp_path / "x.npy", labels=tmp_path / "y.npy"), CARD)
@@ -223,13 +223,13 @@ def test_a_pair_of_npy(tmp_path: Path) -> None:
         ({"x": np.array([{}] * 6), "y": Y}, "contains Python objects, which are not safe to load"),
     ],
 )
-def test_archives_that_are_rejected(tmp_path: Path, arrays: dict[str, Any], says: str) -> None:
+def test_invalid_npz_archive_is_rejected_with_the_reason(tmp_path: Path, arrays: dict[str, Any], says: str) -> None:
     np.savez(tmp_path / "d.npz", **arrays)
     with pytest.raises(DataError, match=says):
         load(DataConfig(path=tmp_path / "d.npz"), CARD)
 
 
-def test_a_header_that_promises_too_much_is_rejected_before_memory_is_taken(tmp_path: Path) -> None:
+def test_oversized_array_header_is_rejected_before_allocation(tmp_path: Path) -> None:
     """Also one that compresses well: the size on disk says nothing."""
     np.savez_compressed(tmp_path / "d.npz", x=np.zeros((4 << 20, 1), np.uint8), y=np.zeros(1))
     assert (tmp_path / "d.npz").stat().st_size < 100_000
@@ -242,7 +242,7 @@ def test_a_header_that_promises_too_much_is_rejected_before_memory_is_taken(tmp_
         load(DataConfig(path=tmp_path / "x.npy", labels=tmp_path / "x.npy"))
 
 
-def test_a_file_that_is_still_being_written(tmp_path: Path) -> None:
+def test_truncated_npz_is_reported_as_empty_or_still_being_written(tmp_path: Path) -> None:
     path = tmp_path / "d.npz"
     np.savez(path, x=X, y=Y)
     whole = path.read_bytes()
@@ -260,7 +260,9 @@ def _idx(path: Path, array: np.ndarray, code: int = 0x08, *, compress: bool = Fa
 
 @pytest.mark.parametrize("compress", [False, True])
 @pytest.mark.parametrize(("code", "dtype"), [(0x08, "u1"), (0x0D, ">f4")])
-def test_idx_pair(tmp_path: Path, compress: bool, code: int, dtype: str) -> None:
+def test_idx_image_and_label_files_load_in_native_byte_order(
+    tmp_path: Path, compress: bool, code: int, dtype: str
+) -> None:
     images = _idx(tmp_path / "images", X.astype(dtype), code, compress=compress)
     labels = _idx(tmp_path / "labels", Y.astype(np.uint8), compress=compress)
     data = load(DataConfig(path=images, labels=labels))
@@ -279,7 +281,7 @@ def test_idx_pair(tmp_path: Path, compress: bool, code: int, dtype: str) -> None
         (gzip.compress(b"\0\0\x08\x01\0\0\0\x05abcde", mtime=0)[:-9], "corrupt or still being written"),
     ],
 )
-def test_idx_that_is_wrong(tmp_path: Path, raw: bytes, says: str) -> None:
+def test_malformed_idx_file_is_rejected_with_the_reason(tmp_path: Path, raw: bytes, says: str) -> None:
     path = tmp_path / "images"
     path.write_bytes(raw)
     with pytest.raises(DataError, match=says):
@@ -295,7 +297,7 @@ def _samples() -> list[bytes]:
 
 @settings(max_examples=100, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(data=st.data())
-def test_whatever_the_bytes_they_are_examples_or_rejected(tmp_path: Path, data: st.DataObject) -> None:
+def test_fuzzed_data_file_loads_or_raises_data_error(tmp_path: Path, data: st.DataObject) -> None:
     raw = bytearray(data.draw(st.sampled_from(_samples())))
     for _ in range(data.draw(st.integers(0, 4))):
         raw[data.draw(st.integers(0, len(raw) - 1))] = data.draw(st.integers(0, 255))

@@ -10,7 +10,7 @@ import pytest
 from fleetfed.shared.data.dataset import Dataset, split
 
 
-def test_an_example_stays_on_its_side_wherever_it_is_in_the_file() -> None:
+def test_holdout_assignment_is_independent_of_example_position() -> None:
     """In a sliding window, in another order, with other labels, and in another dtype."""
     rng, ids = np.random.default_rng(3), np.arange(3000)
 
@@ -24,7 +24,7 @@ def test_an_example_stays_on_its_side_wherever_it_is_in_the_file() -> None:
     assert set(split(Dataset(ids[:, None], ids), holdout=0.2, seed=4)[1].x.flat) != held
 
 
-def test_an_input_with_few_distinct_values_is_trained_on_in_all_of_them() -> None:
+def test_low_cardinality_input_keeps_every_value_in_the_training_set() -> None:
     switches = np.random.default_rng(0).integers(0, 2, (4000, 5))
     training, held = split(Dataset(switches, switches[:, 0]), holdout=0.2, seed=0)
     assert len(np.unique(training.x, axis=0)) == 32

@@ -30,7 +30,7 @@ def one_word_more(x: Any, y: Any) -> Any:
 
 
 @pytest.mark.parametrize("name", ["named", "named_with_labels"])
-def test_a_sensor_names_several_inputs(name: str) -> None:
+def test_data_function_can_return_multiple_named_inputs(name: str) -> None:
     config = DataConfig(function=f"sensor_of_this_test:{name}", processing="sensor_of_this_test:one_word_more")
     data = load(config, replace(card(), inputs=TWO))
     assert data.x["word"][:, 0].tolist() == (Y + 1).tolist()
@@ -91,13 +91,13 @@ def importable(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) 
 
 
 @pytest.mark.parametrize("name", ["one_pair", "batches"])
-def test_a_sensor(name: str) -> None:
+def test_data_function_supplies_inputs_and_labels(name: str) -> None:
     data = load(DataConfig(function=f"sensor_of_this_test:{name}"))
     np.testing.assert_array_equal(data.x, X)
     assert data.y.tolist() == Y.tolist()
 
 
-def test_processing(tmp_path: Path) -> None:
+def test_processing_function_is_applied_to_loaded_inputs(tmp_path: Path) -> None:
     data = load(DataConfig(path=write_npz(tmp_path / "d.npz", x=X, y=Y), processing="sensor_of_this_test:double"))
     np.testing.assert_array_equal(data.batch(np.arange(6))[0], X * np.float32(2))
 
@@ -119,6 +119,6 @@ def test_processing(tmp_path: Path) -> None:
         ({"path": Path("/nowhere/d.npz")}, "No such file"),
     ],
 )
-def test_sources_that_fail_say_why(changes: dict[str, Any], says: str) -> None:
+def test_failing_data_source_raises_config_error_with_the_reason(changes: dict[str, Any], says: str) -> None:
     with pytest.raises(ConfigError, match=says):
         load(DataConfig(**changes))

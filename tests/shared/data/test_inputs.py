@@ -16,7 +16,7 @@ from fleetfed.shared.model.card import Scaling
 from tests.shared.data.examples import TWO, X, Y, card, write_npz
 
 
-def test_bytes_are_kept_and_scaled_by_batch(tmp_path: Path) -> None:
+def test_uint8_inputs_are_stored_unconverted_and_scaled_per_batch(tmp_path: Path) -> None:
     data = load(DataConfig(path=write_npz(tmp_path / "d.npz", x=X, y=Y)))
     x, y = data.batch(np.array([5, 0]))
     assert data.x.dtype == np.uint8
@@ -26,7 +26,7 @@ def test_bytes_are_kept_and_scaled_by_batch(tmp_path: Path) -> None:
     assert y.tolist() == [2, 0]
 
 
-def test_an_own_scale(tmp_path: Path) -> None:
+def test_custom_scale_is_applied_to_batches(tmp_path: Path) -> None:
     data = load(DataConfig(path=write_npz(tmp_path / "d.npz", x=X, y=Y), scale=0.5))
     np.testing.assert_array_equal(data.batch(np.arange(6))[0], X * np.float32(0.5))
 
@@ -61,7 +61,9 @@ GRAVITY = np.random.default_rng(3).normal(0, 0.3, (50, 4)) + np.array([0, 0, 1, 
         (PIXELS, (), None),
     ],
 )
-def test_another_unit_is_noticed(tmp_path: Path, x: np.ndarray, bounds: tuple[float, ...], says: str | None) -> None:
+def test_inputs_in_a_different_unit_than_the_model_are_rejected(
+    tmp_path: Path, x: np.ndarray, bounds: tuple[float, ...], says: str | None
+) -> None:
     config = DataConfig(path=write_npz(tmp_path / "d.npz", x=x, y=np.zeros(50)))
     model = card(range=bounds, unit="u")
     if says is None:
@@ -86,14 +88,16 @@ def test_another_unit_is_noticed(tmp_path: Path, x: np.ndarray, bounds: tuple[fl
         (GRAVITY * 9.81, Scaling.NONE, 1, ""),
     ],
 )
-def test_a_model_gets_the_scale_that_it_needs_or_a_warning(x: Any, scaling: Scaling, factor: float, note: str) -> None:
+def test_inputs_are_scaled_for_the_model_or_produce_a_warning(
+    x: Any, scaling: Scaling, factor: float, note: str
+) -> None:
     model = card(shape=(4,), scaling=scaling, columns=("a", "pressure", "c", "d"))
     data = load(DataConfig(), model, arrays=(x, np.zeros(50)))
     np.testing.assert_allclose(data.batch(np.arange(50))[0], x * factor, rtol=1e-5)
     assert [note in each for each in data.notes] == [True] * bool(note)
 
 
-def test_single_peaks_and_very_small_values_are_only_noted(tmp_path: Path) -> None:
+def test_isolated_peaks_and_tiny_values_produce_only_a_warning(tmp_path: Path) -> None:
     peak = GRAVITY.copy()
     peak[7, 2] = 900
     for x, says in ((peak, "check the 1 values"), (GRAVITY / 1000, "uses the same unit")):
@@ -101,7 +105,7 @@ def test_single_peaks_and_very_small_values_are_only_noted(tmp_path: Path) -> No
         assert says in data.notes[0]
 
 
-def test_each_input_is_found_by_its_name_and_scaled_for_itself(tmp_path: Path) -> None:
+def test_multiple_inputs_are_matched_by_name_and_scaled_independently(tmp_path: Path) -> None:
     words = np.array([9, 0, 3, 4, 5, 6])
     path = write_npz(tmp_path / "d.npz", word=words, other=Y, Image=X * 10, y=Y)
     data = load(DataConfig(path=path), replace(card(), inputs=TWO))
@@ -126,14 +130,12 @@ def test_each_input_is_found_by_its_name_and_scaled_for_itself(tmp_path: Path) -
         ({"image": X.reshape(6, 4)[:, :3], "word": Y, "y": Y}, "image: examples have shape \\(3,\\)"),
     ],
 )
-def test_what_is_wrong_with_one_of_several_inputs_is_said_of_it(
-    tmp_path: Path, arrays: dict[str, Any], says: str
-) -> None:
+def test_multi_input_data_error_identifies_the_invalid_input(tmp_path: Path, arrays: dict[str, Any], says: str) -> None:
     with pytest.raises(DataError, match=says):
         load(DataConfig(path=write_npz(tmp_path / "d.npz", **arrays)), replace(card(), inputs=TWO))
 
 
-def test_a_table_has_one_input_alone(tmp_path: Path) -> None:
+def test_csv_is_rejected_for_a_multi_input_model(tmp_path: Path) -> None:
     (tmp_path / "d.csv").write_text("label,a,b\n0,1,2\n")
     with pytest.raises(DataError, match=r"expects the inputs 'image', 'word'; provide an \.npz file or a dict"):
         load(DataConfig(path=tmp_path / "d.csv"), replace(card(), inputs=TWO))

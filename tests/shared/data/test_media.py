@@ -47,14 +47,14 @@ def test_images_of_any_size_and_format_get_the_models_shape(tmp_path: Path, shap
     assert sorted(y) == [0, 1, 1]
 
 
-def test_a_photo_is_turned_upright(tmp_path: Path) -> None:
+def test_image_is_rotated_according_to_exif_orientation(tmp_path: Path) -> None:
     exif = Image.Exif()
     exif[ExifTags.Base.Orientation] = 6
     write_image(tmp_path / "0/a.png", np.array([[10, 20], [30, 40]], np.uint8), exif=exif)
     assert read(tmp_path, 2, 2).x.tolist() == [[[30, 10], [40, 20]]]
 
 
-def test_a_thermal_image_keeps_its_values(tmp_path: Path) -> None:
+def test_16_bit_image_keeps_its_values_and_mixed_depths_are_rejected(tmp_path: Path) -> None:
     write_image(tmp_path / "0/a.png", np.full((2, 2), 30_000, np.uint16))
     assert read(tmp_path, 2, 2).batch(np.arange(1))[0].tolist() == [[[30_000] * 2] * 2]
     write_image(tmp_path / "0/b.png", RED)
@@ -62,13 +62,13 @@ def test_a_thermal_image_keeps_its_values(tmp_path: Path) -> None:
         read(tmp_path, 2, 2)
 
 
-def test_without_a_model_photos_are_read_small(tmp_path: Path) -> None:
+def test_images_are_resized_to_64_pixels_without_a_model(tmp_path: Path) -> None:
     write_image(tmp_path / "cat/a.png", RED)
     data = load(DataConfig(path=tmp_path))
     assert (data.x.shape, data.names) == ((1, 64, 64, 3), ("cat",))
 
 
-def test_unusable_files_are_counted(tmp_path: Path) -> None:
+def test_unusable_media_files_are_skipped_and_counted(tmp_path: Path) -> None:
     (tmp_path / "cat").mkdir()
     with pytest.raises(DataError, match="without images, audio files"):
         read(tmp_path, 2, 2)
@@ -111,7 +111,7 @@ def test_a_processing_function_gets_clips_of_the_configured_shape(tmp_path: Path
     np.testing.assert_allclose(data.x, [[0, 0, 0, 0, 4]] * 2, atol=1e-6)
 
 
-def test_recordings_that_do_not_fit_are_rejected(tmp_path: Path) -> None:
+def test_recording_with_wrong_sample_rate_or_channel_count_is_rejected(tmp_path: Path) -> None:
     write_wav(tmp_path / "dog/a.wav", [1] * 8)
     with pytest.raises(DataError, match="sample rate of 8000 Hz, expected 16000 Hz"):
         read(tmp_path, 4, sample_rate=16_000)
@@ -122,7 +122,9 @@ def test_recordings_that_do_not_fit_are_rejected(tmp_path: Path) -> None:
         read(tmp_path, 4)
 
 
-def test_a_missing_library_names_its_extra(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_image_library_error_names_the_extra_to_install(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     write_image(tmp_path / "cat/a.png", RED)
     monkeypatch.setattr(importlib.util, "find_spec", lambda name: None)
     with pytest.raises(DataError, match=r"pip install 'fleetfed\[images\]'"):

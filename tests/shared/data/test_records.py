@@ -47,7 +47,7 @@ def test_columns_are_matched_by_name(write: Write) -> None:
     np.testing.assert_array_equal(data.y, np.where(rows < 8000, 2, 1))
 
 
-def test_a_column_of_lists_is_a_whole_input(write: Write) -> None:
+def test_list_column_is_loaded_as_a_complete_input_tensor(write: Write) -> None:
     data = load(write({"pixels": X.tolist(), "y": Y}), card())
     assert (data.x[..., 0].tolist(), data.y.tolist()) == (X.tolist(), Y.tolist())
     assert len(load(write({"id": list("abcdef"), "pixels": X.tolist(), "label": Y}, x="pixels"), card())) == 6
@@ -66,17 +66,17 @@ def test_a_column_of_lists_is_a_whole_input(write: Write) -> None:
         ({"a": [[1, 2]], "b": [[1, 2]], "label": [0]}, "Set `x` to the column"),
     ],
 )
-def test_an_unusable_table_is_explained(write: Write, columns: dict[str, Any], message: str) -> None:
+def test_invalid_record_table_is_rejected_with_the_reason(write: Write, columns: dict[str, Any], message: str) -> None:
     with pytest.raises(DataError, match=message):
         load(write(columns), card(shape=(2,)))
 
 
-def test_the_size_limit_holds(write: Write) -> None:
+def test_record_file_above_the_size_limit_is_rejected(write: Write) -> None:
     with pytest.raises(DataError, match="exceeds the limit"):
         load(write({"x": [[0] * 1000] * 300}, max_mib=1))
 
 
-def test_parquet_keeps_bytes_and_reports_a_truncated_file(tmp_path: Path) -> None:
+def test_parquet_preserves_uint8_and_reports_a_truncated_file(tmp_path: Path) -> None:
     path, pixels = tmp_path / "table", pyarrow.array(X.reshape(6, 4).tolist(), pyarrow.list_(pyarrow.uint8(), 4))
     parquet.write_table(pyarrow.table({"x": pixels, "label": Y}), path)
     assert load(DataConfig(path=path), card()).scales == (1 / 255,)
@@ -95,7 +95,7 @@ def test_only_the_last_line_of_json_may_be_incomplete(tmp_path: Path) -> None:
         load(DataConfig(path=path))
 
 
-def test_several_targets_and_weights_are_named_as_in_an_npz(write: Write) -> None:
+def test_multi_output_target_and_weight_columns_follow_npz_naming(write: Write) -> None:
     columns = {"a": [1, 2], "b": [3, 4], "y_label": ["cone", "pallet"], "y_box": [[0, 1], [2, 3]], "trust": [1, 0.5]}
     data = load(write(columns, sample_weight="trust"), detector((2,)))
     assert (data.x.tolist(), data.y["label"].tolist(), data.y["box"].tolist()) == (

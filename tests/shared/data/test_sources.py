@@ -48,7 +48,7 @@ def write(kind: str, path: Path, x: Any, y: Any, rows: range) -> Path:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_added_examples_are_noticed_and_counted(tmp_path: Path, digits: Any, kind: str) -> None:
+def test_added_examples_change_the_stamp_and_are_counted_as_new(tmp_path: Path, digits: Any, kind: str) -> None:
     x, y = digits
     path = write(kind, tmp_path / "data", x, y, range(20))
     config = DataConfig(path=path)
@@ -60,7 +60,7 @@ def test_added_examples_are_noticed_and_counted(tmp_path: Path, digits: Any, kin
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_simulation_sees_the_same_examples_as_in_arrays(tmp_path: Path, digits: Any, kind: str) -> None:
+def test_simulation_from_files_matches_simulation_from_arrays(tmp_path: Path, digits: Any, kind: str) -> None:
     (x, y), parts = digits, {"hall": range(150), "kitchen": range(150, 300)}
     for name, rows in parts.items():
         write(kind, tmp_path / name, x, y, rows)

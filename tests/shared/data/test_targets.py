@@ -44,7 +44,7 @@ PETS = card(Task.MULTI_LABEL, (3,), 3, ("cat", "dog", "fish"))
         (PETS, np.array([[True, False, True]]), [[1.0, 0.0, 1.0]]),
     ],
 )
-def test_targets_have_the_shape_that_the_task_asks_for(model: ModelCard, y: np.ndarray, read: list[object]) -> None:
+def test_target_shape_and_dtype_match_the_task(model: ModelCard, y: np.ndarray, read: list[object]) -> None:
     found = Targets(model).fit(y, len(y), "data")
     assert found.tolist() == read
     assert found.shape[1:] == model.output.target_shape
@@ -72,7 +72,7 @@ def test_targets_have_the_shape_that_the_task_asks_for(model: ModelCard, y: np.n
         ),
     ],
 )
-def test_labels_of_another_task_are_rejected_with_the_cure(model: ModelCard, y: np.ndarray, says: str) -> None:
+def test_labels_for_a_different_task_are_rejected_with_a_remedy(model: ModelCard, y: np.ndarray, says: str) -> None:
     with pytest.raises(DataError, match=says):
         Targets(model).fit(y, len(y), "data")
 
@@ -91,7 +91,7 @@ TABLE = "a;dog;cat;b;fish\n1,5;1;0;2;0\n3;0;0;4;1\n"
         (None, "a", [1.5, 3.0]),
     ],
 )
-def test_a_table_has_a_column_for_each_number_to_learn(
+def test_csv_targets_are_read_from_the_configured_label_columns(
     tmp_path: Path, model: ModelCard | None, label: str | tuple[str, ...], read: list[object]
 ) -> None:
     (tmp_path / "d.csv").write_text(TABLE)
@@ -102,7 +102,7 @@ def test_a_table_has_a_column_for_each_number_to_learn(
     assert data.x.shape == (2, 2)
 
 
-def test_a_wrong_number_to_learn_is_named_by_its_place(tmp_path: Path) -> None:
+def test_invalid_regression_target_is_reported_with_line_and_column(tmp_path: Path) -> None:
     (tmp_path / "d.csv").write_text("a,b,label\n1,2,3.5\n1,2,\n1,2,4\n")
     with pytest.raises(DataError, match="line 3, column 'label': the value is missing"):
         load(DataConfig(path=tmp_path / "d.csv"), NUMBER)

@@ -23,12 +23,12 @@ def test_usual_encodings_and_separators_give_the_same_table(encoding: str, separ
     assert list(found.rows()) == [(2, ["1", "2"])]
 
 
-def test_comments_blank_lines_and_repeated_headers_are_passed_over() -> None:
+def test_comments_blank_lines_and_repeated_headers_are_skipped() -> None:
     found = table(b"# made today\nx,label\n\n1,2\nx,label\n# end\n3,4\n")
     assert [cells for _, cells in found.rows()] == [["1", "2"], ["3", "4"]]
 
 
-def test_a_last_line_that_was_cut_off_is_left_out_and_noted() -> None:
+def test_truncated_last_line_is_skipped_with_a_warning() -> None:
     found = table(b"x,label\n1,2\n3")
     assert [cells for _, cells in found.rows()] == [["1", "2"]]
     assert found.notes == ["line 3 is incomplete and was skipped"]
@@ -43,6 +43,6 @@ def test_a_last_line_that_was_cut_off_is_left_out_and_noted() -> None:
         (b"x,label\n1\n2,3\n", "line 2: the number of values .1. does not match .* columns .2."),
     ],
 )
-def test_what_has_no_clear_meaning_is_rejected_with_its_place(raw: bytes, message: str) -> None:
+def test_ambiguous_table_is_rejected_with_the_error_location(raw: bytes, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         list(table(raw).rows())

@@ -35,14 +35,14 @@ CARD = with_output(dataclasses.replace(DIGITS, inputs=(Input(shape=(2,)),)), sha
     ],
     ids=lambda each: each if isinstance(each, str) else "",
 )
-def test_another_format_is_named_with_the_way_to_use_it(tmp_path: Path, content: bytes, name: str) -> None:
+def test_unsupported_format_error_names_the_format_and_a_remedy(tmp_path: Path, content: bytes, name: str) -> None:
     path = tmp_path / "data.npz"
     path.write_bytes(content)
     with pytest.raises(DataError, match=f"data.npz is {name}.*(data.function|Unpack it|for each class)"):
         load(DataConfig(path=path), CARD)
 
 
-def test_a_workbook_is_no_archive_of_arrays(tmp_path: Path) -> None:
+def test_excel_workbook_is_rejected_with_advice_to_save_as_csv(tmp_path: Path) -> None:
     with zipfile.ZipFile(tmp_path / "d.xlsx", "w") as archive:
         archive.writestr("xl/workbook.xml", "")
     with pytest.raises(DataError, match=r"is an Excel workbook.*Save it as CSV") as caught:

@@ -27,7 +27,7 @@ def read(arrays: Any, card: Any = CARD, **settings: Any) -> Any:
     return load(DataConfig(**settings), card, arrays=arrays)
 
 
-def test_weights_follow_their_examples_from_every_source(tmp_path: Path) -> None:
+def test_sample_weights_stay_aligned_with_examples_for_every_source(tmp_path: Path) -> None:
     np.savez(tmp_path / "d.npz", x=X, y=Y, sample_weight=W)
     (tmp_path / "d.csv").write_text("a,trust,label,b\n0,0.5,1,1\n2,0,0,3\n4,2,1,5\n")
     for data in (
@@ -69,7 +69,7 @@ def test_each_output_has_its_own_targets(tmp_path: Path) -> None:
     assert read(None, None, path=tmp_path / "d.npz").y.dtype.names == ("label", "box")
 
 
-def test_steps_may_have_their_own_weights_and_the_ignored_label() -> None:
+def test_sequence_targets_support_per_step_weights_and_ignored_label() -> None:
     data = read((X, [[0, -1], [4, 4], [-1, -1]], X), TAGGER)
     assert (data.y[0].tolist(), data.weights().tolist()) == ([0, -1], X.tolist())
 
@@ -89,7 +89,7 @@ def test_steps_may_have_their_own_weights_and_the_ignored_label() -> None:
         ((X, BOX), with_output(CARD, task=Task.CUSTOM, classes=0, custom_target=(3,)), "--target-shape 4"),
     ],
 )
-def test_what_does_not_fit_is_named(arrays: Any, card: Any, message: str) -> None:
+def test_mismatched_targets_or_weights_are_rejected_with_the_reason(arrays: Any, card: Any, message: str) -> None:
     with pytest.raises(DataError, match=message):
         read(arrays, card)
 
@@ -99,7 +99,7 @@ def test_a_configured_weight_array_must_exist() -> None:
         read((X, Y), sample_weight="trust")
 
 
-def test_a_model_learns_its_input_only_if_the_data_has_no_target() -> None:
+def test_autoencoder_uses_input_as_target_only_without_matching_targets() -> None:
     card = with_output(CARD, task=Task.REGRESSION, classes=0, shape=(2,), autoencodes=True)
     assert read((X, X + 1), card).y.tolist() == (X + 1).tolist()
     assert read(X, card).y.shape == read((X, X), card).y.shape == (3, 0)

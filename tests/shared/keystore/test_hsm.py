@@ -63,12 +63,12 @@ def test_a_saved_key_signs_again_after_the_token_has_ended_its_session(uri: str,
         (";object=key", "", "is incomplete"),
     ],
 )
-def test_a_wrong_uri_is_explained(uri: str, old: str, new: str, message: str) -> None:
+def test_invalid_pkcs11_uri_is_rejected_with_the_reason(uri: str, old: str, new: str, message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         SigningKey.open(uri.replace(old, new)).sign(b"data")
 
 
-def test_an_owner_moves_to_a_token_and_signs_with_it(
+def test_targets_key_rotated_to_an_hsm_token_signs_metadata(
     uri: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     keys = tmp_path / "keys"
@@ -82,7 +82,7 @@ def test_an_owner_moves_to_a_token_and_signs_with_it(
 
 
 @pytest.mark.parametrize("name", ["coordinator", "c-2"])
-def test_an_identity_refers_to_its_token(uri: str, tmp_path: Path, name: str) -> None:
+def test_identity_with_hsm_key_loads_without_the_pin(uri: str, tmp_path: Path, name: str) -> None:
     where = "--dir", str(tmp_path / "keys")
     if name == "coordinator":
         assert run(["keys", "init", "--fleet", "demo", "--coordinator-key", uri, *where]) == 0

@@ -60,6 +60,6 @@ def test_only_flat_rows_and_axes_of_length_1_are_reshaped(
         ({"x": np.full((6, 1), 1e300), "y": Y}, "example 1 of 6 contains"),
     ],
 )
-def test_arrays_that_are_no_examples(tmp_path: Path, arrays: dict[str, Any], says: str) -> None:
+def test_arrays_that_are_not_valid_examples_are_rejected(tmp_path: Path, arrays: dict[str, Any], says: str) -> None:
     with pytest.raises(DataError, match=says):
         load(DataConfig(path=write_npz(tmp_path / "d.npz", **arrays)))

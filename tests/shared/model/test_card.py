@@ -28,7 +28,7 @@ def test_encode_and_decode_are_inverse_and_deterministic():
     assert CARD.parameters == 6090
 
 
-def test_unknown_fields_of_a_newer_builder_are_ignored():
+def test_card_decoding_ignores_unknown_fields():
     assert ModelCard.decode(with_fields(color="green")) == CARD
 
 
@@ -71,7 +71,7 @@ def test_unknown_fields_of_a_newer_builder_are_ignored():
         ({"batch": 0}, RejectReason.OUT_OF_RANGE),
     ],
 )
-def test_a_card_that_contradicts_itself_is_rejected(changes, reason):
+def test_inconsistent_model_card_is_rejected(changes, reason):
     with pytest.raises(RemoteProtocolError) as caught:
         ModelCard.decode(with_fields(**changes))
     assert caught.value.reason is reason
@@ -90,14 +90,14 @@ def test_a_card_that_contradicts_itself_is_rejected(changes, reason):
         (Task.NONE, 0, (3,), None, Metric.LOSS),
     ],
 )
-def test_the_task_decides_what_targets_and_the_metric_are(task, classes, output, target, metric):
+def test_task_determines_target_shape_and_metric(task, classes, output, target, metric):
     card = with_output(CARD, task=task, classes=classes, shape=output)
     card.validate()
     assert card.output.target_shape == target
     assert card.metric is metric
 
 
-def test_a_custom_loss_or_a_sum_of_losses_is_its_own_metric():
+def test_custom_or_multi_output_loss_is_used_as_the_metric():
     assert with_output(CARD, custom_loss=True).metric is Metric.LOSS
     label = dataclasses.replace(CARD.output, name="label")
     box, code = Output(name="box", shape=(4,), task=Task.REGRESSION), Output(name="code", shape=(2,), task=Task.NONE)
@@ -107,7 +107,7 @@ def test_a_custom_loss_or_a_sum_of_losses_is_its_own_metric():
     assert (coder.metric, coder.output) == (Metric.ERROR, box)
 
 
-def test_what_a_model_does_not_use_costs_no_bytes():
+def test_unset_ignore_class_is_omitted_from_the_encoded_card():
     assert b"ignore_class" not in RAW
     assert ModelCard.decode(with_output(CARD, ignore_class=0).encode()).output.ignore_class == 0
 
@@ -118,7 +118,7 @@ def test_a_moved_tensor_is_rejected_by_the_layout_hash():
         ModelCard.decode(dataclasses.replace(CARD, tensors=tensors).encode())
 
 
-def test_an_oversized_card_is_rejected_unread():
+def test_oversized_card_is_rejected_before_parsing():
     with pytest.raises(RemoteProtocolError) as caught:
         ModelCard.decode(b"\x00" * (limits.MAX_MANIFEST + 1))
     assert caught.value.reason is RejectReason.TOO_LARGE
@@ -135,7 +135,7 @@ def test_corrupt_bytes_decode_or_raise_the_documented_error(data):
             ModelCard.decode(candidate)
 
 
-def test_a_card_pins_every_byte_of_its_file_but_the_weights():
+def test_card_detects_file_changes_outside_the_weights():
     data = zoo.load("digits", seed=7).data
     CARD.check_file(data)
     with pytest.raises(ConfigError, match="bytes"):

@@ -14,11 +14,11 @@ NAMES = sorted(path.stem for path in DIRECTORY.glob("*.tflite"))
 
 
 @pytest.mark.skipif(not NAMES, reason="FLEETFED_MODEL_CASES names no directory of cases; run `make test-models`")
-def test_there_are_cases_forevery_kind_of_layer():
+def test_model_cases_cover_every_layer_kind():
     kinds = {name.split("-")[0] for name in NAMES}
     assert kinds >= {"zoo", "shape", "dense", "conv2d", "conv1d", "pool2d", "norm", "recurrent", "loss"}
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_loss_gradients_and_steps_are_tensorflows(name):
+def test_loss_gradients_and_steps_match_tensorflow(name):
     model_cases.check(DIRECTORY, name)

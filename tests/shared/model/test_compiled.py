@@ -48,7 +48,7 @@ def test_a_schedule_must_cover_the_first_round(schedule: dict[str, float]) -> No
         build(TrainingConfig, {"learning_rate": schedule}, where="test")
 
 
-def test_any_function_fits_into_a_schedule() -> None:
+def test_learning_rate_function_is_approximated_by_a_schedule() -> None:
     assert as_schedule(lambda n: 0.1 if n < 321 else 0.0) == {"1": 0.1, "321": 1e-9}
     config = build(TrainingConfig, {"learning_rate": as_schedule(lambda n: 1 / n)}, where="test")
     assert config.for_round(900_000, None).learning_rate == pytest.approx(1 / 900_000, rel=0.02)

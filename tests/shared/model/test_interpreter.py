@@ -35,7 +35,7 @@ def data(made: zoo.ZooModel, n: int, seed: int = 7):
 
 
 @pytest.mark.parametrize("name", zoo.NAMES)
-def test_loss_gradients_and_scores_are_tensorflows(name):
+def test_loss_gradients_and_scores_match_tensorflow(name):
     expected = np.load(VECTORS / f"model_{name}.npz")
     made = zoo.load(name)
     model = fresh(made)
@@ -48,7 +48,7 @@ def test_loss_gradients_and_scores_are_tensorflows(name):
 
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize("name", zoo.NAMES)
-def test_training_steps_are_tensorflows(name, rule):
+def test_training_steps_match_tensorflow(name, rule):
     expected = np.load(VECTORS / f"model_{name}.npz")
     made = zoo.load(name)
     model = fresh(made)
@@ -62,7 +62,7 @@ def test_training_steps_are_tensorflows(name, rule):
     assert distance(digest(made.card.table, moved), expected[f"{rule}_moved"]) < (1e-2 if rule == "adam" else 1e-3)
 
 
-def test_the_vectors_can_fail(digits):
+def test_reference_vectors_detect_perturbed_gradients(digits):
     expected = np.load(VECTORS / "model_digits.npz")
     x, y, w = inputs(digits.card, 1)
     _, gradients = fresh(digits).gradients(x, y, w)
@@ -73,7 +73,7 @@ def test_the_vectors_can_fail(digits):
         assert distance(digest(digits.card.table, wrong), expected["gradients"]) > TOLERANCE
 
 
-def test_weights_come_from_the_files_bytes(digits):
+def test_initial_weights_are_read_from_the_model_file(digits):
     flat = np.random.default_rng(3).normal(size=digits.card.parameters).astype(np.float32)
     patched = bytearray(digits.data)
     write_weights(patched, digits.card.table, flat)
@@ -116,7 +116,7 @@ def test_set_weights_recovers_from_divergence(digits):
     assert model.get_weights().tobytes() == clean.get_weights().tobytes()
 
 
-def test_examples_of_weight_zero_change_nothing(digits):
+def test_zero_weight_examples_do_not_affect_loss_or_gradients(digits):
     batch = digits.card.batch
     x, y = data(digits, batch)
     short = fresh(digits)
@@ -146,7 +146,7 @@ def test_the_epochs_loss_is_the_mean_over_examples(digits):
     assert loss == pytest.approx(fresh(digits).evaluate(x, y).loss_sum / 21, rel=1e-5)
 
 
-def test_evaluate_counts_every_example_once_whatever_the_chunk(digits):
+def test_evaluate_counts_every_example_once_for_any_chunk_size(digits):
     model = fresh(digits)
     x, y = data(digits, 37)
     scores = model.infer(x)
@@ -186,7 +186,7 @@ def test_a_small_model_learns_real_digits(digits):
     assert last.score_sum / last.examples > 0.96
 
 
-def test_what_does_not_fit_the_card_is_rejected_before_training(digits):
+def test_data_incompatible_with_the_card_is_rejected_before_training(digits):
     model = fresh(digits)
     start = model.get_weights()
     x, y = data(digits, 16)
@@ -216,7 +216,7 @@ def test_what_does_not_fit_the_card_is_rejected_before_training(digits):
     assert model.get_weights().tobytes() == start.tobytes()
 
 
-def test_a_file_that_is_not_the_cards_is_rejected(digits, tmp_path):
+def test_model_file_that_does_not_match_its_card_is_rejected(digits, tmp_path):
     with pytest.raises(ConfigError, match="its card expects"):
         Model(digits.data[:-1], digits.card)
     with pytest.raises(ConfigError, match="SHA-256 of the graph"):
@@ -251,7 +251,7 @@ def test_a_closed_model_cannot_be_used(digits):
         model.infer(data(digits, 1)[0])
 
 
-def test_weights_are_read_through_the_public_interface_too(digits, monkeypatch):
+def test_get_weights_falls_back_to_the_public_runner_api(digits, monkeypatch):
     model = fresh(digits)
     expected = model.get_weights()
 
@@ -271,7 +271,7 @@ def test_weights_are_read_through_the_public_interface_too(digits, monkeypatch):
 
 @pytest.mark.parametrize("name", ["digits", "wrist"])
 @pytest.mark.parametrize("options", [{"delegate": False}, {"num_threads": 3}, {"delegate": False, "num_threads": 3}])
-def test_training_does_not_depend_on_how_the_runtime_runs_it(name, options):
+def test_training_result_is_independent_of_runtime_options(name, options):
     # With more threads the runtimes take other convolution kernels, some of which keep a copy of their filter.
     made = zoo.load(name)
     x, y = data(made, 64)

@@ -42,7 +42,7 @@ def scored(classes: int, *shape: int, margin: float = 1.5) -> tuple[Any, Any, An
 
 @pytest.mark.parametrize("probabilities", [False, True])
 @pytest.mark.parametrize("classes", [2, 3, 10, 32, 40])
-def test_one_of_several_classes(classes: int, probabilities: bool) -> None:
+def test_multiclass_metrics_match_scikit_learn(classes: int, probabilities: bool) -> None:
     y, logits, chances = scored(classes, N)
     card = with_output(CARD, shape=(classes,), classes=classes, probabilities=probabilities)
     found = federated(card, chances if probabilities else logits, y)
@@ -52,7 +52,7 @@ def test_one_of_several_classes(classes: int, probabilities: bool) -> None:
 
 
 @pytest.mark.parametrize("classes", [10, 32])
-def test_the_auc_of_an_almost_untrained_model_is_within_a_point(classes: int) -> None:
+def test_auc_of_nearly_untrained_model_is_close_to_scikit_learn(classes: int) -> None:
     y, logits, _ = scored(classes, N)
     found = federated(with_output(CARD, shape=(classes,), classes=classes), logits / 10, y)
     chances = np.exp(logits / 10) / np.exp(logits / 10).sum(axis=1, keepdims=True)
@@ -71,7 +71,7 @@ def test_a_single_sigmoid_is_scored_by_its_positive_class(confidence: float) -> 
 
 
 @pytest.mark.parametrize("labels", [2, 6])
-def test_several_labels(labels: int) -> None:
+def test_multi_label_metrics_match_scikit_learn(labels: int) -> None:
     rng = np.random.default_rng(0)
     y = rng.random((N, labels)) < 0.2
     logits = rng.normal(size=y.shape) + 2 * y - 1
@@ -79,7 +79,7 @@ def test_several_labels(labels: int) -> None:
     assert_equal_to_sklearn(federated(card, logits, y.astype("f4")), y, 1 / (1 + np.exp(-logits)))
 
 
-def test_pixels_of_the_ignored_class_do_not_count() -> None:
+def test_segmentation_metrics_exclude_pixels_of_the_ignored_class() -> None:
     y, logits, chances = scored(3, 100, 6, 6)
     y[:, 0] = 255
     found = federated(with_output(CARD, shape=(6, 6, 3), classes=3, ignore_class=255), logits, y)
@@ -94,7 +94,7 @@ def test_padding_does_not_count_in_the_perplexity_of_a_large_vocabulary() -> Non
     assert found.values == pytest.approx({"perplexity": expected})
 
 
-def test_what_is_undefined_is_missing() -> None:
+def test_undefined_metrics_are_omitted() -> None:
     card = with_output(CARD, shape=(1,), classes=2, probabilities=True)
     found = federated(card, np.full((100, 1), 0.1), np.zeros(100, int))
     assert found.values.keys() == {"accuracy", "perplexity"}
@@ -103,13 +103,13 @@ def test_what_is_undefined_is_missing() -> None:
     )
 
 
-def test_an_output_that_is_not_finite_is_not_counted() -> None:
+def test_non_finite_model_output_raises_value_error() -> None:
     with pytest.raises(ValueError, match="not finite"):
         federated(CARD, np.full((100, 5), np.nan), np.zeros(100, int))
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_pure_noise_gives_numbers_in_range_and_says_that_it_is_noise(seed: int) -> None:
+def test_pure_noise_counts_yield_in_range_metrics_and_high_noise_estimate(seed: int) -> None:
     query = CountQuery(classes=2 + seed % 3, multi_label=seed > 10, bins=8, log_loss=True)
     found = measure(Counts(query, np.random.default_rng(seed).normal(0, 100, query.size), 5, noise=100.0))
     assert 1 <= found.values.pop("perplexity", 1) < 1.1e7

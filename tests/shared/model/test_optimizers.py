@@ -94,7 +94,7 @@ def published_adam(rule: Adam) -> Callable[[Floats, Floats, int], Floats]:
 
 
 @pytest.mark.parametrize("name", RULES)
-def test_the_files_rule_takes_the_published_steps(name: str) -> None:
+def test_in_graph_optimizer_matches_the_published_algorithm(name: str) -> None:
     rule = RULES[name]
     step = published_sgd(rule) if isinstance(rule, Sgd) else published_adam(rule)
     w = np.linspace(-1, 2, 7)
@@ -119,7 +119,7 @@ def keras_rule(rule: Optimizer) -> Any:
 
 @pytest.mark.tensorflow
 @pytest.mark.parametrize("name", RULES)
-def test_the_files_rule_takes_kerass_steps(name: str) -> None:
+def test_in_graph_optimizer_matches_keras(name: str) -> None:
     import keras
 
     rule = RULES[name]
@@ -131,7 +131,7 @@ def test_the_files_rule_takes_kerass_steps(name: str) -> None:
 
 
 @pytest.mark.tensorflow
-def test_the_defaults_are_kerass() -> None:
+def test_optimizer_defaults_match_keras() -> None:
     import keras
 
     sgd, adam = keras.optimizers.SGD().get_config(), keras.optimizers.Adam().get_config()
@@ -141,24 +141,24 @@ def test_the_defaults_are_kerass() -> None:
     )
 
 
-def test_the_pull_to_the_anchor_is_in_the_gradient() -> None:
+def test_proximal_term_keeps_weights_near_their_initial_values() -> None:
     free, held = (list(by_the_file(Sgd(lr=0.02, proximal=mu), STEPS))[-1] for mu in (0.0, 50.0))
     start = np.linspace(-1, 2, 7)
     assert np.linalg.norm(held - start) < 0.2 * np.linalg.norm(free - start)
 
 
-def test_noise_goes_on_from_step_to_step_and_stays_exact_in_float32() -> None:
+def test_noise_counter_increments_per_step_and_wraps_at_its_period() -> None:
     steps = [int(step_constants(Sgd(noise=NOISE_PERIOD - 2), step)["step"]) for step in range(4)]
     assert steps == [NOISE_PERIOD - 2, NOISE_PERIOD - 1, 0, 1]
 
 
-def test_frozen_statistics_are_a_number_too() -> None:
+def test_live_statistics_flag_is_passed_as_a_step_constant() -> None:
     assert step_constants(Adam(), 0)["live"] == 1
     assert step_constants(Adam(live_statistics=False), 0)["live"] == 0
 
 
 @pytest.mark.parametrize("rule", [Adam(), Adam(nesterov=True), Sgd(momentum=0.9)])
-def test_numbers_stay_finite_after_any_number_of_steps(rule: Optimizer) -> None:
+def test_step_constants_stay_finite_after_any_number_of_steps(rule: Optimizer) -> None:
     assert all(np.isfinite(value) for step in (0, 1, 10**4, 10**9) for value in step_constants(rule, step).values())
 
 
@@ -181,7 +181,7 @@ def normalized() -> Any:
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("live", [True, False])
 @pytest.mark.parametrize("name", RULES)
-def test_a_built_file_trains_as_keras_does(normalized: Any, name: str, live: bool) -> None:
+def test_built_model_training_matches_keras(normalized: Any, name: str, live: bool) -> None:
     import tensorflow as tf
 
     from fleetfed.shared.model.interpreter import Model
@@ -206,7 +206,7 @@ def test_a_built_file_trains_as_keras_does(normalized: Any, name: str, live: boo
 
 
 @pytest.mark.parametrize("steps", [1, 7, 200])
-def test_a_settled_statistic_has_nothing_left_of_its_start(steps: int) -> None:
+def test_estimated_moving_statistic_removes_initial_value_bias(steps: int) -> None:
     start, seen = np.array([1.0, 0.0], dtype=np.float32), np.array([0.01, 5.0], dtype=np.float32)
     moved = start
     for _ in range(steps):

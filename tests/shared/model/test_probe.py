@@ -24,14 +24,14 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "model.tflite"
 
 
-def test_a_good_file_passes_unchanged_and_shows_progress(file: Path) -> None:
+def test_probe_of_valid_model_reports_progress_and_leaves_the_file_unchanged(file: Path) -> None:
     before = progress.steps()
     probe(file, MODEL.card)
     assert progress.steps() > before
     assert file.read_bytes() == MODEL.data
 
 
-def test_the_signature_that_fails_is_named(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_probe_error_names_the_failing_signature(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> None:
         raise RuntimeError("node 7 failed")
 

@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from fleetfed.shared.model.runtime import silent_stderr
 
 
-def test_threads_that_open_models_leave_stderr_as_it_was() -> None:
+def test_concurrent_silent_stderr_calls_restore_stderr() -> None:
     def silence(_: int) -> None:
         with silent_stderr():
             os.write(2, b"a note")

@@ -21,22 +21,22 @@ def scores(task: Task, outputs: Any, *, x: Any = (), y: Any = (), **more: Any) -
     return score_examples(card, found, np.array(x or outputs), np.array(y)).tolist()
 
 
-def test_the_highest_score_is_the_class() -> None:
+def test_classification_score_uses_the_argmax_class() -> None:
     assert scores(Task.CLASSIFICATION, [[0, 2, 1], [3, 2, 1]], y=[1, 2]) == [1, 0]
 
 
-def test_a_mask_counts_the_share_of_its_correct_pixels() -> None:
+def test_segmentation_score_is_the_fraction_of_correct_pixels() -> None:
     assert scores(Task.CLASSIFICATION, [[[0, 1], [0, 1], [0, 1], [1, 0]]], y=[[1, 1, 1, 1]]) == [0.75]
 
 
 @pytest.mark.parametrize(("probabilities", "expected"), [(False, [1, 1]), (True, [0, 1])])
-def test_a_single_score_is_compared_with_0_or_as_a_probability_with_one_half(
+def test_binary_threshold_is_zero_for_logits_and_half_for_probabilities(
     probabilities: bool, expected: list[int]
 ) -> None:
     assert scores(Task.CLASSIFICATION, [[0.25], [0.75]], y=[1, 1], probabilities=probabilities) == expected
 
 
-def test_padded_steps_and_ignored_labels_do_not_count() -> None:
+def test_score_excludes_padded_steps_and_ignored_labels() -> None:
     words = [[[0, 1], [0, 1], [0, 1], [0, 1]]]
     given = {"x": [[4, 7, 2, 0]], "y": [[1, 0, 255, 1]]}
     assert scores(Task.CLASSIFICATION, words, **given) == [2 / 4]
@@ -44,7 +44,7 @@ def test_padded_steps_and_ignored_labels_do_not_count() -> None:
     assert scores(Task.CLASSIFICATION, words, **given, ignore_class=255, padding=Padding()) == [1 / 2]
 
 
-def test_several_labels_count_one_by_one() -> None:
+def test_multi_label_score_is_the_fraction_of_correct_labels() -> None:
     assert scores(Task.MULTI_LABEL, [[1, -1, 1, -1]], y=[[1, 0, 0, 0]]) == [0.75]
 
 

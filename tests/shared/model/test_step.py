@@ -48,7 +48,7 @@ def large(bound: StepBound, far: float, versions: int = 1) -> bool:
 
 
 @pytest.mark.parametrize("at_once", [3, 1 << 16])
-def test_it_is_the_root_mean_square_over_all_values(monkeypatch: pytest.MonkeyPatch, at_once: int) -> None:
+def test_step_rms_is_the_root_mean_square_of_all_weight_changes(monkeypatch: pytest.MonkeyPatch, at_once: int) -> None:
     monkeypatch.setattr("fleetfed.shared.model.step._AT_ONCE", at_once)
     data = bytearray(FILE)
     rng = np.random.default_rng(1)
@@ -59,7 +59,7 @@ def test_it_is_the_root_mean_square_over_all_values(monkeypatch: pytest.MonkeyPa
     assert step_rms(FILE, FILE, TABLE) == 0.0
 
 
-def test_moving_statistics_count_as_unmoved_while_they_are_finite() -> None:
+def test_step_rms_ignores_finite_changes_to_moving_statistics() -> None:
     last = (len(TABLE.tensors) - 1,)
     assert step_rms(FILE, with_value(1e6), TABLE, last) == 0
     assert step_rms(FILE, with_value(1e6), TABLE, (0,)) > 1
@@ -69,7 +69,7 @@ def test_moving_statistics_count_as_unmoved_while_they_are_finite() -> None:
 @pytest.mark.parametrize(
     ("largest", "far", "versions"), [(0, 9, 1), (0.5, 0, 1), (0.5, 1, 2), (0.5, 1.1, 3), (0.5, 1e9, 256)]
 )
-def test_a_rollback_spans_the_versions_that_its_distance_needs(largest: float, far: float, versions: int) -> None:
+def test_rollback_version_count_scales_with_the_step_distance(largest: float, far: float, versions: int) -> None:
     assert StepBound(largest).versions_for(far) == versions
 
 
@@ -83,12 +83,12 @@ def test_weights_that_are_not_finite_are_never_within_a_bound(value: float) -> N
     assert not large(StepBound(0.0), far)
 
 
-def test_the_largest_numbers_do_not_wrap_around_into_a_small_step() -> None:
+def test_extreme_weight_change_does_not_overflow_to_a_small_step() -> None:
     top = float(np.finfo(np.float32).max)
     assert large(StepBound(1e6), step_rms(with_value(-top), with_value(top), TABLE))
 
 
-def test_what_lies_around_the_weights_may_not_change() -> None:
+def test_step_rms_rejects_changes_outside_the_weights() -> None:
     for at in (0, 9, len(FILE) - 1):
         data = bytearray(FILE)
         data[at] ^= 1
@@ -103,7 +103,7 @@ def test_what_lies_around_the_weights_may_not_change() -> None:
 # --- What is rejected -------------------------------------------------------------------------------------------------
 
 
-def test_a_step_of_just_the_bound_is_taken_and_a_hair_more_is_not() -> None:
+def test_step_at_the_bound_is_accepted_and_larger_step_is_rejected() -> None:
     bound = StepBound(0.25)
     assert not large(bound, 0.25)
     assert not large(bound, 0.25 * (1 + 1e-9)), "the last digits are the machine's"
@@ -112,7 +112,7 @@ def test_a_step_of_just_the_bound_is_taken_and_a_hair_more_is_not() -> None:
     assert large(bound, 0.76, versions=3)
 
 
-def test_a_number_far_ahead_buys_no_more_than_so_many_steps() -> None:
+def test_step_allowance_is_capped_for_large_version_gaps() -> None:
     bound = StepBound(1.0)
     assert not large(bound, float(MOST_STEPS), versions=2**60)
     assert large(bound, MOST_STEPS + 1.0, versions=2**60)
@@ -120,7 +120,7 @@ def test_a_number_far_ahead_buys_no_more_than_so_many_steps() -> None:
 
 
 @given(st.lists(st.floats(0.0, 1.0), min_size=1, max_size=12))
-def test_whoever_keeps_every_step_keeps_the_whole_way(steps: list[float]) -> None:
+def test_steps_within_the_bound_satisfy_the_cumulative_bound(steps: list[float]) -> None:
     bound, file = StepBound(1.0 + 1e-6), FILE
     for each in steps:
         after = moved(each, file)
@@ -129,7 +129,7 @@ def test_whoever_keeps_every_step_keeps_the_whole_way(steps: list[float]) -> Non
     assert not large(bound, step_rms(FILE, file, TABLE), len(steps))
 
 
-def test_the_policy_says_what_is_bound() -> None:
+def test_step_bound_is_derived_from_the_policy() -> None:
     assert step_bound(replace(UNRESTRICTED, largest_step=0.5, models=(OWNED,))) == StepBound(0.5, frozenset({OWNED}))
     assert step_bound(UNRESTRICTED) == StepBound()
 
@@ -141,7 +141,7 @@ def walk(start: bytes, *, held: int | None = 5, largest: float = 1.0) -> Version
     return VersionPath(StepBound(largest, frozenset({OWNED})), held=held, files=frozenset({ONE}), start=start)
 
 
-def test_patches_from_the_file_held_are_bound_one_by_one_and_need_no_more() -> None:
+def test_patches_from_current_model_are_bounded_without_full_comparison() -> None:
     way = walk(ONE)
     way.step(FILE, moved(0.9), TABLE, base=5, target=6, sha256=TWO)
     assert not way.needs_whole(6, TWO)
@@ -153,7 +153,7 @@ def test_patches_from_the_file_held_are_bound_one_by_one_and_need_no_more() -> N
     ("held", "patches", "whole"),
     [(0, [(0, 1), (1, 2)], False), (5, [(3, 6)], True), (5, [(5, 6), (5, 6), (6, 7)], True)],
 )
-def test_patches_that_count_a_version_twice_do_not_replace_the_comparison(
+def test_patches_with_overlapping_versions_require_full_comparison(
     held: int, patches: list[tuple[int, int]], whole: bool
 ) -> None:
     way = walk(ONE, held=held)
@@ -162,14 +162,14 @@ def test_patches_that_count_a_version_twice_do_not_replace_the_comparison(
     assert way.needs_whole(7, TWO) is whole
 
 
-def test_patches_up_to_the_version_held_are_not_this_members_steps() -> None:
+def test_patches_up_to_the_current_version_are_not_bounded() -> None:
     way = walk(TWO)
     way.step(FILE, moved(9.0), TABLE, base=3, target=4, sha256=THREE)
     with pytest.raises(RemoteProtocolError, match="version 6"):
         way.step(FILE, moved(9.0), TABLE, base=5, target=6, sha256=THREE)
 
 
-def test_a_whole_file_is_compared_with_the_one_held() -> None:
+def test_full_model_file_is_bounded_against_the_current_model() -> None:
     way = walk(TWO)
     assert way.needs_whole(7, TWO)
     way.check_whole(FILE, TABLE.layout_hash(), moved(1.9), TABLE, version=7)
@@ -179,7 +179,7 @@ def test_a_whole_file_is_compared_with_the_one_held() -> None:
         way.check_whole(FILE, bytes(32), moved(0.1), TABLE, version=7)
 
 
-def test_what_the_owners_vouch_for_is_a_start_of_its_own() -> None:
+def test_owner_approved_model_is_exempt_and_becomes_the_new_baseline() -> None:
     assert not walk(TWO).needs_whole(6, OWNED)
     way = walk(TWO)
     way.step(FILE, moved(50.0), TABLE, base=5, target=6, sha256=OWNED)
@@ -192,26 +192,26 @@ def test_what_the_owners_vouch_for_is_a_start_of_its_own() -> None:
         way.step(FILE, moved(1.1), TABLE, base=2, target=3, sha256=THREE)
 
 
-def test_what_it_had_before_it_may_have_again() -> None:
+def test_previously_installed_model_needs_no_full_comparison() -> None:
     assert not walk(TWO).needs_whole(9, ONE)
 
 
 @pytest.mark.parametrize(("held", "largest"), [(None, 1.0), (5, 0.0)])
-def test_the_first_version_and_a_fleet_without_a_bound(held: int | None, largest: float) -> None:
+def test_step_check_is_skipped_for_first_version_or_without_a_bound(held: int | None, largest: float) -> None:
     way = walk(TWO, held=held, largest=largest)
     way.step(FILE, with_value(math.nan), TABLE, base=5, target=6, sha256=THREE)
     assert not way.needs_whole(6, THREE)
 
 
-def test_a_version_above_what_is_offered_was_a_void_coordinators() -> None:
+def test_full_comparison_is_skipped_when_local_version_exceeds_the_offer() -> None:
     assert not walk(TWO, held=2**50).needs_whole(6, THREE)
 
 
-def test_a_file_with_the_number_of_the_version_held_is_compared_too() -> None:
+def test_different_file_with_the_current_version_needs_full_comparison() -> None:
     assert walk(TWO).needs_whole(5, THREE)
 
 
-def test_a_path_does_not_bound_moving_statistics() -> None:
+def test_version_path_does_not_bound_moving_statistics() -> None:
     every = range(len(TABLE.tensors))
     way = VersionPath(StepBound(1.0), held=5, files=frozenset(), start=TWO, statistics=every)
     way.step(FILE, moved(9.0), TABLE, base=5, target=6, sha256=THREE)

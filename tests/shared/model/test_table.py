@@ -55,7 +55,7 @@ def test_the_flat_vector_is_in_table_order_not_in_file_order():
     assert bias.shape == (4,)
 
 
-def test_every_float_survives_bit_for_bit():
+def test_special_float_values_round_trip_bit_for_bit():
     odd = np.array([0x7FC00001, 0xFF800000, 0x80000000, 1], dtype=np.uint32).view(np.float32)
     table = WeightTable(tensors=(slot("x", (4,), 0),))
     data = bytearray(16)
@@ -85,7 +85,7 @@ def test_a_table_that_does_not_fit_its_file_is_rejected(tensors, size, reason):
     assert caught.value.reason is reason
 
 
-def test_a_rejected_write_changes_nothing():
+def test_rejected_weight_write_leaves_the_file_unchanged():
     data = bytearray(60)
     with pytest.raises(RemoteProtocolError):
         write_weights(data, TABLE, np.ones(10, dtype=np.float32))
@@ -96,7 +96,7 @@ def test_a_rejected_write_changes_nothing():
     assert data == bytes(60)
 
 
-def test_the_layout_hash_tells_every_field_apart():
+def test_layout_hash_depends_on_every_tensor_field():
     first = TABLE.tensors[0]
     hashes = {TABLE.layout_hash()}
     for change in ({"name": "c"}, {"shape": (3, 2)}, {"shape": (6,)}, {"dtype": "float16"}, {"offset": 44}):

@@ -16,7 +16,7 @@ MODEL = zoo.load("digits", seed=1)
 CARD = MODEL.card
 
 
-def test_every_way_to_read_a_file_gives_the_same_weights(tmp_path: Path) -> None:
+def test_all_weight_readers_return_the_same_weights(tmp_path: Path) -> None:
     path, flat = tmp_path / "model.tflite", read_weights(MODEL.data, CARD.table)
     path.write_bytes(MODEL.data)
     tensors = read_tensors(path, CARD)
@@ -29,7 +29,7 @@ def test_every_way_to_read_a_file_gives_the_same_weights(tmp_path: Path) -> None
     assert map_file(path) == MODEL.data
 
 
-def test_a_renamed_or_reshaped_tensor_is_named() -> None:
+def test_renamed_or_reshaped_tensor_is_rejected_with_its_name() -> None:
     tensors, name = read_tensors(MODEL.data, CARD), CARD.tensors[0].name
     first = tensors.pop(name)
     with pytest.raises(ConfigError, match=f"{name} is missing; other is not in the model"):

@@ -14,7 +14,7 @@ _STANDARD = {
 }
 
 
-def test_names_follow_the_conventions() -> None:
+def test_metric_names_follow_prometheus_conventions() -> None:
     for name, metric in CATALOG.items():
         assert name in _STANDARD or re.fullmatch(r"fleetfed(_[a-z0-9]+)+", name)
         assert name.endswith("_total") == (metric.kind is MetricType.COUNTER), name
@@ -27,7 +27,7 @@ def test_names_follow_the_conventions() -> None:
         assert list(metric.buckets) == sorted(set(metric.buckets)), name
 
 
-def test_series_are_unambiguous() -> None:
+def test_series_names_are_unique_across_metrics() -> None:
     assert len(SERIES) == sum(len(metric.series) for metric in CATALOG.values())
 
 

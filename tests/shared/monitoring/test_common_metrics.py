@@ -8,7 +8,7 @@ from fleetfed.shared.monitoring.failures import MODES, Failure
 from fleetfed.shared.monitoring.samples import Samples
 
 
-def test_what_a_trust_keeper_says() -> None:
+def test_trust_status_is_exported_as_expiry_and_stale_metrics() -> None:
     samples = Samples(MetricSource.GATEWAY)
     common_metrics.add_trust(
         samples,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from fleetfed.shared.monitoring.counters import Counters
 
 
-def test_labels_beyond_the_bound_are_counted_together_and_known_ones_still_count() -> None:
+def test_new_labels_beyond_the_limit_are_counted_as_other() -> None:
     counters = Counters(bound=2)
     for label in ("b", "a", "c", "d"):
         counters.add(label)
@@ -13,7 +13,7 @@ def test_labels_beyond_the_bound_are_counted_together_and_known_ones_still_count
     assert list(counters.snapshot().items()) == [("a", 1), ("b", 6), ("other", 2)]
 
 
-def test_a_snapshot_does_not_change_afterward() -> None:
+def test_counter_snapshot_is_unaffected_by_later_increments() -> None:
     counters = Counters()
     counters.add("a")
     before = counters.snapshot()

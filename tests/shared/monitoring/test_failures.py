@@ -26,7 +26,7 @@ def test_every_outcome_of_a_device_has_a_failure_mode() -> None:
     } | {"declined", "conflict"}
 
 
-def test_every_mode_has_a_reason() -> None:
+def test_every_failure_mode_is_mapped_from_at_least_one_reason() -> None:
     tables = (failures.REJECTED, failures.DECLINED, failures.OUTCOMES, failures.ABORTS)
     assert {mode for table in tables for mode in table.values()} == {Failure.NONE, *MODES}
 
@@ -40,11 +40,11 @@ def test_every_mode_has_a_reason() -> None:
         ("the round's sum cannot be applied: nan", True, ("step", Failure.DIVERGENCE)),
     ],
 )
-def test_aborts(reason: str, step: bool, expected: tuple[str, Failure]) -> None:
+def test_abort_reason_and_step_map_to_a_failure_mode(reason: str, step: bool, expected: tuple[str, Failure]) -> None:
     assert failures.of_abort(reason, step=step) == expected
 
 
-def test_what_somebody_made_up_is_other() -> None:
+def test_unknown_reason_maps_to_the_other_label() -> None:
     assert failures.of_rejection("my_label") == ("other", Failure.NONE)
     assert failures.of_decline("late") == ("other", Failure.NONE)
     assert failures.of_rejection("late") == ("late", Failure.DROPOUT)

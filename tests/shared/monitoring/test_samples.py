@@ -28,13 +28,13 @@ def page(role: MetricSource) -> tuple[dict[str, float], bytes]:
 
 @pytest.mark.needs("promtool")
 @pytest.mark.parametrize("role", MetricSource)
-def test_prometheus_own_tool_finds_nothing_wrong(role: MetricSource) -> None:
+def test_rendered_metrics_pass_promtool_check(role: MetricSource) -> None:
     done = subprocess.run(["promtool", "check", "metrics"], input=page(role)[1], capture_output=True, check=False)
     assert (done.returncode, done.stdout + done.stderr) == (0, b"")
 
 
 @pytest.mark.parametrize("role", MetricSource)
-def test_everything_in_the_catalog_can_be_read_back(role: MetricSource) -> None:
+def test_every_catalog_metric_round_trips_through_the_text_format(role: MetricSource) -> None:
     values, rendered = page(role)
     read = parsed(rendered.decode())
     assert list(read.kinds) == list(of_role(role))
@@ -52,20 +52,20 @@ def test_everything_in_the_catalog_can_be_read_back(role: MetricSource) -> None:
 
 
 @pytest.mark.parametrize("label", ['a"b', "a\\b", "a\nb", "a\\nb", "größe", "", "a,b=c}"])
-def test_any_text_can_be_a_label(label: str) -> None:
+def test_arbitrary_label_value_round_trips_through_the_text_format(label: str) -> None:
     samples = Samples(MetricSource.GATEWAY)
     samples.set("fleetfed_device_model_lag_versions", 3, label)
     assert parsed(generate_latest(samples).decode()).value("fleetfed_device_model_lag_versions", device=label) == 3
 
 
 @pytest.mark.parametrize("value", [0, -1, 0.1, 1e-9, 1e300, 2.0**63, math.inf, -math.inf, 1763728533123])
-def test_a_value_comes_back_as_it_was(value: float) -> None:
+def test_sample_value_round_trips_through_the_text_format(value: float) -> None:
     samples = Samples(MetricSource.COORDINATOR)
     samples.set("fleetfed_model_version", value)
     assert parsed(generate_latest(samples).decode()).value("fleetfed_model_version") == value
 
 
-def test_not_a_number_is_one_of_prometheus_values() -> None:
+def test_nan_sample_round_trips_through_the_text_format() -> None:
     samples = Samples(MetricSource.COORDINATOR)
     samples.set("fleetfed_model_loss", math.nan, "validation")
     found = parsed(generate_latest(samples).decode()).value("fleetfed_model_loss", data="validation")
@@ -73,7 +73,7 @@ def test_not_a_number_is_one_of_prometheus_values() -> None:
     assert math.isnan(found)
 
 
-def test_what_is_not_in_the_catalog_cannot_be_exposed() -> None:
+def test_sample_with_unknown_metric_wrong_role_or_missing_label_is_rejected() -> None:
     samples = Samples(MetricSource.GATEWAY)
     with pytest.raises(KeyError):
         samples.set("fleetfed_made_up", 1)
@@ -83,7 +83,7 @@ def test_what_is_not_in_the_catalog_cannot_be_exposed() -> None:
         samples.set("fleetfed_rejected_total", 1, "late")
 
 
-def test_a_named_task_gets_a_label_and_does_not_repeat_the_metrics_of_the_process() -> None:
+def test_named_task_metrics_have_a_task_label_and_omit_process_metrics() -> None:
     samples, camera = Samples(MetricSource.COORDINATOR), Samples(MetricSource.COORDINATOR)
     samples.tasks = {"camera": camera}
     for version, each in enumerate((samples, camera), 1):

@@ -61,7 +61,7 @@ async def ask(server: MonitoringServer, path: str) -> tuple[int, str]:
     return await asyncio.to_thread(get, server.port, path)
 
 
-async def test_what_each_path_says() -> None:
+async def test_health_readiness_and_metrics_endpoints_report_service_state() -> None:
     role = Somebody()
     with serving(role) as server:
         assert await ask(server, "/healthz") == (200, "ok\n")
@@ -78,7 +78,7 @@ async def test_what_each_path_says() -> None:
         assert (read.value("process_open_fds") or 0) > 0
 
 
-async def test_a_load_balancer_may_ask_for_the_head_alone() -> None:
+async def test_head_request_returns_headers_without_a_body() -> None:
     with serving(Somebody()) as server:
         reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
         writer.write(b"HEAD /healthz HTTP/1.1\r\n\r\n")
@@ -89,7 +89,7 @@ async def test_a_load_balancer_may_ask_for_the_head_alone() -> None:
         assert answer.endswith(b"\r\n\r\n")
 
 
-async def test_a_disk_that_hangs_does_not_keep_health_checks_waiting() -> None:
+async def test_blocked_disk_read_does_not_delay_health_checks() -> None:
     role = Somebody()
     with serving(role) as server:
         role.disk.clear()
@@ -101,7 +101,7 @@ async def test_a_disk_that_hangs_does_not_keep_health_checks_waiting() -> None:
         assert (await metrics)[0] == 200
 
 
-async def test_a_loop_that_hangs_is_not_healthy() -> None:
+async def test_blocked_event_loop_makes_all_endpoints_return_503() -> None:
     with serving(Somebody(), patience=0.05) as server, concurrent.futures.ThreadPoolExecutor(1) as threads:
         for path in ("/healthz", "/readyz", "/metrics"):
             # Waits where the loop would turn.
@@ -109,7 +109,7 @@ async def test_a_loop_that_hangs_is_not_healthy() -> None:
             assert (status, body) == (503, "the event loop has made no progress for 0.05 s\n")
 
 
-async def test_a_failure_inside_is_told_to_the_log_alone(caplog: pytest.LogCaptureFixture) -> None:
+async def test_internal_error_returns_500_with_details_only_in_the_log(caplog: pytest.LogCaptureFixture) -> None:
     role = Somebody()
     role.broken = True
     with serving(role) as server:
@@ -120,13 +120,13 @@ async def test_a_failure_inside_is_told_to_the_log_alone(caplog: pytest.LogCaptu
         assert (await ask(server, "/healthz"))[0] == 200
 
 
-async def test_without_an_address_nothing_listens() -> None:
+async def test_monitoring_server_is_disabled_without_a_listen_address() -> None:
     server = MonitoringServer(MonitoringConfig(), Somebody())
     assert server.port == 0
     server.close()
 
 
-async def test_an_address_that_is_taken_is_a_setting_to_mend() -> None:
+async def test_listen_address_in_use_raises_config_error() -> None:
     with serving(Somebody()) as server, pytest.raises(ConfigError, match="cannot listen on"):
         MonitoringServer(MonitoringConfig(listen=f"127.0.0.1:{server.port}"), Somebody())
 

@@ -11,7 +11,7 @@ from fleetfed.shared.mqtt.config import Endpoint, is_loopback
 from fleetfed.shared.mqtt.tls import TlsFiles
 
 
-def test_a_table_becomes_a_connection_with_the_identitys_files() -> None:
+def test_endpoint_defaults_to_the_tls_files_of_the_identity() -> None:
     table = {"host": "broker.example", "key": "/etc/keys/d-1.key"}
     endpoint = config.build(Endpoint, table, where="device.toml", base=Path("/etc/fleetfed"))
     connection = endpoint.connection(client_id="d-1", identity=Path("/identity"), receive_maximum=7)
@@ -34,7 +34,7 @@ def test_a_table_becomes_a_connection_with_the_identitys_files() -> None:
         ({"host": "broker.example", "others": [".example"]}, "not a valid hostname"),
     ],
 )
-def test_bad_table_is_rejected_by_key(table: dict[str, Any], message: str) -> None:
+def test_invalid_endpoint_setting_is_rejected_with_its_key(table: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message):
         config.build(Endpoint, table, where="gateway.toml")
 
@@ -43,7 +43,7 @@ def test_bad_table_is_rejected_by_key(table: dict[str, Any], message: str) -> No
     ("host", "loopback"),
     [("localhost", True), ("127.0.0.1", True), ("::1", True), ("127.8.8.8", True), ("0.0.0.0", False), ("a.b", False)],
 )
-def test_loopback(host: str, loopback: bool) -> None:
+def test_is_loopback_recognizes_only_loopback_hosts(host: str, loopback: bool) -> None:
     assert is_loopback(host) is loopback
 
 
@@ -70,7 +70,7 @@ def test_loopback(host: str, loopback: bool) -> None:
         ({"client_id_prefix": "a b"}, "client_id_prefix"),
     ],
 )
-def test_network_settings_that_cannot_work_are_rejected(settings: dict, text: str) -> None:
+def test_invalid_network_settings_are_rejected_without_leaking_secrets(settings: dict, text: str) -> None:
     settings = {"host": "localhost", **settings}
     with pytest.raises(ConfigError, match=text) as raised:
         Endpoint(**settings)

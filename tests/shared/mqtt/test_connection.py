@@ -25,7 +25,7 @@ V311 = Protocol.V311
 
 @pytest.mark.slow
 @pytest.mark.parametrize("others", [65_534, 65_535])
-async def test_a_reused_packet_identifier_confirms_no_earlier_message(peer: MakePeer, others: int) -> None:
+async def test_reused_packet_identifier_does_not_acknowledge_an_earlier_message(peer: MakePeer, others: int) -> None:
     with RawBroker([], confirms=False) as broker:
         one = await peer(ConnectionConfig(host="127.0.0.1", port=broker.port, client_id="d-1", protocol=V311))
         waiting = [asyncio.create_task(one.session.publish("work", b"1"))]
@@ -41,14 +41,14 @@ async def test_a_reused_packet_identifier_confirms_no_earlier_message(peer: Make
         )
 
 
-async def test_a_dead_connection_is_noticed_though_the_broker_wants_no_pings(peer: MakePeer) -> None:
+async def test_dead_connection_is_detected_when_the_broker_disables_keepalive(peer: MakePeer) -> None:
     # It closes at the first ping, and says with its CONNACK that it expects none (Server Keep Alive 0).
     with BreakingBroker(b"\x20\x06\x00\x00\x03\x13\x00\x00") as broker:
         one = await peer(ConnectionConfig(host="127.0.0.1", port=broker.port, client_id="d-1", keepalive=1))
         await one.until(lambda: one.losses)
 
 
-async def test_an_answer_of_another_kind_is_no_confirmation(peer: MakePeer) -> None:
+async def test_acknowledgment_of_the_wrong_packet_type_fails_the_publish(peer: MakePeer) -> None:
     with RawBroker([]) as broker:
         broker.confirmation = b"\xb0\x02"
         one = await peer(ConnectionConfig(host="127.0.0.1", port=broker.port, client_id="d-1", protocol=V311))
@@ -56,7 +56,7 @@ async def test_an_answer_of_another_kind_is_no_confirmation(peer: MakePeer) -> N
             await one.session.publish("work", b"1")
 
 
-async def test_topic_that_is_not_text_is_confirmed_and_counted(peer: MakePeer) -> None:
+async def test_non_utf8_topic_is_acknowledged_and_counted_as_malformed(peer: MakePeer) -> None:
     with RawBroker([publish_packet(b"\xff\xfe", b"?", mid=1), publish_packet(b"work", b"fine", mid=2)]) as broker:
         config = ConnectionConfig(host="127.0.0.1", port=broker.port, client_id="d-1", protocol=V311)
         one = await peer(config, "work")
@@ -65,7 +65,7 @@ async def test_topic_that_is_not_text_is_confirmed_and_counted(peer: MakePeer) -
         await eventually(lambda: broker.confirmed == 2)
 
 
-async def test_cancelled_publish_keeps_its_place_in_the_window(peer: MakePeer) -> None:
+async def test_canceled_publish_keeps_its_slot_in_the_inflight_window(peer: MakePeer) -> None:
     with RawBroker([], confirms=False) as broker:
         config = ConnectionConfig(host="127.0.0.1", port=broker.port, client_id="d-1", protocol=V311, max_inflight=2)
         one = await peer(config)
@@ -79,7 +79,7 @@ async def test_cancelled_publish_keeps_its_place_in_the_window(peer: MakePeer) -
             await asyncio.wait_for(one.session.publish("work", b"y"), 0.05)
 
 
-async def test_server_that_never_answers_is_given_up(peer: MakePeer) -> None:
+async def test_connection_to_unresponsive_server_times_out_and_is_retried(peer: MakePeer) -> None:
     with RawBroker([], silent=True) as broker:
         config = ConnectionConfig(
             host="127.0.0.1", port=broker.port, client_id="d-1", connect_timeout=0.1, reconnect_cap=0.01
@@ -90,7 +90,7 @@ async def test_server_that_never_answers_is_given_up(peer: MakePeer) -> None:
         assert one.session.statistics().failed_connects >= 2
 
 
-async def test_a_broker_that_becomes_slow_gets_no_extra_connections(
+async def test_reconnect_timeout_triggers_no_protocol_fallback_or_diagnosis(
     any_broker: RunningBroker, peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = await peer(any_broker.config("d-1"))
@@ -110,7 +110,7 @@ async def test_a_broker_that_becomes_slow_gets_no_extra_connections(
     assert one.session._backoff.bound == 1000.0
 
 
-async def test_after_a_tls_handshake_the_broker_gets_longer_to_answer(
+async def test_connack_timeout_is_extended_after_the_tls_handshake(
     any_broker: RunningBroker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Transport, "open", mock.AsyncMock())
@@ -127,7 +127,7 @@ async def test_after_a_tls_handshake_the_broker_gets_longer_to_answer(
 
 
 @pytest.mark.needs("mosquitto")
-async def test_frozen_broker_is_noticed_by_keepalive(
+async def test_frozen_broker_is_detected_by_keepalive(
     mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer
 ) -> None:
     broker = mosquitto_broker()
@@ -138,7 +138,9 @@ async def test_frozen_broker_is_noticed_by_keepalive(
     await one.until(lambda: len(one.connects) == 2)
 
 
-async def test_message_that_is_too_large_is_rejected_here(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_oversized_message_or_invalid_topic_is_rejected_locally(
+    any_broker: RunningBroker, peer: MakePeer
+) -> None:
     one = await peer(any_broker.config("d-1"), "work")
     with pytest.raises(PublishRejectedError) as caught:
         await one.session.publish("work", bytes(300_000))
@@ -151,9 +153,7 @@ async def test_message_that_is_too_large_is_rejected_here(any_broker: RunningBro
     assert one.losses == []
 
 
-async def test_a_message_for_a_connection_that_just_ended_is_reported_lost(
-    any_broker: RunningBroker, peer: MakePeer
-) -> None:
+async def test_publish_on_an_aborted_connection_raises_session_lost(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1"))
     one.session._connection.abort("cut")
     for qos in (0, 1):

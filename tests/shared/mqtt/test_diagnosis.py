@@ -23,7 +23,7 @@ from fleetfed.shared.mqtt.reasons import ReasonCode
 from fleetfed.shared.trust.x509 import ValidityPeriod
 
 
-def test_an_expired_certificate_is_named_with_both_times(fleet_pki: FleetPki, tmp_path: Path) -> None:
+def test_expired_certificate_diagnosis_reports_expiry_and_current_time(fleet_pki: FleetPki, tmp_path: Path) -> None:
     made = unix_ms() - 3 * DAY
     files = fleet_pki.authority.issue("d-old", MemberRole.DEVICE, tmp_path, now=made, days=1)
     config = ConnectionConfig(host="localhost", client_id="d-old", tls=files)
@@ -36,7 +36,7 @@ def test_an_expired_certificate_is_named_with_both_times(fleet_pki: FleetPki, tm
     assert find_local_problem(dataclasses.replace(config, client_certificate=False), now=unix_ms()) == ""
 
 
-async def test_a_rejected_client_says_why(
+async def test_client_with_expired_certificate_reports_the_cause_and_warns_once(
     any_broker: RunningBroker, peer: MakePeer, fleet_pki: FleetPki, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -49,7 +49,9 @@ async def test_a_rejected_client_says_why(
     assert len(warnings) == 1
 
 
-async def test_two_programs_with_one_identity_do_not_fight(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_session_takeover_reports_duplicate_identity_and_delays_reconnect(
+    any_broker: RunningBroker, peer: MakePeer
+) -> None:
     one = await peer(any_broker.config("d-1"))
     two = await peer(any_broker.config("d-1"))
     await one.until(lambda: one.losses)
@@ -61,7 +63,7 @@ async def test_two_programs_with_one_identity_do_not_fight(any_broker: RunningBr
     assert not one.session.connected
 
 
-def test_an_old_broker_gives_hints_only() -> None:
+def test_repeated_short_connections_suggest_a_duplicate_identity() -> None:
     trouble = ConnectionTrouble()
     config = ConnectionConfig(host="localhost", client_id="d-1", tls=None)
     for _ in range(3):
@@ -72,7 +74,7 @@ def test_an_old_broker_gives_hints_only() -> None:
     assert trouble.lost(config, lasted=500.0, code=ReasonCode.SESSION_TAKEN_OVER)
 
 
-def test_a_certificate_is_mentioned_two_weeks_before_it_ends() -> None:
+def test_certificate_expiry_warning_starts_two_weeks_before_expiry() -> None:
     long, short = ValidityPeriod("g-north", 0, 730 * DAY), ValidityPeriod("d-07", 0, 30 * DAY)
     assert expiry_warning("certificate", long, now=715 * DAY) == ""
     assert "expires in 14 days" in expiry_warning("certificate", long, now=716 * DAY)

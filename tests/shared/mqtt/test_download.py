@@ -61,7 +61,7 @@ def link(tmp_path: Path) -> Link:
 
 @settings(max_examples=40, deadline=None)
 @given(raw=st.binary(min_size=1, max_size=5000), chunk=st.integers(1, 700), seed=st.randoms(use_true_random=False))
-def test_an_object_is_whole_after_its_chunks_came_in_any_order(raw: bytes, chunk: int, seed: random.Random) -> None:
+def test_download_completes_with_reordered_and_duplicate_chunks(raw: bytes, chunk: int, seed: random.Random) -> None:
     with tempfile.TemporaryDirectory() as directory:
         link = Link(Path(directory), raw, chunk=chunk)
         order = list(range(part_count(link.item.ref))) * 2
@@ -72,7 +72,7 @@ def test_an_object_is_whole_after_its_chunks_came_in_any_order(raw: bytes, chunk
         assert link.store.unpack(link.item.ref) == raw
 
 
-def test_a_forged_chunk_is_rejected_and_stays_wanted(link: Link) -> None:
+def test_forged_chunk_is_rejected_and_its_subscription_is_kept(link: Link) -> None:
     with pytest.raises(RemoteProtocolError) as caught:
         link.download.chunk(0, b"x" * 300, now=0)
     assert caught.value.reason is RejectReason.BODY_MISMATCH
@@ -91,7 +91,7 @@ def test_a_download_keeps_its_window_and_resumes_where_it_stopped(tmp_path: Path
     assert link.download.next_deadline() is None
 
 
-def test_a_silent_broker_is_asked_again_and_then_the_node_is(link: Link) -> None:
+def test_stalled_download_resubscribes_and_then_requests_republishing(link: Link) -> None:
     download = link.download
     download.timer(now=PATIENCE - 1)
     assert link.take() == []
@@ -107,7 +107,7 @@ def test_a_silent_broker_is_asked_again_and_then_the_node_is(link: Link) -> None
 
 
 @pytest.mark.parametrize("chunk_time", [10, 4_000, 7_700, 31_000, 123_000])
-def test_a_slow_link_carries_each_chunk_once_and_little_waits_on_it(tmp_path: Path, chunk_time: int) -> None:
+def test_download_on_slow_link_requests_each_chunk_once_with_bounded_backlog(tmp_path: Path, chunk_time: int) -> None:
     link = Link(tmp_path, os.urandom(4000), chunk=200)
     download, now, requested = link.download, 0, []
     queue: list[tuple[int, str, int]] = []
@@ -128,13 +128,13 @@ def test_a_slow_link_carries_each_chunk_once_and_little_waits_on_it(tmp_path: Pa
     assert bool(link.reports) == (chunk_time > 10)
 
 
-def test_a_link_that_is_busy_with_other_messages_gets_no_second_request(link: Link) -> None:
+def test_download_on_busy_link_does_not_repeat_chunk_requests(link: Link) -> None:
     link.download.timer(now=5_000)
     link.download.probed(5_000, now=60_000)
     assert link.take() == [("probe", 5_000)]
 
 
-def test_after_a_reconnect_a_slow_link_first_carries_what_the_broker_sends_again(link: Link) -> None:
+def test_download_on_slow_link_waits_for_redelivery_after_reconnect(link: Link) -> None:
     link.deliver(0, now=30_000)
     link.download.cancel()
     link.download.begin(now=40_000)

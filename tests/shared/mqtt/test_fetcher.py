@@ -31,7 +31,7 @@ async def pass_chunks(reader: Peer, fetcher: Fetcher) -> None:
         fetcher.chunk(where, payload)
 
 
-async def test_an_interrupted_download_makes_way_for_another_and_then_resumes(
+async def test_interrupted_download_yields_to_another_and_then_resumes(
     any_broker: RunningBroker, peer: MakePeer, tmp_path: Path
 ) -> None:
     publisher, reader = await peer(any_broker.config("d-1")), await peer(any_broker.config("d-2"))

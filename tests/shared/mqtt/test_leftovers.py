@@ -8,7 +8,7 @@ from fleetfed.shared.mqtt import leftovers
 from fleetfed.shared.wire.limits import MAX_SUBSCRIPTIONS
 
 
-def test_the_next_process_reads_the_last_topics(tmp_path: Path) -> None:
+def test_leftover_topics_round_trip_through_the_state_file(tmp_path: Path) -> None:
     for topics in ({"ff1/demo/_/b/blob/0a/1", "a-b"}, {"c"}, set()):
         leftovers.write(tmp_path, topics)
         assert leftovers.read(tmp_path) == topics
@@ -25,7 +25,7 @@ def test_the_number_of_topics_is_bounded(tmp_path: Path) -> None:
     assert len(leftovers.read(tmp_path)) == 2 * MAX_SUBSCRIPTIONS
 
 
-def test_without_a_usable_directory_nothing_is_remembered(tmp_path: Path) -> None:
+def test_leftover_topics_are_not_stored_without_a_usable_directory(tmp_path: Path) -> None:
     for directory in (None, tmp_path / "missing"):
         leftovers.write(directory, {"a"})
         assert leftovers.read(directory) == set()

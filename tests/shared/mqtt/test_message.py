@@ -13,7 +13,7 @@ from fleetfed.shared.errors import LocalProtocolError
 from fleetfed.shared.mqtt.message import WillMessage, check_topic
 
 
-async def test_each_connection_has_its_own_will(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_will_payload_is_regenerated_for_each_connection(any_broker: RunningBroker, peer: MakePeer) -> None:
     watcher = await peer(any_broker.config("d-9"), "state/+")
     attempts = itertools.count()
     will = WillMessage(topic="state/d-1", payload=lambda: b"%d" % next(attempts), qos=1)
@@ -28,7 +28,7 @@ async def test_each_connection_has_its_own_will(any_broker: RunningBroker, peer:
 
 
 @pytest.mark.parametrize("topic", ["", "a/+", "a/#", "a\0", "\ud800"], ids=ascii)
-def test_a_topic_that_nobody_can_publish_on_is_rejected(topic: str) -> None:
+def test_invalid_publish_topic_is_rejected(topic: str) -> None:
     with pytest.raises(LocalProtocolError):
         check_topic(topic)
 

@@ -10,7 +10,7 @@ from fleetfed_testing.proxies import Proxy
 from fleetfed_testing.waiting import eventually
 
 
-async def test_meter_sees_what_a_counting_proxy_saw(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_byte_meter_matches_the_traffic_counted_by_a_proxy(any_broker: RunningBroker, peer: MakePeer) -> None:
     with Proxy(any_broker.port) as proxy:
         one = await peer(any_broker.config("d-1", port=proxy.port), "work")
         for size in (10, 5_000, 120_000):

@@ -24,7 +24,7 @@ V311 = Protocol.V311
         pytest.param(b"", False, id="closes"),
     ],
 )
-async def test_old_broker_gets_311(
+async def test_client_falls_back_to_mqtt_311_on_a_legacy_broker(
     answer: bytes, remembered: bool, any_plain_broker: RunningBroker, peer: MakePeer
 ) -> None:
     with LegacyProxy(any_plain_broker.port, answer) as proxy:
@@ -39,7 +39,7 @@ async def test_old_broker_gets_311(
         assert proxy.versions == ([5, 4, 4] if remembered else [5, 4, 5, 4])
 
 
-async def test_reading_stops_for_a_broker_that_ignores_the_window(peer: MakePeer) -> None:
+async def test_reading_pauses_when_the_broker_ignores_receive_maximum(peer: MakePeer) -> None:
     flood = [publish_packet(b"work", b"%05d" % number + bytes(5000), mid=number) for number in range(1, 3001)]
     with RawBroker(flood) as broker:
         config = ConnectionConfig(
@@ -80,7 +80,7 @@ async def test_handler_may_publish_while_reading_is_stopped(peer: MakePeer) -> N
         assert one.session.statistics().published == 300
 
 
-async def test_an_unconfirmed_message_does_not_lift_the_bound_while_the_handler_works(
+async def test_unacknowledged_publish_keeps_queue_limit_while_handler_progresses(
     peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("fleetfed.shared.mqtt.session._STUCK", PATIENCE)
@@ -96,7 +96,7 @@ async def test_an_unconfirmed_message_does_not_lift_the_bound_while_the_handler_
         waiting.cancel()
 
 
-async def test_a_node_that_accepts_and_closes_at_once_does_not_end_the_next_connection(
+async def test_immediate_disconnect_by_one_node_does_not_affect_the_next_connection(
     any_plain_broker: RunningBroker, peer: MakePeer
 ) -> None:
     # CONNACK, and DISCONNECT because the server is shutting down.
@@ -132,7 +132,7 @@ async def test_full_queue_drops_qos_0_and_counts_it(peer: MakePeer) -> None:
         assert len(one.messages) >= 20
 
 
-async def test_nobody_listening_is_retried_until_somebody_does(
+async def test_refused_connection_is_retried_until_the_broker_starts(
     embedded_broker: Callable[..., Embedded], peer: MakePeer
 ) -> None:
     broker = embedded_broker()

@@ -43,7 +43,7 @@ async def echo(one: Peer, count: int = 1) -> None:
 
 @pytest.mark.parametrize("scheme", ["", "http", "socks5"])
 @pytest.mark.parametrize("front", ["", "websocket", "alpn"])
-async def test_messages_go_there_and_back_and_no_secret_is_logged(
+async def test_messages_round_trip_over_each_transport_without_logging_secrets(
     company: Company, scheme: str, front: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG, "fleetfed")
@@ -93,7 +93,7 @@ async def test_a_new_token_is_used_without_a_restart(company: Company, caplog: p
     assert "secret" not in caplog.text
 
 
-async def test_a_public_certificate_needs_the_authorities_of_the_system(
+async def test_system_ca_setting_verifies_against_the_system_trust_store(
     company: Company, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with member(company.config(ca=None, system_ca=True)) as one:
@@ -103,7 +103,7 @@ async def test_a_public_certificate_needs_the_authorities_of_the_system(
 
 
 @pytest.mark.parametrize("content", [None, b"", b"\n", b"\xffsecret"])
-def test_an_unusable_password_file_stops_the_start(tmp_path: Path, content: bytes | None) -> None:
+def test_invalid_password_file_raises_config_error_at_startup(tmp_path: Path, content: bytes | None) -> None:
     if content is not None:
         (tmp_path / "token").write_bytes(content)
     with pytest.raises(ConfigError, match=r"\[broker\] password_file") as raised:
@@ -111,7 +111,7 @@ def test_an_unusable_password_file_stops_the_start(tmp_path: Path, content: byte
     assert "xff" not in str(raised.value) + repr(raised.value.__context__)
 
 
-async def test_members_with_the_same_id_and_topics_do_not_meet_under_different_prefixes(
+async def test_different_prefixes_isolate_members_with_the_same_id_and_topics(
     any_plain_broker: RunningBroker, peer: MakePeer
 ) -> None:
     will = WillMessage(topic="state", payload=b"lost", qos=1)
@@ -130,7 +130,7 @@ async def test_members_with_the_same_id_and_topics_do_not_meet_under_different_p
     assert (one.messages, two.messages) == ([("work", b"one", False)], [("work", b"two", False)])
 
 
-async def test_a_subscription_from_before_the_prefix_delivers_nothing(
+async def test_stale_subscription_outside_the_topic_prefix_delivers_nothing(
     any_plain_broker: RunningBroker, peer: MakePeer
 ) -> None:
     await (await peer(any_plain_broker.config("d-1"), "work")).stop()

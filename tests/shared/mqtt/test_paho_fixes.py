@@ -32,7 +32,7 @@ def text(value: str) -> bytes:
         pytest.param((b"\x26" + text("") + text("")) * 64, id="many user properties"),
     ],
 )
-async def test_the_properties_of_a_message_cost_its_receiver_nothing(
+async def test_properties_of_incoming_messages_are_not_parsed(
     any_plain_broker: RunningBroker, peer: MakePeer, properties: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gateway = await peer(any_plain_broker.config("g-1"), "up/+")
@@ -77,7 +77,7 @@ async def test_a_failed_handshake_leaves_no_socket_open(
     gc.collect()
 
 
-def test_a_proxy_in_the_environment_is_not_used_silently(any_broker: RunningBroker, monkeypatch) -> None:
+def test_mqtt_proxy_environment_variable_is_rejected(any_broker: RunningBroker, monkeypatch) -> None:
     monkeypatch.setenv("MQTT_PROXY", "http://127.0.0.1:3128")
     with pytest.raises(ConfigError, match=r"MQTT_PROXY is not supported.*\[broker\] proxy"):
         network.check_files(any_broker.config("d-1"))

@@ -13,7 +13,7 @@ from fleetfed_testing.slow_link import SlowLink
 from fleetfed.shared.mqtt.probe import probe, wait_while_busy
 
 
-async def test_a_probe_returns_behind_what_is_on_the_link(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_probe_completes_after_queued_traffic_is_delivered(any_broker: RunningBroker, peer: MakePeer) -> None:
     link = SlowLink(rate=500_000)
     slow = await peer(any_broker.config("d-1", port=await link.open(any_broker.port)))
     fast = await peer(any_broker.config("d-2"))
@@ -27,7 +27,9 @@ async def test_a_probe_returns_behind_what_is_on_the_link(any_broker: RunningBro
 
 @pytest.mark.slow
 @pytest.mark.smoke
-async def test_a_message_that_outlasts_the_keepalive_arrives(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_upload_longer_than_the_keepalive_completes_without_reconnect(
+    any_broker: RunningBroker, peer: MakePeer
+) -> None:
     link = SlowLink(rate=45_000)
     slow = await peer(any_broker.config("d-1", port=await link.open(any_broker.port), keepalive=1))
     await slow.session.publish("update", os.urandom(110_000))

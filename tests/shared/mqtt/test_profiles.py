@@ -15,7 +15,7 @@ from fleetfed.shared.wire.topics import SiteTopics
 
 
 @pytest.mark.parametrize("profile", Profile)
-def test_a_chunk_fits_in_every_form_in_which_it_is_sent(profile: Profile) -> None:
+def test_chunk_fits_the_profile_size_limits_in_every_encoding(profile: Profile) -> None:
     chunk, quotas = Endpoint(host="h", profile=profile).chunk, QUOTAS[profile]
     held = Held(topic=SiteTopics("f" * 48, "_").blob(bytes(16), 8191), payload=bytes(chunk))
     assert chunk <= quotas.largest(retain=True)
@@ -30,7 +30,7 @@ def test_a_profile_bounds_keepalive_session_expiry_and_chunks() -> None:
     assert (azure.keepalive, azure.session_expiry, azure.chunk) == (60, 8 * 3600, 61440)
 
 
-def test_a_topic_prefix_must_fit_the_levels_of_the_profile() -> None:
+def test_topic_prefix_with_too_many_levels_for_the_profile_is_rejected() -> None:
     Endpoint(host="h", profile=Profile.AWS_IOT, topic_prefix="lab/")
     with pytest.raises(ConfigError, match=r"topic_prefix has too many levels \(2\); profile aws-iot allows at most 1"):
         Endpoint(host="h", profile=Profile.AWS_IOT, topic_prefix="lab/one")

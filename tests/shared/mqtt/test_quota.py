@@ -56,7 +56,7 @@ async def test_a_burst_exceeds_the_rates_unless_the_profile_paces_it(
     assert set(broker.rejected) == (set() if paced else exceeded)
 
 
-async def test_a_message_that_the_profile_forbids_is_not_sent(broker: ManagedBroker, peer: MakePeer) -> None:
+async def test_message_above_the_profile_size_limit_is_not_sent(broker: ManagedBroker, peer: MakePeer) -> None:
     broker.enforced = SERVICES["azure-event-grid"]
     session = (await peer(config(broker, profile=Profile.AZURE_EVENT_GRID))).session
     await session.publish("t", bytes(70_000))
@@ -70,7 +70,7 @@ async def test_a_message_that_the_profile_forbids_is_not_sent(broker: ManagedBro
 @pytest.mark.usefixtures("short_pauses")
 @pytest.mark.parametrize("code", QUOTA_CODES)
 @pytest.mark.parametrize("retained", [False, True])
-async def test_a_rejected_message_is_named_and_sent_again(
+async def test_publish_rejected_by_quota_is_reported_and_retried(
     broker: ManagedBroker, peer: MakePeer, caplog: pytest.LogCaptureFixture, code: int, retained: bool
 ) -> None:
     sender, receiver = await peer(config(broker)), await peer(config(broker, "b"), "t")
@@ -98,7 +98,7 @@ async def test_a_rejected_retained_message_does_not_replace_a_newer_one(broker: 
     assert receiver.payloads == [b"new"]
 
 
-async def test_only_some_rejected_messages_wait_for_another_attempt(broker: ManagedBroker, peer: MakePeer) -> None:
+async def test_retry_queue_for_rejected_publishes_is_bounded(broker: ManagedBroker, peer: MakePeer) -> None:
     session = (await peer(config(broker))).session
     broker.reject_publishes = [0x97] * 33
     calls = [asyncio.create_task(session.publish("t", b"x")) for _ in range(33)]
@@ -109,7 +109,7 @@ async def test_only_some_rejected_messages_wait_for_another_attempt(broker: Mana
 
 
 @pytest.mark.parametrize("code", QUOTA_CODES)
-async def test_a_refused_or_ended_connection_is_named_and_made_again_soon(
+async def test_quota_refusal_or_disconnect_is_reported_and_retried_promptly(
     broker: ManagedBroker, peer: MakePeer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, code: int
 ) -> None:
     # As after a long outage: any other failure would now wait for up to an hour.
@@ -126,9 +126,7 @@ async def test_a_refused_or_ended_connection_is_named_and_made_again_soon(
 
 
 @pytest.mark.usefixtures("short_pauses")
-async def test_too_few_subscriptions_are_named_until_the_broker_grants_them(
-    broker: ManagedBroker, peer: MakePeer
-) -> None:
+async def test_exceeded_subscription_quota_is_reported_and_retried(broker: ManagedBroker, peer: MakePeer) -> None:
     broker.enforced = Enforced(subscriptions=1)
     one = await peer(config(broker), "x", "y", connected=False)
     await eventually(lambda: "quota exceeded" in one.session.trouble.cause)
@@ -137,7 +135,7 @@ async def test_too_few_subscriptions_are_named_until_the_broker_grants_them(
 
 
 @pytest.mark.usefixtures("short_pauses")
-async def test_subscriptions_that_a_crashed_process_left_are_ended(broker: ManagedBroker, peer: MakePeer) -> None:
+async def test_stale_subscriptions_of_a_crashed_process_are_removed(broker: ManagedBroker, peer: MakePeer) -> None:
     broker.enforced = Enforced(subscriptions=2)
     await (await peer(config(broker), "plan", "chunk/1")).stop()
     one = await peer(config(broker), "plan")

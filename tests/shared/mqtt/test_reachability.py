@@ -19,7 +19,7 @@ from fleetfed.shared.mqtt.diagnosis import (
 )
 
 
-def test_the_name_and_the_port_are_looked_at(any_broker: RunningBroker) -> None:
+def test_diagnosis_reports_closed_port_and_unresolvable_host(any_broker: RunningBroker) -> None:
     config = any_broker.config("d-1")
     assert "is the broker running there?" in diagnose(dataclasses.replace(config, port=free_port()))
     assert "cannot resolve" in diagnose(dataclasses.replace(config, host="no-such-host.invalid"))
@@ -29,7 +29,9 @@ def test_the_name_and_the_port_are_looked_at(any_broker: RunningBroker) -> None:
 @pytest.mark.filterwarnings("ignore:unclosed <socks.socksocket:ResourceWarning")
 @pytest.mark.parametrize("scheme", ["http", "socks5"])
 @pytest.mark.needs("mosquitto")
-async def test_the_diagnosis_takes_the_way_through_the_proxy(company: Company, scheme: str, tmp_path: Path) -> None:
+async def test_diagnosis_through_a_proxy_reports_each_failure_cause(
+    company: Company, scheme: str, tmp_path: Path
+) -> None:
     (tmp_path / "wrong").write_text("wrong-secret")
     async with proxy(scheme, tmp_path) as (port, _):
         other = "socks5" if scheme == "http" else "http"
@@ -50,7 +52,7 @@ async def test_the_diagnosis_takes_the_way_through_the_proxy(company: Company, s
 
 
 @pytest.mark.needs("mosquitto")
-async def test_a_port_that_the_proxy_forbids_is_named(company: Company) -> None:
+async def test_diagnosis_reports_a_port_forbidden_by_the_proxy(company: Company) -> None:
     async with proxy("http", company.directory, only_port=443) as (port, _):
         found = await asyncio.to_thread(diagnose, company.config(**company.through("http", port)))
     assert f"forbids connections to localhost:{company.port}" in found
@@ -58,11 +60,11 @@ async def test_a_port_that_the_proxy_forbids_is_named(company: Company) -> None:
 
 @pytest.mark.slow
 @pytest.mark.needs("mosquitto")
-async def test_a_wrong_or_missing_websocket_path_is_named(company: Company) -> None:
+async def test_diagnosis_reports_wrong_or_missing_websocket_path(company: Company) -> None:
     async with websocket_front(company.broker.pki.server(), company.broker.port) as port:
         assert "HTTP status 404" in await asyncio.to_thread(diagnose, company.config(port=port, websocket="/ws"))
         assert "is a web server" in await asyncio.to_thread(diagnose, company.config(port=port), timeout=1)
 
 
-def test_a_broker_that_needs_a_client_certificate_is_named(mosquitto_broker: Callable[..., RunningBroker]) -> None:
+def test_diagnosis_reports_a_required_client_certificate(mosquitto_broker: Callable[..., RunningBroker]) -> None:
     assert "client_certificate = true" in diagnose(mosquitto_broker().config("d-1", client_certificate=False))

@@ -20,7 +20,7 @@ from fleetfed.shared.mqtt.tls import TlsFiles
 
 @settings(deadline=None)
 @given(st.integers(), st.floats(0.0, 3600.0), st.integers(1, 100))
-def test_delays_stay_below_a_bound_that_only_grows(seed: int, cap: float, attempts: int) -> None:
+def test_backoff_delays_stay_within_a_non_decreasing_bound(seed: int, cap: float, attempts: int) -> None:
     backoff = Backoff(random.Random(seed), cap=cap)
     bounds = []
     for _ in range(attempts):
@@ -30,7 +30,7 @@ def test_delays_stay_below_a_bound_that_only_grows(seed: int, cap: float, attemp
     assert bounds[0] <= FIRST
 
 
-def test_only_a_connection_that_lasted_makes_the_next_retry_fast() -> None:
+def test_backoff_resets_only_after_a_stable_connection() -> None:
     backoff = Backoff(random.Random(1))
     for _ in range(5):
         backoff.delay()
@@ -40,7 +40,7 @@ def test_only_a_connection_that_lasted_makes_the_next_retry_fast() -> None:
     assert backoff.bound == FIRST
 
 
-def test_bound_stays_finite_after_a_long_time_offline() -> None:
+def test_backoff_bound_stays_capped_after_many_attempts() -> None:
     backoff = Backoff(random.Random(1))
     for _ in range(5000):
         backoff.delay()
@@ -65,7 +65,7 @@ def test_every_node_is_tried_before_a_pause() -> None:
     assert at_once == [True, True, False] * 2
 
 
-def test_a_node_that_served_well_is_tried_again_first() -> None:
+def test_node_with_stable_connection_is_retried_first() -> None:
     addresses = Addresses(config())
     at = addresses.config.port
     assert not addresses.lost(STABLE)
@@ -74,38 +74,38 @@ def test_a_node_that_served_well_is_tried_again_first() -> None:
     assert addresses.config.port != at
 
 
-def test_a_fleet_spreads_over_the_nodes_and_a_member_finds_its_own_again() -> None:
+def test_initial_node_choice_is_balanced_and_deterministic_per_client() -> None:
     begin = [Addresses(config(f"d-{number}")).config.port for number in range(300)]
     assert min(begin.count(port) for port in (1, 2, 3)) > 60
     assert begin == [Addresses(config(f"d-{number}")).config.port for number in range(300)]
 
 
-def test_a_single_broker_is_tried_after_a_pause_always() -> None:
+def test_single_broker_is_always_retried_with_backoff() -> None:
     addresses = Addresses(config(others=()))
     assert [addresses.failed(), addresses.lost(0.0), addresses.lost(STABLE)] == [False] * 3
     assert addresses.config.port == 1
 
 
-def test_everything_but_the_address_is_the_same_at_every_node() -> None:
+def test_failover_preserves_all_settings_except_the_address() -> None:
     addresses = Addresses(config(keepalive=7))
     addresses.failed()
     assert (addresses.config.client_id, addresses.config.keepalive, addresses.config.host) == ("d-1", 7, "127.0.0.1")
 
 
 @pytest.mark.parametrize("text", ["", ":8883", "host:", "host:0", "host:65536", "host:x", "h" * 254, "[::1", "[::1]8"])
-def test_what_is_no_address_is_rejected(text: str) -> None:
+def test_malformed_node_address_is_rejected(text: str) -> None:
     with pytest.raises(ConfigError, match="HOST:PORT"):
         split_address(text, 8883)
 
 
-def test_a_node_elsewhere_needs_tls_as_the_first_one_does(tmp_path: Path) -> None:
+def test_remote_failover_node_requires_tls(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"n2\.example"):
         Endpoint(host="localhost", tls=False, others=("n2.example",))
     files = TlsFiles(tmp_path / "ca", tmp_path / "cert", tmp_path / "key")
     assert Addresses(config(others=("n2.example",), tls=files)).failed()
 
 
-def test_the_broker_table_hands_its_nodes_on(tmp_path: Path) -> None:
+def test_endpoint_passes_failover_nodes_to_the_connection(tmp_path: Path) -> None:
     endpoint = Endpoint(host="n1.example", others=("n2.example:8884",))
     assert endpoint.connection(client_id="d-1", identity=tmp_path).others == ("n2.example:8884",)
 
@@ -114,7 +114,7 @@ def choice(*, port: int = 1883, protocol: Protocol = Protocol.AUTO) -> VersionCh
     return VersionChoice(ConnectionConfig(host="localhost", port=port, client_id="d-1", protocol=protocol))
 
 
-def test_explicit_rejection_is_remembered_for_this_broker_by_all() -> None:
+def test_mqtt5_rejection_is_cached_per_broker_across_sessions() -> None:
     first = choice()
     assert first.version5()
     assert first.rejected(ReasonCode.UNSUPPORTED_PROTOCOL_VERSION)
@@ -125,7 +125,7 @@ def test_explicit_rejection_is_remembered_for_this_broker_by_all() -> None:
     assert choice().version5()
 
 
-def test_closing_counts_for_one_attempt() -> None:
+def test_closed_connection_falls_back_to_mqtt_311_for_one_attempt() -> None:
     one = choice()
     assert one.closed()
     assert not one.version5()
@@ -136,26 +136,26 @@ def test_closing_counts_for_one_attempt() -> None:
     assert one.version5()
 
 
-def test_rejection_for_another_reason_changes_nothing() -> None:
+def test_unrelated_rejection_does_not_trigger_protocol_fallback() -> None:
     one = choice()
     assert not one.rejected(0x87)
     assert one.version5()
 
 
-def test_rejected_twice_is_not_tried_at_once_again() -> None:
+def test_second_protocol_rejection_is_not_retried_immediately() -> None:
     one = choice()
     assert one.rejected(ReasonCode.UNSUPPORTED_PROTOCOL_VERSION)
     assert not one.rejected(ReasonCode.UNSUPPORTED_PROTOCOL_VERSION)
 
 
-def test_unreachable_broker_is_asked_for_5_again() -> None:
+def test_protocol_choice_returns_to_mqtt5_after_reset() -> None:
     one = choice()
     one.closed()
     one.reset()
     assert one.version5()
 
 
-def test_setting_decides() -> None:
+def test_explicit_protocol_setting_disables_fallback() -> None:
     assert not choice(protocol=Protocol.V311).version5()
     five = choice(protocol=Protocol.V5)
     assert not five.closed()

@@ -61,7 +61,7 @@ async def client(broker: Broker) -> AsyncIterator[RetainedMessages]:
         await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_what_is_put_without_a_connection_is_published_with_the_next() -> None:
+async def test_retained_message_set_while_offline_is_published_on_reconnect() -> None:
     broker = Broker()
     async with client(broker) as messages:
         broker.up = False
@@ -77,7 +77,7 @@ async def test_what_is_put_without_a_connection_is_published_with_the_next() -> 
         assert broker.heard == [("plan", b"7"), ("revoked", b"d-1")]
 
 
-async def test_a_message_whose_connection_breaks_before_it_is_confirmed_is_published_again() -> None:
+async def test_unacknowledged_retained_message_is_republished_on_reconnect() -> None:
     broker = Broker()
     async with client(broker) as messages:
         broker.up = False
@@ -90,7 +90,7 @@ async def test_a_message_whose_connection_breaks_before_it_is_confirmed_is_publi
         assert broker.kept == {"plan": b"7"}
 
 
-async def test_what_the_broker_holds_is_not_published_again() -> None:
+async def test_retained_message_persisted_by_the_broker_is_not_republished() -> None:
     broker = Broker()
     async with client(broker) as messages:
         messages.put("trust", b"1")
@@ -106,7 +106,7 @@ async def test_what_the_broker_holds_is_not_published_again() -> None:
         assert broker.heard == [("plan", b"7")]
 
 
-async def test_everything_is_published_again_to_a_broker_that_lost_the_session() -> None:
+async def test_all_retained_messages_are_republished_after_session_loss() -> None:
     broker = Broker()
     async with client(broker) as messages:
         messages.put("blob/0", lambda: b"large")
@@ -123,7 +123,7 @@ async def test_everything_is_published_again_to_a_broker_that_lost_the_session()
         assert broker.heard == [("plan", b"7"), ("blob/0", b"large")]
 
 
-async def test_the_topic_of_the_will_is_the_next_connects() -> None:
+async def test_retained_message_on_the_will_topic_is_not_republished() -> None:
     broker = Broker()
     async with client(broker) as messages:
         messages.put("state", b"ready since 1")
@@ -135,7 +135,7 @@ async def test_the_topic_of_the_will_is_the_next_connects() -> None:
         assert not broker.heard
 
 
-async def test_a_rejected_message_holds_nothing_up_and_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_rejected_retained_message_is_retried_without_blocking_others(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(retained, "REJECTED_WAIT", 0.0)
     broker = Broker()
     broker.rejects.add("plan")
@@ -148,7 +148,7 @@ async def test_a_rejected_message_holds_nothing_up_and_is_tried_again(monkeypatc
         await eventually(lambda: broker.kept == {"plan": b"7", "trust": b"1"})
 
 
-async def test_a_refusal_is_an_error_in_the_log_once_however_often_it_connects(
+async def test_rejected_retained_message_is_logged_once_across_reconnects(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     broker = Broker()
@@ -162,7 +162,7 @@ async def test_a_refusal_is_an_error_in_the_log_once_however_often_it_connects(
     assert caplog.text.count("state: rejected with reason code 0x87") == 1
 
 
-async def test_the_urgent_goes_before_what_may_wait() -> None:
+async def test_urgent_retained_message_is_published_before_deferred_ones() -> None:
     broker = Broker()
     async with client(broker) as messages:
         for index in range(100):
@@ -172,7 +172,7 @@ async def test_the_urgent_goes_before_what_may_wait() -> None:
         assert broker.heard.index(("plan", b"7")) <= 8
 
 
-async def test_an_object_that_is_gone_ends_nothing() -> None:
+async def test_missing_payload_does_not_block_other_retained_messages() -> None:
     def gone() -> bytes:
         raise StorageError("removed")
 
@@ -184,7 +184,7 @@ async def test_an_object_that_is_gone_ends_nothing() -> None:
         assert broker.kept == {"plan": b"7"}
 
 
-async def test_cleared_topics_are_forgotten_once_the_broker_has_written_that() -> None:
+async def test_cleared_topics_are_evicted_after_the_broker_persistence_interval() -> None:
     broker = Broker()
     async with client(broker) as messages:
         for number in range(100):
@@ -194,7 +194,7 @@ async def test_cleared_topics_are_forgotten_once_the_broker_has_written_that() -
         assert len(messages._messages) <= UNSAVED + 2
 
 
-async def test_done_is_called_once_although_the_message_is_published_again() -> None:
+async def test_done_callback_runs_once_for_a_republished_message() -> None:
     broker, done = Broker(), []
     async with client(broker) as messages:
         messages.put("a", b"", done=lambda: done.append("cleared"))
@@ -206,7 +206,7 @@ async def test_done_is_called_once_although_the_message_is_published_again() -> 
         assert done == ["cleared"]
 
 
-async def test_done_is_called_for_what_still_counts() -> None:
+async def test_done_callback_is_skipped_for_a_superseded_message() -> None:
     broker, done = Broker(), []
     async with client(broker) as messages:
         messages.put("a", b"", done=lambda: done.append("superseded"))
@@ -225,7 +225,7 @@ _STEPS = st.lists(
 
 
 @given(_STEPS)
-def test_in_the_end_the_broker_holds_what_was_put_last(steps: list[tuple[object, ...]]) -> None:
+def test_broker_converges_to_the_latest_retained_messages_after_any_failures(steps: list[tuple[object, ...]]) -> None:
     async def run() -> None:
         broker, wanted, saved = Broker(), dict[str, bytes](), dict[str, bytes]()
         async with client(broker) as messages:
@@ -261,7 +261,7 @@ def test_in_the_end_the_broker_holds_what_was_put_last(steps: list[tuple[object,
 
 
 @pytest.mark.needs("mosquitto")
-async def test_a_broker_that_was_killed_before_it_wrote_gets_its_retained_messages_again(
+async def test_retained_messages_are_republished_after_a_broker_crash(
     mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer, tmp_path: Path
 ) -> None:
     never = f"persistence true\npersistence_location {tmp_path}/\nautosave_on_changes false\nautosave_interval 3600"
@@ -277,7 +277,7 @@ async def test_a_broker_that_was_killed_before_it_wrote_gets_its_retained_messag
     await late.until(lambda: late.payloads == [b"seven"])
 
 
-async def test_what_is_to_be_retained_while_the_broker_is_away_is_there_when_it_is_back(
+async def test_message_retained_during_broker_outage_is_published_after_restart(
     mosquitto_broker: Callable[..., RunningBroker], peer: MakePeer
 ) -> None:
     broker = mosquitto_broker(durable=True)

@@ -23,9 +23,7 @@ from fleetfed.shared.mqtt.message import WillMessage
 from fleetfed.shared.mqtt.session import Session
 
 
-async def test_messages_arrive_in_order_and_in_the_handlers_one_at_a_time(
-    any_broker: RunningBroker, peer: MakePeer
-) -> None:
+async def test_messages_are_delivered_to_the_handler_in_order(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1"), "news/#")
     two = await peer(any_broker.config("d-2"))
     payloads = [b"%d" % number for number in range(50)]
@@ -37,7 +35,7 @@ async def test_messages_arrive_in_order_and_in_the_handlers_one_at_a_time(
     assert one.session.statistics().version5
 
 
-async def test_burst_of_500_loses_nothing(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_burst_of_500_messages_is_delivered_without_loss(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1"), "burst")
     two = await peer(any_broker.config("d-2"))
     payloads = [os.urandom(8) + bytes(2000) for _ in range(500)]
@@ -47,7 +45,7 @@ async def test_burst_of_500_loses_nothing(any_broker: RunningBroker, peer: MakeP
     assert two.session.statistics().published == 500
 
 
-async def test_retained_message_comes_marked(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_retained_message_is_delivered_with_the_retain_flag(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1"))
     await one.session.publish("plan", b"7", retain=True)
     two = await peer(any_broker.config("d-2"), "plan")
@@ -55,7 +53,7 @@ async def test_retained_message_comes_marked(any_broker: RunningBroker, peer: Ma
     assert two.messages == [("plan", b"7", True)]
 
 
-async def test_a_broker_that_took_long_to_grant_is_asked_again_for_what_it_keeps(
+async def test_slow_suback_triggers_resubscription_only_on_mqtt_311(
     any_broker: RunningBroker, peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(session, "SLOW_GRANT", 0.0)
@@ -70,7 +68,7 @@ async def test_a_broker_that_took_long_to_grant_is_asked_again_for_what_it_keeps
     assert sorted(two.messages) == [("plan", b"7", True), ("plan", b"7", True), ("state/d-1", b"7", True)]
 
 
-async def test_offline_messages_come_after_reconnect(
+async def test_messages_queued_while_offline_are_delivered_after_reconnect(
     any_broker: RunningBroker, peer: MakePeer, fleet_pki: FleetPki
 ) -> None:
     with Proxy(any_broker.port) as proxy:
@@ -90,7 +88,7 @@ async def test_offline_messages_come_after_reconnect(
         assert one.connects == [False, True]
 
 
-async def test_the_next_node_is_taken_where_one_is_gone(
+async def test_session_fails_over_to_the_next_node_when_one_stops(
     embedded_broker: Callable[..., Embedded], peer: MakePeer
 ) -> None:
     nodes = [embedded_broker(), embedded_broker()]
@@ -105,7 +103,7 @@ async def test_the_next_node_is_taken_where_one_is_gone(
     await one.until(lambda: one.payloads == [b"still here"])
 
 
-async def test_events_alternate_and_precede_their_messages(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_each_reconnect_reports_one_loss_and_one_connect_event(any_broker: RunningBroker, peer: MakePeer) -> None:
     with Proxy(any_broker.port) as proxy:
         one = await peer(any_broker.config("d-1", port=proxy.port), "plan")
         await one.session.publish("plan", b"1", retain=True)
@@ -129,7 +127,7 @@ async def test_denied_publish_raises_with_the_brokers_reason(
     assert one.session.connected
 
 
-async def test_a_client_that_the_access_list_lacks_gets_everything_once_it_is_named(
+async def test_client_missing_from_the_acl_recovers_after_it_is_added(
     mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer
 ) -> None:
     cloud = "user cloud\ntopic write plan\n"
@@ -146,7 +144,7 @@ async def test_a_client_that_the_access_list_lacks_gets_everything_once_it_is_na
     await one.until(lambda: one.payloads == [b"7"])
 
 
-async def test_slow_handler_holds_the_broker_back(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_slow_handler_applies_backpressure_to_the_broker(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1", receive_maximum=10), "work")
     two = await peer(any_broker.config("d-2"))
     one.gate.clear()
@@ -162,7 +160,7 @@ async def test_slow_handler_holds_the_broker_back(any_broker: RunningBroker, pee
     assert one.session.statistics().pauses == 0
 
 
-async def test_a_connection_lasted_until_it_was_lost_and_not_until_its_messages_were_handled(
+async def test_connection_duration_excludes_handler_time_after_the_loss(
     any_broker: RunningBroker, peer: MakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 0.0
@@ -192,9 +190,7 @@ async def test_handler_may_publish_while_its_window_is_full(any_broker: RunningB
     assert two.payloads == [b"%d" % number for number in range(100)]
 
 
-async def test_messages_leave_in_the_order_of_the_calls_whatever_their_quality(
-    any_broker: RunningBroker, peer: MakePeer
-) -> None:
+async def test_publish_order_is_preserved_across_qos_levels(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1"))
     two = await peer(any_broker.config("d-2"), "work")
     payloads = [b"%d" % number for number in range(20)]
@@ -203,7 +199,9 @@ async def test_messages_leave_in_the_order_of_the_calls_whatever_their_quality(
     assert two.payloads == payloads
 
 
-async def test_will_is_sent_unless_the_session_said_goodbye(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_will_is_sent_unless_the_session_disconnects_gracefully(
+    any_broker: RunningBroker, peer: MakePeer
+) -> None:
     watcher = await peer(any_broker.config("d-9"), "state/+")
     with Proxy(any_broker.port) as proxy:
         one = await peer(
@@ -226,7 +224,7 @@ async def test_will_is_sent_unless_the_session_said_goodbye(any_broker: RunningB
     assert watcher.payloads == [b"lost", b"gone", b"died"]
 
 
-async def test_unhandled_message_comes_again_after_a_crash(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_unhandled_message_is_redelivered_after_a_crash(any_broker: RunningBroker, peer: MakePeer) -> None:
     class Crash(Exception):
         pass
 
@@ -247,7 +245,7 @@ async def test_unhandled_message_comes_again_after_a_crash(any_broker: RunningBr
 
 
 @pytest.mark.needs("mosquitto")
-async def test_kill_of_the_broker_loses_loudly_and_sends_no_ghost(
+async def test_broker_crash_fails_pending_publishes_without_resending_them(
     mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer
 ) -> None:
     broker = mosquitto_broker(durable=True)
@@ -268,7 +266,7 @@ async def test_kill_of_the_broker_loses_loudly_and_sends_no_ghost(
     assert one.payloads == [b"marker"]
 
 
-async def test_restart_of_the_broker_is_survived(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_session_reconnects_and_delivers_after_broker_restart(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1"), "work")
     await asyncio.to_thread(any_broker.restart)
     await one.until(lambda: len(one.connects) == 2)
@@ -277,7 +275,7 @@ async def test_restart_of_the_broker_is_survived(any_broker: RunningBroker, peer
     assert one.payloads == [b"after"]
 
 
-async def test_subscriptions_change_and_survive(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_subscription_changes_persist_across_reconnects(any_broker: RunningBroker, peer: MakePeer) -> None:
     with Proxy(any_broker.port) as proxy:
         one = await peer(any_broker.config("d-1", port=proxy.port), "a", "b")
         two = await peer(any_broker.config("d-2"))
@@ -298,7 +296,9 @@ async def test_subscriptions_change_and_survive(any_broker: RunningBroker, peer:
         assert one.payloads == [b"c", b"d", b"many/19"]
 
 
-async def test_publishes_leave_in_the_order_of_the_calls(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_publish_order_is_preserved_with_a_small_inflight_window(
+    any_broker: RunningBroker, peer: MakePeer
+) -> None:
     one = await peer(any_broker.config("d-1", max_inflight=3), "work")
     payloads = [b"%d" % number for number in range(200)]
     await asyncio.gather(*(one.session.publish("work", each) for each in payloads))
@@ -306,7 +306,9 @@ async def test_publishes_leave_in_the_order_of_the_calls(any_broker: RunningBrok
     assert one.payloads == payloads
 
 
-async def test_missing_key_is_told_before_anything_starts(any_broker: RunningBroker, fleet_pki: FleetPki) -> None:
+async def test_missing_tls_key_raises_config_error_at_session_creation(
+    any_broker: RunningBroker, fleet_pki: FleetPki
+) -> None:
     config = any_broker.config("d-1")
     assert config.tls is not None
     broken = dataclasses.replace(
@@ -316,13 +318,15 @@ async def test_missing_key_is_told_before_anything_starts(any_broker: RunningBro
         Session(broken)
 
 
-async def test_gateway_certificate_works_too(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_session_with_gateway_certificate_publishes_and_receives(
+    any_broker: RunningBroker, peer: MakePeer
+) -> None:
     gateway = await peer(any_broker.config("g-1", MemberRole.GATEWAY), "work")
     await gateway.session.publish("work", b"x")
     await gateway.until(lambda: gateway.messages)
 
 
-async def test_qos_0_returns_when_it_left(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_qos_0_publish_returns_without_awaiting_acknowledgment(any_broker: RunningBroker, peer: MakePeer) -> None:
     one = await peer(any_broker.config("d-1"), "beat")
     await asyncio.gather(*(one.session.publish("beat", b"%d" % number, qos=0) for number in range(100)))
     await one.until(lambda: len(one.messages) == 100)

@@ -17,7 +17,7 @@ def test_every_slot_belongs_to_its_operator_and_has_its_own_certificate() -> Non
     assert len({slot_certificate(Path("tls/cert.pem"), name) for name in names[1:]}) == SLOTS
 
 
-def test_no_member_can_have_the_name_of_a_slot() -> None:
+def test_slot_name_is_not_a_valid_member_id() -> None:
     topics = SiteTopics("demo", "north")
     assert topics.up(MemberKind.DEVICE, "alice-1", Verb.STATE)
     with pytest.raises(FleetFedError):

@@ -65,7 +65,7 @@ async def pair(any_broker: RunningBroker) -> AsyncIterator[tuple[Member, Member]
         await each.stop()
 
 
-async def test_a_slow_task_does_not_hold_up_another(pair: tuple[Member, Member]) -> None:
+async def test_slow_task_does_not_block_another_task(pair: tuple[Member, Member]) -> None:
     gateway, device = pair
     gateway.gates[""].clear()
     for task, payload in (("", b"1"), ("", b"2"), ("a", b"3")):
@@ -75,7 +75,7 @@ async def test_a_slow_task_does_not_hold_up_another(pair: tuple[Member, Member])
     await eventually(lambda: gateway.received[""] == [b"1", b"2"])
 
 
-async def test_each_task_gets_only_its_new_presence_and_its_will(pair: tuple[Member, Member]) -> None:
+async def test_each_task_receives_only_its_own_presence_changes_and_will(pair: tuple[Member, Member]) -> None:
     gateway, device = pair
     for task, payload in (("", b"ready"), ("a", b"ready"), ("a", b"resting")):
         await device.sessions[task].publish(STATE, payload, retain=True)
@@ -83,7 +83,7 @@ async def test_each_task_gets_only_its_new_presence_and_its_will(pair: tuple[Mem
     await eventually(lambda: gateway.received == {"": [b"ready", b"lost "], "a": [b"ready", b"resting", b"lost a"]})
 
 
-async def test_the_connection_closes_gracefully_after_the_last_goodbye(pair: tuple[Member, Member]) -> None:
+async def test_connection_closes_gracefully_after_all_tasks_disconnect(pair: tuple[Member, Member]) -> None:
     gateway, device = pair
     for session in device.sessions.values():
         await session.say_goodbye(b"bye")
@@ -100,14 +100,14 @@ async def test_only_the_default_task_publishes_for_the_whole_fleet(pair: tuple[M
     await eventually(lambda: gateway.received == {"": [], "a": [b"trust"]})
 
 
-async def test_a_message_of_an_unknown_task_reaches_the_first_task_to_be_counted(pair: tuple[Member, Member]) -> None:
+async def test_message_for_an_unknown_task_is_routed_to_the_first_task(pair: tuple[Member, Member]) -> None:
     gateway, device = pair
     await device.sessions["unknown"].publish(UPDATE, b"x")
     await eventually(lambda: gateway.received == {"": [b"\xc1Tunknown\0x"], "a": []})
 
 
 @pytest.mark.parametrize(("left", "kept"), [("", "a"), ("a", "")])
-async def test_the_broadcasts_of_a_task_that_was_left_reach_no_other(
+async def test_broadcasts_for_a_removed_task_are_not_delivered_to_other_tasks(
     any_broker: RunningBroker, left: str, kept: str
 ) -> None:
     plan = SITE.broadcast(Broadcast.PLAN)

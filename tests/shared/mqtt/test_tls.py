@@ -25,7 +25,9 @@ def files(fleet_pki: FleetPki, tmp_path: Path) -> TlsFiles:
     return made
 
 
-def test_context_checks_the_server(files: TlsFiles, caplog: pytest.LogCaptureFixture) -> None:
+def test_client_context_verifies_server_certificate_and_hostname(
+    files: TlsFiles, caplog: pytest.LogCaptureFixture
+) -> None:
     context = client_context(files)
     assert context.check_hostname
     assert context.verify_mode is ssl.CERT_REQUIRED
@@ -36,7 +38,7 @@ def test_context_checks_the_server(files: TlsFiles, caplog: pytest.LogCaptureFix
 
 @pytest.mark.parametrize("name", ["ca", "cert", "key"])
 @pytest.mark.parametrize("fault", ["missing", "empty", "garbage", "directory"])
-def test_fault_names_the_file(files: TlsFiles, name: str, fault: str) -> None:
+def test_missing_or_invalid_tls_file_error_names_the_file(files: TlsFiles, name: str, fault: str) -> None:
     path: Path = getattr(files, name)
     path.unlink()
     match fault:
@@ -51,7 +53,7 @@ def test_fault_names_the_file(files: TlsFiles, name: str, fault: str) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root reads everything")
-def test_unreadable_key_is_told(files: TlsFiles) -> None:
+def test_unreadable_key_reports_a_permission_error(files: TlsFiles) -> None:
     files.key.chmod(0)
     with pytest.raises(ConfigError, match=r"d\.key.*permissions"):
         client_context(files)
@@ -62,7 +64,7 @@ def test_key_of_another_certificate_is_rejected(files: TlsFiles, fleet_pki: Flee
         client_context(dataclasses.replace(files, cert=fleet_pki.client("d-other").cert))
 
 
-def test_key_open_to_others_is_warned_about(files: TlsFiles, caplog: pytest.LogCaptureFixture) -> None:
+def test_group_readable_key_logs_a_warning(files: TlsFiles, caplog: pytest.LogCaptureFixture) -> None:
     files.key.chmod(0o640)
     with caplog.at_level(logging.WARNING):
         client_context(files)

@@ -20,7 +20,7 @@ from fleetfed.shared.mqtt.config import ConnectionConfig, Protocol
 V311 = Protocol.V311
 
 
-async def test_a_flood_of_confirmations_leaves_others_their_turn(peer: MakePeer) -> None:
+async def test_flood_of_ping_responses_does_not_starve_the_event_loop(peer: MakePeer) -> None:
     noise = [b"\xd0\x00" * 5_000]
     with RawBroker([*noise, publish_packet(b"work", b"after", mid=1)]) as broker:
         config = ConnectionConfig(host="127.0.0.1", port=broker.port, client_id="d-1", protocol=V311)
@@ -39,7 +39,7 @@ async def test_a_flood_of_confirmations_leaves_others_their_turn(peer: MakePeer)
     [None, b"\x20\xff\xff\xff\xff\xff\xff", b"\x30\xff\xff\xff\x7f", b"\x00\x00"],
     ids=["a reset", "a length without end", "a packet beyond measure", "no packet of MQTT"],
 )
-async def test_a_broker_that_breaks_before_it_answers_is_tried_again(peer: MakePeer, answer: bytes | None) -> None:
+async def test_connection_broken_before_connack_is_retried(peer: MakePeer, answer: bytes | None) -> None:
     with BreakingBroker(answer) as broker:
         config = ConnectionConfig(
             host="127.0.0.1", port=broker.port, client_id="d-1", connect_timeout=0.2, reconnect_cap=0.05
@@ -50,7 +50,7 @@ async def test_a_broker_that_breaks_before_it_answers_is_tried_again(peer: MakeP
         assert one.session.statistics().failed_connects >= 4
 
 
-async def test_a_certificate_that_the_broker_rejects_is_tried_again(tmp_path: Path, peer: MakePeer) -> None:
+async def test_connection_is_retried_after_client_certificate_rejection(tmp_path: Path, peer: MakePeer) -> None:
     ours, theirs = FleetPki(tmp_path / "ours"), FleetPki(tmp_path / "theirs")
     stranger = theirs.client("d-1")
     broker = Mosquitto(tmp_path / "broker", ours)
@@ -66,7 +66,7 @@ async def test_a_certificate_that_the_broker_rejects_is_tried_again(tmp_path: Pa
         broker.stop()
 
 
-async def test_server_with_another_name_is_not_trusted(any_broker: RunningBroker, peer: MakePeer) -> None:
+async def test_server_with_mismatched_hostname_is_not_trusted(any_broker: RunningBroker, peer: MakePeer) -> None:
     # Also this machine, and not in the broker's certificate.
     with socket.create_server(("127.0.0.2", 0)) as listener, Proxy(any_broker.port) as proxy:
         proxy.attach(listener)
@@ -87,7 +87,9 @@ async def test_nagles_algorithm_is_off(any_broker: RunningBroker, peer: MakePeer
 
 
 @pytest.mark.needs("mosquitto")
-async def test_no_file_stays_open(mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer) -> None:
+async def test_stopped_sessions_leak_no_file_descriptors(
+    mosquitto_broker: Callable[..., Mosquitto], peer: MakePeer
+) -> None:
     broker = mosquitto_broker()
     first = await peer(broker.config("d-1"), "work")
     await first.stop()

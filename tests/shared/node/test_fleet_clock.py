@@ -53,7 +53,7 @@ class Machine:
 
 
 @pytest.mark.parametrize("ahead", [-57 * 365 * DAY, -20 * MINUTE, -40_000, 40_000, 20 * MINUTE, 26 * HOUR])
-def test_a_member_whose_clock_is_wrong_keeps_the_fleets_time(ahead: int) -> None:
+def test_member_with_skewed_clock_synchronizes_to_fleet_time(ahead: int) -> None:
     machine = Machine(ahead)
     assert machine.compare()
     assert abs(machine.error) < 50
@@ -64,13 +64,13 @@ def test_a_member_whose_clock_is_wrong_keeps_the_fleets_time(ahead: int) -> None
     assert not machine.compare()
 
 
-def test_nobody_mentions_a_difference_of_seconds() -> None:
+def test_clock_skew_of_a_few_seconds_is_ignored() -> None:
     machine = Machine(4_000)
     assert not machine.compare()
     assert (machine.clock.offset, machine.clock.describe()) == (0, "")
 
 
-def test_a_node_that_was_wrong_once_has_no_effect_that_lasts() -> None:
+def test_fleet_clock_recovers_after_an_incorrect_time_from_the_node() -> None:
     machine = Machine()
     machine.node_ahead = 20 * HOUR
     assert machine.compare()
@@ -82,7 +82,7 @@ def test_a_node_that_was_wrong_once_has_no_effect_that_lasts() -> None:
     assert (machine.error, machine.clock.offset) == (0, 0)
 
 
-def test_only_the_answer_to_the_last_presence_counts() -> None:
+def test_clock_reply_to_an_outdated_presence_is_ignored() -> None:
     machine = Machine(20 * MINUTE)
     old = machine.presence.ready()
     machine.true += 1
@@ -93,13 +93,13 @@ def test_only_the_answer_to_the_last_presence_counts() -> None:
     assert machine.error == 20 * MINUTE
 
 
-def test_an_answer_that_took_longer_than_the_difference_says_nothing() -> None:
+def test_clock_reply_is_ignored_when_round_trip_exceeds_the_skew() -> None:
     machine = Machine(20_000)
     assert not machine.compare(takes=60_000)
     assert machine.compare()
 
 
-def test_a_clock_that_is_set_is_noticed_and_compared_again() -> None:
+def test_system_clock_jump_triggers_resynchronization() -> None:
     machine = Machine(-20 * MINUTE)
     machine.compare()
     assert not machine.clock.detect_jump()
@@ -115,7 +115,7 @@ def test_a_clock_that_is_set_is_noticed_and_compared_again() -> None:
     assert other.clock.due
 
 
-def test_a_clock_that_was_never_set_begins_with_what_has_certainly_passed() -> None:
+def test_unset_system_clock_starts_from_the_last_known_time() -> None:
     steady = [5]
     clock = FleetClock(CERTIFICATE, own=lambda: steady[0], steady=lambda: steady[0], last=T0)
     assert clock() == T0
@@ -125,19 +125,19 @@ def test_a_clock_that_was_never_set_begins_with_what_has_certainly_passed() -> N
     assert "never set" in clock.describe()
 
 
-def test_no_node_can_end_a_members_own_certificate() -> None:
+def test_node_time_beyond_the_member_certificate_expiry_is_ignored() -> None:
     machine = Machine()
     machine.node_ahead = 400 * DAY
     assert not machine.compare()
     assert machine.error == 0
 
 
-def test_who_stops_is_not_answered() -> None:
+def test_sleeping_presence_gets_no_clock_reply() -> None:
     payload = Machine(HOUR).presence.say(MemberState.SLEEPING)
     assert clock_answer(payload, codec.decode(Presence, payload, limit=1000), now=T0) is None
 
 
-def test_a_renewed_certificate_lets_the_clock_follow_the_fleet_beyond_the_end_of_the_first() -> None:
+def test_renewed_certificate_allows_clock_sync_beyond_the_old_expiry() -> None:
     machine = Machine(HOUR)
     machine.true = CERTIFICATE.not_after + DAY
     assert not machine.compare()

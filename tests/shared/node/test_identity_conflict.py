@@ -15,13 +15,13 @@ def contested(*sessions: int) -> int:
     return last.at
 
 
-def test_a_program_that_restarts_again_and_again_is_alone() -> None:
+def test_repeated_restarts_are_not_an_identity_conflict() -> None:
     assert not contested(*range(1, 50))
 
 
-def test_a_broker_that_repeats_a_few_messages_shows_no_second_program() -> None:
+def test_few_redelivered_messages_are_not_an_identity_conflict() -> None:
     assert not contested(7, 8, 7, 8)
 
 
-def test_programs_that_take_turns_share_an_identity() -> None:
+def test_alternating_sessions_are_detected_as_an_identity_conflict() -> None:
     assert contested(7, 8, 7, 8, 7) == 5

@@ -24,14 +24,14 @@ def taken(limits: MemberLimits, member: str, count: int, now: int) -> int:
     return done
 
 
-def test_a_flood_costs_the_member_that_sends_it() -> None:
+def test_message_flood_rate_limits_only_its_sender() -> None:
     limits = MemberLimits()
     assert taken(limits, "d-1", 20_000, 0) == BURST + 1
     assert taken(limits, "d-2", 10, 0) == 10
     assert taken(limits, "d-1", 20_000, 10_000) == 10 * RATE
 
 
-def test_a_large_message_counts_once_and_tiny_chunks_each() -> None:
+def test_rate_limit_counts_large_message_once_and_tiny_chunks_individually() -> None:
     limits = MemberLimits()
     for frame in split(bytes(16), bytes(100_000_000)):
         limits.check(topic("d-1", Verb.UPDATE), frame, 0)
@@ -42,7 +42,7 @@ def test_a_large_message_counts_once_and_tiny_chunks_each() -> None:
         limits.check(topic("d-1", Verb.UPDATE), next(frames), 0)
 
 
-def test_a_member_is_answered_once_in_ten_seconds() -> None:
+def test_replies_to_a_member_are_limited_to_one_per_ten_seconds() -> None:
     limits = MemberLimits()
     assert [limits.answer_due(topic("d-1"), now) for now in (0, 1, 9_999, 10_000, 10_001)] == [
         True,
@@ -53,7 +53,7 @@ def test_a_member_is_answered_once_in_ten_seconds() -> None:
     ]
 
 
-def test_a_presence_that_was_rejected_is_taken_once_the_member_is_quiet() -> None:
+def test_rate_limited_presence_is_processed_after_the_flood_ends() -> None:
     limits = MemberLimits()
     state = topic("d-1", Verb.STATE)
     taken(limits, "d-1", 20_000, 0)
@@ -65,7 +65,7 @@ def test_a_presence_that_was_rejected_is_taken_once_the_member_is_quiet() -> Non
     assert limits.due(10_005) == []
 
 
-def test_a_rejected_presence_does_not_wait_for_a_clock_that_was_set_back() -> None:
+def test_deferred_presence_is_not_delayed_by_a_backward_clock_jump() -> None:
     limits = MemberLimits()
     state = topic("d-1", Verb.STATE)
     taken(limits, "d-1", 20_000, 3_600_000)
@@ -74,7 +74,7 @@ def test_a_rejected_presence_does_not_wait_for_a_clock_that_was_set_back() -> No
     assert limits.due(10_000) == [(state, b"last")]
 
 
-def test_a_later_presence_takes_the_place_of_a_rejected_one() -> None:
+def test_newer_presence_supersedes_a_deferred_one() -> None:
     limits = MemberLimits()
     state = topic("d-1", Verb.STATE)
     taken(limits, "d-1", 20_000, 0)

@@ -29,14 +29,16 @@ def own(time: Any = lambda: T0, **options: Any) -> OwnPresence:
         ("data_missing", "power", (MemberState.NOT_READY, "data_missing")),
     ],
 )
-def test_a_problem_comes_before_resting(problem: str, resting: str, expected: tuple[MemberState, str]) -> None:
+def test_presence_problem_takes_precedence_over_resting_state(
+    problem: str, resting: str, expected: tuple[MemberState, str]
+) -> None:
     presence = own()
     presence.problem, presence.resting = problem, resting
     said = read_presence(presence.ready())
     assert (said.state, said.problem) == expected
 
 
-def test_only_the_will_of_the_current_connection_counts() -> None:
+def test_will_of_an_earlier_connection_or_process_is_stale() -> None:
     presence = own()
     earlier, current = read_presence(presence.will()), read_presence(presence.will())
     last = read_presence(presence.ready())
@@ -45,14 +47,14 @@ def test_only_the_will_of_the_current_connection_counts() -> None:
     assert current.is_stale_will(read_presence(own().ready())), "another process has started"
 
 
-def test_a_member_that_is_gone_reports_no_transfer() -> None:
+def test_sleeping_presence_and_will_omit_transfer_progress() -> None:
     presence = own()
     presence.transfer, presence.transfer_percent = "upload", 40
     said = map(read_presence, (presence.ready(), presence.say(MemberState.SLEEPING), presence.will()))
     assert [(each.transfer, each.transfer_percent) for each in said] == [("upload", 40), ("", 0), ("", 0)]
 
 
-def test_the_content_changes_only_with_what_others_may_read() -> None:
+def test_presence_content_ignores_time_and_redacted_fields() -> None:
     now = T0
     presence = own(lambda: now, redact=lambda each: replace(each, work_time=0))
     before = presence.content()

@@ -3,7 +3,7 @@ from __future__ import annotations
 from fleetfed.shared.node.rate_limit import RateLimiter
 
 
-def test_a_burst_is_free_and_then_the_rate_holds() -> None:
+def test_limiter_allows_a_burst_then_enforces_the_rate_per_sender() -> None:
     limiter = RateLimiter(rate=10, burst=20)
     assert [limiter.spend("a", now=0) for _ in range(20)] == [0.0] * 20
     assert limiter.spend("a", now=0) > 0
@@ -12,14 +12,14 @@ def test_a_burst_is_free_and_then_the_rate_holds() -> None:
     assert limiter.allows("a", now=0.2)
 
 
-def test_what_is_rejected_costs_nothing() -> None:
+def test_rejected_requests_consume_no_tokens() -> None:
     limiter = RateLimiter(rate=1, burst=1)
     assert [limiter.allows("a", now=0) for _ in range(5)] == [True, True, False, False, False]
     assert limiter.allows("a", now=1)
     assert not limiter.allows("a", now=1)
 
 
-def test_a_clock_that_is_set_back_gives_nothing_away_and_takes_nothing() -> None:
+def test_backward_clock_jump_neither_adds_nor_removes_tokens() -> None:
     limiter = RateLimiter(rate=10, burst=5)
     for _ in range(10):
         limiter.spend("a", now=100)
@@ -28,7 +28,7 @@ def test_a_clock_that_is_set_back_gives_nothing_away_and_takes_nothing() -> None
     assert [limiter.allows("b", now=now) for now in (50, 50.6)] == [False, True]
 
 
-def test_of_too_many_senders_the_quiet_ones_are_forgotten() -> None:
+def test_limiter_evicts_idle_senders_when_full() -> None:
     limiter = RateLimiter(rate=1, burst=5)
     for number in range(20_000):
         limiter.spend(str(number), now=0)

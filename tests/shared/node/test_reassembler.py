@@ -58,7 +58,7 @@ def site() -> Site:
     return Site()
 
 
-def test_a_member_sends_one_message_at_a_time(site: Site) -> None:
+def test_reassembler_accepts_one_message_per_member_at_a_time(site: Site) -> None:
     first = site.message("d-1")
     whole = site.feed("d-1", first)
     assert isinstance(whole, CompleteMessage)
@@ -70,7 +70,7 @@ def test_a_member_sends_one_message_at_a_time(site: Site) -> None:
     assert isinstance(site.feed("d-1", second), CompleteMessage)
 
 
-def test_an_accepted_message_is_known_again_even_after_its_expiry(site: Site) -> None:
+def test_accepted_message_is_recognized_as_duplicate_after_expiry(site: Site) -> None:
     message = site.message("d-1", lifetime=1000)
     site.accepted.add(message.header.hash)
     for now in (T0, T0 + 2000):
@@ -88,7 +88,7 @@ def test_only_an_authenticated_sender_gets_a_receipt(site: Site) -> None:
 
 
 @pytest.mark.parametrize("later", [STALE + 1, -3_600_000])
-def test_new_messages_wait_until_there_is_room(site: Site, later: int) -> None:
+def test_new_message_is_rejected_as_overloaded_until_memory_is_free(site: Site, later: int) -> None:
     for device in ("d-1", "d-2"):
         # The header takes some bytes more, so the budget has room for one message only.
         last = site.feed(device, site.message(device), 0)
@@ -99,7 +99,7 @@ def test_new_messages_wait_until_there_is_room(site: Site, later: int) -> None:
     assert SIZE < site.reassembler.reserved < 2 * SIZE
 
 
-def test_an_inquiry_learns_what_is_missing_and_disturbs_no_message(site: Site) -> None:
+def test_inquiry_reports_progress_without_disrupting_reassembly(site: Site) -> None:
     old, new = site.message("d-1"), site.message("d-1")
     site.accepted.add(old.header.hash)
     assert site.reassembler.feed("d-1", inquiry(new.encode()), T0) == IncompleteMessage(new.header, 0)

@@ -67,7 +67,7 @@ class Idler(Service):
         return dict(json.loads(path.read_text())) if path.exists() else {}
 
 
-async def test_it_says_how_it_fares_and_stops_in_good_order(tmp_path: Path) -> None:
+async def test_service_writes_its_status_and_shuts_down_gracefully(tmp_path: Path) -> None:
     idler = Idler(tmp_path)
     running = asyncio.create_task(idler.run())
     await eventually(lambda: idler.written().get("not_ready_reason") == "not connected")
@@ -82,7 +82,7 @@ async def test_it_says_how_it_fares_and_stops_in_good_order(tmp_path: Path) -> N
     assert (last["role"], last["id"], last["pid"]) == ("gateway", "g-north", os.getpid())
 
 
-async def test_a_task_that_fails_ends_it_without_a_goodbye(tmp_path: Path) -> None:
+async def test_failing_task_stops_the_service_without_graceful_disconnect(tmp_path: Path) -> None:
     idler = Idler(tmp_path)
     idler.failure = RuntimeError("broken")
     with pytest.raises(ExceptionGroup) as caught:
@@ -91,7 +91,9 @@ async def test_a_task_that_fails_ends_it_without_a_goodbye(tmp_path: Path) -> No
     assert idler.story == ["start", "close"]
 
 
-async def test_the_last_status_follows_a_slow_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_final_status_is_written_after_a_pending_slow_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     started, released, stories = threading.Event(), threading.Event(), []
 
     def write(path: Path, data: bytes) -> None:
@@ -121,7 +123,7 @@ async def test_an_unwritable_status_does_not_hide_the_error(tmp_path: Path, capl
     assert "cannot write" in caplog.text
 
 
-def test_a_signal_stops_a_program_and_one_error_ends_it(tmp_path: Path) -> None:
+def test_run_program_stops_on_sigterm_and_unwraps_a_task_error(tmp_path: Path) -> None:
     class Signaled(Idler):
         async def start(self) -> list[Coroutine[Any, Any, None]]:
             os.kill(os.getpid(), signal.SIGTERM)
@@ -138,6 +140,6 @@ def test_a_signal_stops_a_program_and_one_error_ends_it(tmp_path: Path) -> None:
         run_program(tmp_path, broken)
 
 
-def test_one_state_directory_serves_one_program(tmp_path: Path) -> None:
+def test_service_fails_to_start_when_the_state_directory_is_locked(tmp_path: Path) -> None:
     with lock_directory(tmp_path), pytest.raises(ConfigError, match="in use by another process"):
         run_program(tmp_path, lambda: Idler(tmp_path))

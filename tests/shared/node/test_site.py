@@ -46,17 +46,17 @@ class Site:
 @pytest.mark.parametrize(
     ("offset", "live", "told"), [(TOLERANCE, True, False), (TOLERANCE + 1, True, True), (TOLERANCE + 1, False, False)]
 )
-def test_only_a_live_presence_with_a_wrong_clock_is_answered(offset: int, live: bool, told: bool) -> None:
+def test_clock_reply_is_sent_only_for_live_presence_with_clock_skew(offset: int, live: bool, told: bool) -> None:
     site = Site()
     assert site.presence(replace(READY, since=FLEET.now - offset), live=live) is not None
     assert site.told_the_time == ["m-1"] * told
 
 
-def test_the_presence_of_a_member_whose_certificate_has_expired_counts_as_cleared() -> None:
+def test_presence_with_expired_certificate_is_treated_as_cleared() -> None:
     assert Site().presence(replace(READY, until=FLEET.now - 1)) is None
 
 
-def test_a_member_of_another_format_is_reported_and_not_ready() -> None:
+def test_member_with_different_format_version_is_reported_as_not_ready() -> None:
     site, payload = Site(), msgpack.packb({"format": FORMAT + 1, "state": "ready", "session": 1})
     presence = site.server.presence(topic(MemberKind.DEVICE, Verb.STATE), payload, live=True)
     assert presence is not None

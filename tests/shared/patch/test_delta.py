@@ -51,7 +51,7 @@ def patched(**settings: object) -> tuple[bytes, PatchResult]:
 
 
 @pytest.mark.parametrize("bits", [0, 2, 3, 4, 5, 8, 16])
-def test_a_device_gets_the_coordinators_exact_file(bits: int) -> None:
+def test_applied_patch_reproduces_the_target_file_exactly(bits: int) -> None:
     base, made = patched(bits=bits)
     new = apply_patch(memoryview(base), TABLE, made.patch)
     assert bytes(new) == made.file
@@ -59,7 +59,7 @@ def test_a_device_gets_the_coordinators_exact_file(bits: int) -> None:
     assert base == file_of()
 
 
-def test_nothing_but_the_weights_changes() -> None:
+def test_patch_changes_only_weight_bytes() -> None:
     base, made = patched()
     weights = np.zeros(SIZE, dtype=bool)
     for slot in TABLE.tensors:
@@ -70,7 +70,7 @@ def test_nothing_but_the_weights_changes() -> None:
 
 
 @pytest.mark.parametrize("bits", [4, 8])
-def test_the_step_is_met_within_half_a_level_and_the_rest_is_carried(bits: int) -> None:
+def test_patch_error_is_within_half_a_level_and_kept_in_the_residual(bits: int) -> None:
     base, made = patched(bits=bits, clip=8.0)
     step, old, new = step_of(1), read_weights(base, TABLE), read_weights(made.file, TABLE)
     moved = new.astype(np.float64) - old
@@ -85,7 +85,7 @@ def test_the_step_is_met_within_half_a_level_and_the_rest_is_carried(bits: int) 
 
 
 @pytest.mark.parametrize(("bits", "bound"), [(0, 0.015), (2, 0.09), (3, 0.03), (4, 0.015), (8, 0.001)])
-def test_error_feedback_keeps_a_long_run_on_course(bits: int, bound: float) -> None:
+def test_patch_residual_bounds_the_error_over_many_patches(bits: int, bound: float) -> None:
     """The error after thirty patches is about one level, not the sum of thirty, also where a level exceeds the step."""
     file, residual, wanted = file_of(), None, read_weights(file_of(), TABLE).astype(np.float64)
     for i in range(30):
@@ -99,7 +99,7 @@ def test_error_feedback_keeps_a_long_run_on_course(bits: int, bound: float) -> N
     assert np.abs(got - wanted).max() < bound
 
 
-def test_an_outlier_does_not_take_the_resolution_of_the_others() -> None:
+def test_patch_clips_an_outlier_to_preserve_resolution_of_other_weights() -> None:
     step = step_of(2)
     step[0] = 10.0
     made = make_patch(file_of(), step, TABLE, bits=8, clip=4.0)
@@ -108,7 +108,7 @@ def test_an_outlier_does_not_take_the_resolution_of_the_others() -> None:
     assert made.residual[0] == pytest.approx(10.0 - at_most, rel=1e-3)
 
 
-def test_a_tensor_that_does_not_move_stays_to_the_bit() -> None:
+def test_tensor_with_zero_step_stays_bit_identical() -> None:
     step = step_of(3)
     step[:500] = 0
     step[1500:] = 1e-44  # below the smallest normal float32: kept for later
@@ -120,7 +120,7 @@ def test_a_tensor_that_does_not_move_stays_to_the_bit() -> None:
     assert not np.array_equal(before[500:1500], after[500:1500])
 
 
-def test_a_model_that_does_not_move_at_all_has_a_tiny_patch() -> None:
+def test_zero_step_produces_a_minimal_patch() -> None:
     base = file_of()
     made = make_patch(base, np.zeros(DIMENSION), TABLE)
     assert made.file == base
@@ -129,13 +129,15 @@ def test_a_model_that_does_not_move_at_all_has_a_tiny_patch() -> None:
 
 
 @given(st.integers(0, 2**32), st.sampled_from([0, 2, 4, 8, 16]), st.floats(1e-6, 1e3), st.floats(0.5, 20))
-def test_any_step_patches_exactly(seed: int, bits: int, scale: float, clip: float) -> None:
+def test_patch_reproduces_the_target_for_any_step_bits_and_clip(
+    seed: int, bits: int, scale: float, clip: float
+) -> None:
     base = file_of()
     made = make_patch(base, step_of(seed, scale), TABLE, bits=bits, clip=clip)
     assert bytes(apply_patch(base, TABLE, made.patch)) == made.file
 
 
-def test_the_arithmetic_is_two_roundings_not_one() -> None:
+def test_patch_arithmetic_does_not_use_fused_multiply_add() -> None:
     """Values where a fused multiply-add gives another float32, so that the definition cannot drift."""
     rng = np.random.default_rng(5)
     weights = rng.standard_normal(20_000).astype(np.float32)
@@ -165,7 +167,7 @@ def changed(patch: bytes, at: int, value: bytes) -> bytes:
     return patch[:at] + value + patch[at + len(value) :]
 
 
-def test_each_bad_patch_has_its_reason_and_gives_no_file() -> None:
+def test_invalid_patch_is_rejected_with_the_matching_reason() -> None:
     base, made = patched()
     patch = made.patch
 
@@ -195,14 +197,14 @@ def test_each_bad_patch_has_its_reason_and_gives_no_file() -> None:
 
 
 @pytest.mark.parametrize("scale", [float("nan"), float("inf"), -1.0])
-def test_a_scale_that_is_no_scale_is_rejected(scale: float) -> None:
+def test_patch_with_invalid_scale_is_rejected_as_out_of_range(scale: float) -> None:
     base, made = patched()
     bad = changed(made.patch, 42, np.array([scale], dtype="<f4").tobytes())
     assert rejected(lambda: apply_patch(base, TABLE, bad)) is RejectReason.OUT_OF_RANGE
 
 
 @given(st.integers(0, 3000), st.integers(1, 255))
-def test_a_flipped_byte_never_gives_another_file(at: int, flip: int) -> None:
+def test_patch_with_flipped_byte_never_produces_a_wrong_file(at: int, flip: int) -> None:
     base, made = patched()
     bad = bytearray(made.patch)
     bad[at % len(bad)] ^= flip
@@ -210,7 +212,7 @@ def test_a_flipped_byte_never_gives_another_file(at: int, flip: int) -> None:
         assert bytes(apply_patch(base, TABLE, bytes(bad))) == made.file
 
 
-def test_wrong_arguments_are_rejected() -> None:
+def test_make_patch_rejects_invalid_step_bits_or_clip() -> None:
     base = file_of()
     with pytest.raises(ValueError, match="step"):
         make_patch(base, np.zeros(3), TABLE)
@@ -226,7 +228,7 @@ LARGE = table_of((0, 60_000), (240_000, 500))
 ZEROS = bytes(4 * LARGE.parameters)
 
 
-def test_many_small_steps_in_one_direction_are_not_held_back() -> None:
+def test_patch_preserves_the_sum_of_many_small_steps() -> None:
     """Rounding to the nearest level loses all of them, which shifts a layer's output."""
     step = np.full(LARGE.parameters, 0.01)
     step[:1000] = 1.0
@@ -235,7 +237,7 @@ def test_many_small_steps_in_one_direction_are_not_held_back() -> None:
 
 
 @pytest.mark.parametrize("budget", [3_000, 5_000, 9_000])
-def test_a_patch_fills_its_budget_and_a_long_run_stays_on_course(budget: int) -> None:
+def test_budgeted_patches_fill_the_budget_without_accumulating_drift(budget: int) -> None:
     file, residual, wanted, rng = ZEROS, None, np.zeros(LARGE.parameters), np.random.default_rng(1)
     for _ in range(8):
         step = rng.standard_normal(LARGE.parameters)
@@ -279,7 +281,7 @@ def statistics(seed: int = 0) -> bytes:
 
 
 @pytest.mark.parametrize("bits", [2, 4, 8, 16])
-def test_a_variance_stays_above_zero_whatever_noise_made_of_its_step(bits: int) -> None:
+def test_patched_moving_variance_never_becomes_negative(bits: int) -> None:
     base, step = statistics(), step_of(1)
     step[-3:] = 2.0, -2.0, -2.0
     state = None
@@ -293,7 +295,7 @@ def test_a_variance_stays_above_zero_whatever_noise_made_of_its_step(bits: int) 
         base, state = new, made.residual
 
 
-def test_moving_statistics_arrive_finely_whatever_the_bits_of_the_weights() -> None:
+def test_moving_statistics_keep_high_precision_in_a_four_bit_patch() -> None:
     base, step = statistics(), step_of(1)
     step[-3:] = 2.0, 0.5, 0.1
     new = make_patch(base, step, TABLE, bits=4, kinds=KINDS).file
@@ -302,7 +304,7 @@ def test_moving_statistics_arrive_finely_whatever_the_bits_of_the_weights() -> N
     assert np.abs(moved[500:1500] - step[500:1500]).max() < np.abs(step[500:1500]).max() / 200
 
 
-def test_frozen_statistics_keep_their_bytes_and_owe_nothing() -> None:
+def test_frozen_statistics_are_unchanged_and_have_zero_residual() -> None:
     base = statistics()
     carried = np.ones(DIMENSION, dtype=np.float32)
     made = make_patch(base, step_of(1), TABLE, residual=carried, kinds=KINDS, frozen=True)

@@ -11,7 +11,7 @@ from fleetfed.shared.patch.rounding import Floats, round_balanced
 
 
 @given(arrays(np.float64, array_shapes(max_dims=5, max_side=5), elements=st.floats(-1e4, 1e4) | st.floats(-1, 1)))
-def test_the_errors_of_each_unit_and_input_channel_cancel(values: Floats) -> None:
+def test_balanced_rounding_errors_cancel_per_unit_and_input_channel(values: Floats) -> None:
     rounded = round_balanced(values)
     assert np.array_equal(rounded, np.rint(rounded))
     errors = rounded - values if values.ndim > 1 else (rounded - values)[:, None]
@@ -20,12 +20,12 @@ def test_the_errors_of_each_unit_and_input_channel_cancel(values: Floats) -> Non
     assert np.abs(by_channel.sum(axis=0)).max() <= 0.5 + 1e-6
 
 
-def test_values_with_random_remainders_are_rounded_almost_to_the_nearest() -> None:
+def test_balanced_rounding_variance_is_close_to_nearest_rounding() -> None:
     values = np.random.default_rng(1).normal(0, 3, (300, 40))
     assert np.var(round_balanced(values) - values) < 1.1 / 12
 
 
-def test_small_steps_of_a_unit_on_the_first_axis_are_not_lost() -> None:
+def test_balanced_rounding_reduces_bias_along_the_first_axis() -> None:
     rng = np.random.default_rng(1)
     values = np.linspace(-0.3, 0.3, 40)[:, None] + rng.normal(0, 0.05, (40, 300))
     errors = np.abs((round_balanced(values) - values).sum(axis=1))

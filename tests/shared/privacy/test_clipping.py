@@ -25,7 +25,7 @@ from fleetfed.shared.privacy.clipping import clip_and_round, rounded_norm, squar
     sparse=st.booleans(),
 )
 @settings(max_examples=60, deadline=None)
-def test_no_vector_is_longer_than_the_clip(
+def test_clipped_and_rounded_vector_norm_never_exceeds_the_clip(
     dimension: int, per_root: float, length: float, seed: int, sparse: bool
 ) -> None:
     rng = np.random.default_rng(seed)
@@ -42,12 +42,12 @@ def test_no_vector_is_longer_than_the_clip(
 
 
 @given(dimension=st.integers(1, 10**8), per_root=st.floats(1.0, 1000))
-def test_the_two_bounds_are_inverse(dimension: int, per_root: float) -> None:
+def test_unrounded_norm_is_the_inverse_of_rounded_norm(dimension: int, per_root: float) -> None:
     norm = max(1.0, per_root * math.sqrt(dimension))
     assert unrounded_norm(rounded_norm(norm, dimension), dimension) == pytest.approx(norm, rel=1e-6)
 
 
-def test_the_published_inflations() -> None:
+def test_norm_inflation_from_rounding_matches_the_specification() -> None:
     """Section 7.2 of the specification: 2**20 values, 200 devices, z = 5."""
     dimension = 2**20
     for inflation, per_root in ((1.6, 0.4), (1.048, 1.6), (1.0001, 45.0)):
@@ -60,7 +60,7 @@ def test_a_clip_that_rounding_would_exceed_is_rejected() -> None:
         unrounded_norm(10.0, 2**20)
 
 
-def test_rounding_is_unbiased_and_keeps_short_deltas_as_they_are() -> None:
+def test_deltas_below_the_clip_are_rounded_without_bias_or_scaling() -> None:
     grid = Grid((300, 200), (1.0, 0.5), 10)
     rng = np.random.default_rng(3)
     delta = rng.normal(size=500) * 1e-2
@@ -73,7 +73,7 @@ def test_rounding_is_unbiased_and_keeps_short_deltas_as_they_are() -> None:
     assert np.abs(total / runs - expected).max() < 5 * 0.5 / math.sqrt(runs)
 
 
-def test_a_long_delta_keeps_its_direction() -> None:
+def test_clipping_preserves_the_direction_of_a_large_delta() -> None:
     grid = Grid((1000,), (1.0,), 12)
     delta = np.random.default_rng(4).normal(size=1000).astype(np.float32) * 50
     made = clip_and_round(delta, grid, clip=800.0, rng=np.random.default_rng(5))
@@ -83,7 +83,7 @@ def test_a_long_delta_keeps_its_direction() -> None:
     assert 0.99 * 800 < math.sqrt(squared_norm(made.values)) <= 800
 
 
-def test_after_all_retries_it_rounds_toward_zero(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rounding_falls_back_to_truncation_when_retries_are_exhausted(monkeypatch: pytest.MonkeyPatch) -> None:
     class Unlucky(np.random.Generator):
         def random(self, *_: object, **__: object) -> float:  # type: ignore[override]
             return 0.999999
@@ -107,13 +107,13 @@ print(clipping.squared_norm(made.values), int(made.values.min()), int(made.value
 """
 
 
-def test_the_bound_holds_where_python_leaves_assertions_out() -> None:
+def test_norm_bound_holds_with_python_assertions_disabled() -> None:
     """`python -O` removes assertions with all that they call: nothing that privacy rests on may be in one."""
     told = subprocess.run([sys.executable, "-O", "-c", _UNLUCKY], capture_output=True, text=True, check=True).stdout
     assert told.split() == ["400", "1", "1"]
 
 
-def test_infinity_is_rejected() -> None:
+def test_clipping_rejects_non_finite_values_and_wrong_shape() -> None:
     grid = Grid((3,), (1.0,), 8)
     for bad in (math.nan, math.inf):
         with pytest.raises(NonFiniteDeltaError):

@@ -24,7 +24,7 @@ def privacy(mechanism: Mechanism = Mechanism.GATEWAYS, **given: Any) -> Privacy:
     return Privacy(mechanism=mechanism, **(defaults | given))
 
 
-def test_the_published_numbers() -> None:
+def test_gaussian_privacy_cost_matches_the_specification() -> None:
     """Section 7.3 of the specification: 50 rounds of noise 5 are worth epsilon 7.286 at delta 1e-6."""
     assert gaussian_delta(math.sqrt(50) / 5, 7.2860) == pytest.approx(1e-6, rel=2e-3)
     check_promise(privacy(), 1000)
@@ -45,7 +45,9 @@ def test_the_published_numbers() -> None:
     ],
 )
 @pytest.mark.parametrize("mechanism", list(Mechanism))
-def test_what_the_noise_does_not_earn_may_not_be_promised(mechanism: Mechanism, change: dict[str, Any]) -> None:
+def test_privacy_claim_stronger_than_the_noise_provides_is_rejected(
+    mechanism: Mechanism, change: dict[str, Any]
+) -> None:
     """A coordinator that noise is to protect from could write any number into its plan."""
     if mechanism is Mechanism.DEVICES and "clip" in change:
         pytest.skip("its noise does not get coarser with fewer levels, or hardly")
@@ -66,7 +68,7 @@ def test_what_the_noise_does_not_earn_may_not_be_promised(mechanism: Mechanism, 
 
 @pytest.mark.parametrize("ratio", [1e-5, 0.01, 1.0, 30.0, 500.0])
 @pytest.mark.parametrize("epsilon", [1e-6, 0.5, 20.0, 600.0, 1e6])
-def test_no_promise_is_beyond_its_arithmetic(ratio: float, epsilon: float) -> None:
+def test_gaussian_delta_is_bounded_and_monotonic(ratio: float, epsilon: float) -> None:
     delta = gaussian_delta(ratio, epsilon)
     assert -1e-12 <= delta <= 1
     assert gaussian_delta(ratio, epsilon * 1.1) <= delta + 1e-12

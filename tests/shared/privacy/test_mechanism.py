@@ -90,7 +90,7 @@ def ring_of(private: Privacy, cohort: int = 50) -> Ring:
 
 @pytest.mark.parametrize("mechanism", list(Mechanism))
 @pytest.mark.parametrize("cohort", [10, 50, 1000])
-def test_lanes_have_room_for_the_cohort_and_its_noise(mechanism: Mechanism, cohort: int) -> None:
+def test_lane_capacity_covers_the_cohort_and_its_noise(mechanism: Mechanism, cohort: int) -> None:
     ring = ring_of(privacy(mechanism, sums=4), cohort)
     assert ring.capacity >= cohort
     assert ring.limit(ring.capacity) <= ring.layout.lane_max < ring.limit(ring.capacity + 1)
@@ -102,7 +102,7 @@ def test_lanes_have_room_for_the_cohort_and_its_noise(mechanism: Mechanism, coho
         assert ring.limit(cohort) > cohort * 127
 
 
-def test_a_gateway_lets_no_device_use_the_room_for_its_own_noise() -> None:
+def test_device_value_limit_excludes_the_headroom_for_gateway_noise() -> None:
     ring = ring_of(privacy(Mechanism.GATEWAYS))
     assert ring.own_limit == 127 < ring.limit(1)
 
@@ -133,7 +133,7 @@ def test_noised_sums_pass_every_check_and_hold_sum_plus_noise(seed: int, devices
     assert np.abs(difference).max() < 8 * sigma
 
 
-def test_noise_goes_into_masked_words_as_into_plain_ones() -> None:
+def test_gateway_noise_has_the_same_scale_for_masked_and_plain_sums() -> None:
     private = privacy(Mechanism.GATEWAYS)
     ring = ring_of(private)
     mask = np.random.default_rng(1).integers(0, 2**64, ring.layout.n_words, dtype=np.uint64)
@@ -146,7 +146,7 @@ def test_noise_goes_into_masked_words_as_into_plain_ones() -> None:
     assert not np.array_equal(masked.words - mask, plain.words)
 
 
-def test_one_sum_has_one_noise_and_another_sum_or_secret_another() -> None:
+def test_gateway_noise_is_deterministic_per_sum_and_secret() -> None:
     ring = ring_of(privacy(Mechanism.GATEWAYS))
     words = ring.layout.pack(np.full(1000, 5, dtype=np.int64), private_meta())
 
@@ -165,7 +165,7 @@ def test_one_sum_has_one_noise_and_another_sum_or_secret_another() -> None:
 
 
 @pytest.mark.parametrize("lane_bits", [8, 16, 64])
-def test_what_a_gateway_lets_out_is_a_function_of_sum_plus_noise_and_of_nothing_else(lane_bits: int) -> None:
+def test_gateway_output_depends_only_on_the_noised_sum(lane_bits: int) -> None:
     """Also where the noise exceeds its lane: only so is the wrapped sum as private as the sum."""
     released = 300.0
     ring = Ring.of(SIZES, bits=6, lane_bits=lane_bits, weight_cap=1, noise=RingNoise(released=released))
@@ -183,7 +183,7 @@ def test_what_a_gateway_lets_out_is_a_function_of_sum_plus_noise_and_of_nothing_
     )
 
 
-def test_shares_that_exceed_their_lanes_add_up_in_the_ring() -> None:
+def test_noise_shares_that_overflow_their_lanes_sum_correctly_in_the_ring() -> None:
     private = privacy(Mechanism.DEVICES)
     ring = Ring.of(SIZES, bits=6, lane_bits=8, weight_cap=1, noise=ring_noise(private))
     words, total = ring.layout.zeros(), np.zeros(sum(SIZES), dtype=np.int64)
@@ -195,7 +195,7 @@ def test_shares_that_exceed_their_lanes_add_up_in_the_ring() -> None:
     assert np.array_equal(words, ring.layout.pack(total, private_meta(8), wrap=True))
 
 
-def test_shares_of_devices_add_up_to_the_noise() -> None:
+def test_device_noise_shares_sum_to_the_target_standard_deviation() -> None:
     private = privacy(Mechanism.DEVICES)
     assert device_sigma(private) == pytest.approx(300 / math.sqrt(8))
     ring = ring_of(private)
@@ -236,7 +236,7 @@ def test_a_dp_sum_with_a_wrong_count_is_rejected() -> None:
         ),
     ],
 )
-def test_a_plan_that_cannot_keep_its_word_is_rejected(change: dict[str, Any], says: str) -> None:
+def test_inconsistent_dp_plan_is_rejected(change: dict[str, Any], says: str) -> None:
     with pytest.raises(RemoteProtocolError, match=says) as caught:
         derive_scheme(plan_of(privacy(), **change), SIZES)
     assert caught.value.reason is RejectReason.WRONG_SHAPE

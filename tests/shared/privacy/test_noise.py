@@ -50,26 +50,28 @@ def chi_square(
 
 
 @pytest.mark.parametrize("sigma", [0.5, 1.0, 3.0, 8.0, 64.0])
-def test_discrete_gaussians_are_distributed_as_they_should(sigma: float) -> None:
+def test_discrete_gaussian_samples_pass_chi_square_test(sigma: float) -> None:
     samples = noise.discrete_gaussian(N, sigma, KEY)
     assert abs(chi_square(samples, lambda k: gaussian_pmf(k, sigma), sigma)) < 4
 
 
 @pytest.mark.parametrize("sigma", [0.5, 1.0, 3.0, 8.0, 30.0])
-def test_skellam_noise_is_distributed_as_it_should(sigma: float) -> None:
+def test_skellam_samples_pass_chi_square_test(sigma: float) -> None:
     samples = noise.skellam(N, sigma, KEY)
     assert abs(chi_square(samples, lambda k: skellam_pmf(k, sigma), sigma)) < 4
 
 
 @pytest.mark.parametrize("sample", [noise.discrete_gaussian, noise.skellam])
 @pytest.mark.parametrize("sigma", [3.0, 100.0, 8192.0, 20_000.0])
-def test_mean_and_variance(sample: Callable[[int, float, bytes], NDArray[np.int64]], sigma: float) -> None:
+def test_noise_has_zero_mean_and_the_requested_variance(
+    sample: Callable[[int, float, bytes], NDArray[np.int64]], sigma: float
+) -> None:
     samples = sample(N, sigma, KEY).astype(np.float64)
     assert abs(samples.mean()) < 5 * sigma / math.sqrt(N)
     assert samples.var() == pytest.approx(sigma**2, rel=5 * math.sqrt(2 / N))
 
 
-def test_wide_noise_is_no_coarser_than_narrow_noise() -> None:
+def test_noise_with_large_sigma_has_uniform_low_order_bits() -> None:
     samples = noise.discrete_gaussian(N, 5e6, KEY)
     assert samples.std() == pytest.approx(5e6, rel=0.02)
     # The sum x + 1024 y must fill the gaps: every residue occurs, equally often.
@@ -77,13 +79,13 @@ def test_wide_noise_is_no_coarser_than_narrow_noise() -> None:
     assert abs(((residues - N / 1024) ** 2 / (N / 1024)).sum() - 1023) < 5 * math.sqrt(2 * 1023)
 
 
-def test_a_sum_of_shares_is_one_skellam() -> None:
+def test_sum_of_skellam_shares_is_skellam_distributed() -> None:
     total = sum(noise.skellam(N, 4.0, bytes([i] * 32)) for i in range(9))
     assert isinstance(total, np.ndarray)
     assert abs(chi_square(total, lambda k: skellam_pmf(k, 12.0), 12.0)) < 4
 
 
-def test_the_same_key_gives_the_same_noise_and_another_another() -> None:
+def test_noise_is_deterministic_per_key_and_uncorrelated_across_keys() -> None:
     for sample in (noise.discrete_gaussian, noise.skellam):
         once = sample(1000, 50.0, KEY)
         assert np.array_equal(once, sample(1000, 50.0, KEY))
@@ -93,14 +95,14 @@ def test_the_same_key_gives_the_same_noise_and_another_another() -> None:
         assert abs(np.corrcoef(once, other)[0, 1]) < 0.2
 
 
-def test_what_cannot_be_drawn_is_rejected() -> None:
+def test_out_of_range_or_non_finite_sigma_is_rejected() -> None:
     for sample in (noise.discrete_gaussian, noise.skellam):
         for sigma in (0.0, 1e-3, 1e13, math.nan, math.inf):
             with pytest.raises(ValueError, match="sigma"):
                 sample(1, sigma, KEY)
 
 
-def test_the_fast_count_is_the_plain_one() -> None:
+def test_fast_magnitude_lookup_matches_binary_search() -> None:
     rng = np.random.default_rng(1)
     uniform = rng.integers(0, 2**64, 20_000, dtype=np.uint64)
     uniform[:500] = np.uint64(2**64 - 1) - rng.integers(0, 2**40, 500, dtype=np.uint64)
@@ -111,7 +113,7 @@ def test_the_fast_count_is_the_plain_one() -> None:
     assert noise.magnitudes(table, np.array([2**64 - 1], dtype=np.uint64))[1].tolist() == [0]
 
 
-def test_a_tie_in_a_vector_is_settled(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sampler_resolves_threshold_ties_with_128_bit_precision(monkeypatch: pytest.MonkeyPatch) -> None:
     table = tables.discrete_gaussian(8.0)
 
     def rigged(words: NDArray[np.uint64], key: bytes) -> None:

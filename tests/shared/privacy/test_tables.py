@@ -12,7 +12,7 @@ from fleetfed.shared.privacy.tables import ThresholdTable
 
 
 @pytest.mark.parametrize("build", [tables.discrete_gaussian, tables.skellam])
-def test_a_table_reaches_as_far_as_128_bits_do(build: Callable[[float], ThresholdTable]) -> None:
+def test_noise_table_covers_the_tail_to_128_bit_precision(build: Callable[[float], ThresholdTable]) -> None:
     table = build(8.0)
     thresholds = [int(high) << 64 | int(low) for high, low in zip(table.high, table.low, strict=True)][:-1]
     assert thresholds == sorted(thresholds)
@@ -21,7 +21,7 @@ def test_a_table_reaches_as_far_as_128_bits_do(build: Callable[[float], Threshol
     assert table.length > 8.0 * 12.5
 
 
-def test_ties_are_decided_by_the_lower_half() -> None:
+def test_threshold_ties_are_resolved_by_the_low_64_bits() -> None:
     table = tables.discrete_gaussian(8.0)
     for place in (0, 5, table.length - 1):
         high, low = int(table.high[place]), int(table.low[place])

@@ -37,7 +37,9 @@ def reason_of(action: Callable[[], object]) -> RejectReason:
     return raised.value.reason
 
 
-def test_a_key_sealed_for_another_reader(rnd: MaskedRound, update: SignedMessage) -> None:
+def test_sealed_box_rejects_wrong_recipient_wrong_key_and_invalid_bytes(
+    rnd: MaskedRound, update: SignedMessage
+) -> None:
     bound, secret = masking.binding_of(update.header), new_secret()
     sealed = seal(b"k" * 32, Recipient.GATEWAY, bound, secret.public)
     assert secret.open(sealed, Recipient.GATEWAY, bound) == b"k" * 32
@@ -47,19 +49,19 @@ def test_a_key_sealed_for_another_reader(rnd: MaskedRound, update: SignedMessage
         assert reason_of(partial(secret.open, junk, Recipient.GATEWAY, bound)) is RejectReason.BAD_BOX
 
 
-def test_nothing_is_sealed_to_a_point_of_small_order(rnd: MaskedRound, update: SignedMessage) -> None:
+def test_sealing_to_a_small_order_point_is_rejected(rnd: MaskedRound, update: SignedMessage) -> None:
     """Everybody would know the key that is shared with it."""
     for point in (bytes(32), b"\1" + bytes(31)):
         sealed = lambda point=point: seal(b"k" * 32, Recipient.GATEWAY, masking.binding_of(update.header), point)  # noqa: E731
         assert reason_of(sealed) is RejectReason.BAD_BOX
 
 
-def test_a_secret_is_in_no_repr() -> None:
+def test_seal_secret_repr_shows_only_the_public_key() -> None:
     secret = SealSecret.from_bytes(b"s" * 32)
     assert repr(secret) == f"SealSecret({secret.public[:8].hex()})"
     assert SealSecret.from_bytes(secret.encode()).public == secret.public
 
 
-def test_a_secret_can_be_sent_to_a_worker() -> None:
+def test_seal_secret_round_trips_through_pickle() -> None:
     secret = new_secret()
     assert pickle.loads(pickle.dumps(secret)).public == secret.public

@@ -33,7 +33,7 @@ RFC_5869 = [
 
 
 @pytest.mark.parametrize(("secret", "salt", "info", "output"), RFC_5869)
-def test_rfc_5869(secret: bytes, salt: bytes, info: bytes, output: str) -> None:
+def test_hkdf_matches_rfc_5869_test_vectors(secret: bytes, salt: bytes, info: bytes, output: str) -> None:
     expected = bytes.fromhex(output)
     assert hkdf(secret, salt=salt, info=info, size=len(expected)) == expected
     assert hkdf(secret, salt=salt, info=info, size=32) == expected[:32]
@@ -47,17 +47,17 @@ def test_hkdf_returns_from_one_byte_to_255_blocks() -> None:
             hkdf(b"secret", salt=b"", info=b"", size=size)
 
 
-def test_a_label_and_a_context_of_its_own_forevery_key() -> None:
+def test_derived_key_is_unique_per_label_and_context() -> None:
     keys = [derive(b"s" * 32, label, context) for label, context in itertools.product(Label, (b"", b"a", b"ab"))]
     assert len(set(keys)) == len(keys)
     assert {len(key) for key in keys} == {32}
 
 
-def test_derive_is_the_hkdf_that_the_document_states() -> None:
+def test_derive_matches_the_documented_hkdf_construction() -> None:
     info = b"\7\0\0\0ff-sa/1" + b"\6\0\0\0S/mask" + b"\3\0\0\0abc"
     assert derive(b"seed", Label.MASK, b"abc") == hkdf(b"seed", salt=b"ff-sa/1", info=info, size=32)
 
 
-def test_lengths_keep_parts_apart() -> None:
+def test_length_prefixed_encoding_is_unambiguous() -> None:
     assert length_prefixed(b"ab", b"c") != length_prefixed(b"a", b"bc")
     assert length_prefixed(b"ab") != length_prefixed(b"ab", b"")

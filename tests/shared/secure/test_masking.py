@@ -67,7 +67,7 @@ def flipped(raw: bytes, bit: int) -> bytes:
     return bytes(out)
 
 
-def test_what_was_masked_comes_out(library: str) -> None:
+def test_unmasking_recovers_the_original_words(library: str) -> None:
     rnd = MaskedRound(LAYOUT)
     words = random_words(LAYOUT, RNG)
     update = rnd.update("d-1", words)
@@ -77,7 +77,7 @@ def test_what_was_masked_comes_out(library: str) -> None:
     assert (rnd.unmask(masked, [update.header]) == words).all()
 
 
-def test_both_libraries_make_the_same_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_openssl_and_libsodium_produce_identical_masked_bodies(monkeypatch: pytest.MonkeyPatch) -> None:
     rnd, words = MaskedRound(LAYOUT), random_words(LAYOUT, RNG)
     bound = masking.binding_of(rnd.update("d-1", words).header)
 
@@ -147,9 +147,7 @@ def signed_again(
     return signer._message(fields, body, extension)
 
 
-def test_every_bit_of_a_body_that_its_own_sender_signed_is_authenticated(
-    rnd: MaskedRound, update: SignedMessage
-) -> None:
+def test_re_signed_body_with_any_flipped_bit_fails_authentication(rnd: MaskedRound, update: SignedMessage) -> None:
     for bit in range(8 * len(update.body)):
         body = flipped(update.body, bit)
         changed = signed_again(rnd, update.header, body, extension=update.header.extension, device="d-victim")
@@ -157,7 +155,7 @@ def test_every_bit_of_a_body_that_its_own_sender_signed_is_authenticated(
 
 
 @pytest.mark.parametrize("reader", list(Recipient))
-def test_every_bit_of_a_box_that_its_own_sender_signed_is_authenticated(
+def test_re_signed_box_with_any_flipped_bit_fails_authentication(
     rnd: MaskedRound, update: SignedMessage, reader: Recipient
 ) -> None:
     start = 8 * (EXTENSION_SIZE + BOX_SIZE * reader.place)
@@ -174,7 +172,7 @@ def test_every_bit_of_a_box_that_its_own_sender_signed_is_authenticated(
     assert opened == 8 * BOX_SIZE
 
 
-def test_a_copied_update_under_another_name_opens_to_nothing(rnd: MaskedRound, update: SignedMessage) -> None:
+def test_update_copied_by_another_device_fails_to_decrypt(rnd: MaskedRound, update: SignedMessage) -> None:
     """S-2: the sum of n copies of a victim's update would be n times its contribution."""
     for device in ("d-sybil-1", "d-sybil-2"):
         copy = signed_again(rnd, update.header, update.body, extension=update.header.extension, device=device)
@@ -184,7 +182,9 @@ def test_a_copied_update_under_another_name_opens_to_nothing(rnd: MaskedRound, u
 
 
 @pytest.mark.parametrize("field", ["plan", "model_sha256", "dimension"])
-def test_a_box_of_another_extension(rnd: MaskedRound, update: SignedMessage, field: str) -> None:
+def test_box_bound_to_a_different_plan_model_or_dimension_is_rejected(
+    rnd: MaskedRound, update: SignedMessage, field: str
+) -> None:
     """Another plan, model or shape than the one that the device masked for."""
     extension = UpdateExtension.decode(update.header)
     other: dict[str, Any] = {"plan": b"o" * 32, "model_sha256": b"o" * 32, "dimension": 11}
@@ -194,7 +194,7 @@ def test_a_box_of_another_extension(rnd: MaskedRound, update: SignedMessage, fie
     assert reason_of(lambda: masking.open_seed(changed.header, rnd.coordinator)) is RejectReason.BAD_BOX
 
 
-def test_boxes_that_changed_places(rnd: MaskedRound, update: SignedMessage) -> None:
+def test_swapped_seed_boxes_are_rejected(rnd: MaskedRound, update: SignedMessage) -> None:
     """A gateway's box that carries a seed is not what it is read as."""
     gateway, coordinator = UpdateExtension.decode(update.header).boxes
     extension = replace(UpdateExtension.decode(update.header), boxes=(coordinator, gateway)).encode()
@@ -204,7 +204,7 @@ def test_boxes_that_changed_places(rnd: MaskedRound, update: SignedMessage) -> N
         assert reason_of(partial(masking.open_seed, changed.header, secret)) is RejectReason.BAD_BOX
 
 
-def test_a_body_of_another_length(rnd: MaskedRound, update: SignedMessage) -> None:
+def test_masked_body_of_wrong_length_is_rejected(rnd: MaskedRound, update: SignedMessage) -> None:
     def opened() -> object:
         return masking.open_words(update.header, update.body, secret=rnd.gateway, n_words=LAYOUT.n_words + 1)
 
@@ -224,13 +224,13 @@ def test_an_update_without_the_coordinators_box_is_malformed(rnd: MaskedRound, u
     assert reason_of(lambda: masking.open_seed(header, rnd.coordinator)) is RejectReason.MALFORMED
 
 
-def test_all_updates_of_a_round_have_one_length(rnd: MaskedRound) -> None:
+def test_masked_update_length_is_independent_of_its_values(rnd: MaskedRound) -> None:
     zeros, full = LAYOUT.zeros(), np.full(LAYOUT.n_words, (1 << 64) - 1, dtype=np.uint64)
     updates = [rnd.update("d-1", words) for words in (zeros, full, random_words(LAYOUT, RNG))]
     assert len({len(update.encode()) for update in updates}) == 1
 
 
-def test_what_a_gateway_sees_says_nothing_about_the_values() -> None:
+def test_masked_words_are_uniformly_distributed_for_extreme_inputs() -> None:
     """Kolmogorov-Smirnov on the words of two extreme inputs: both are uniform."""
     layout = LaneLayout(dimension=80_000, lane_bits=16)
     rnd = MaskedRound(layout)
@@ -243,7 +243,7 @@ def test_what_a_gateway_sees_says_nothing_about_the_values() -> None:
         assert float(np.abs(seen - steps).max()) < 3.3 / np.sqrt(seen.size)
 
 
-def test_a_frozen_generator_still_gives_every_header_its_own_seed() -> None:
+def test_constant_rng_still_yields_a_distinct_seed_per_update() -> None:
     """A cloned card whose randomness repeats: headers differ, so do seeds, and the masks do not cancel."""
     rnd, words = MaskedRound(LAYOUT), random_words(LAYOUT, RNG)
     updates = [rnd.update("d-1", words, randomness=lambda size: bytes(size)) for _ in range(2)]
@@ -253,7 +253,7 @@ def test_a_frozen_generator_still_gives_every_header_its_own_seed() -> None:
     assert (masked[0] != masked[1]).all()
 
 
-def test_the_hedge_alone_hides_a_seed_from_whoever_knows_the_randomness(rnd: MaskedRound) -> None:
+def test_seed_depends_on_the_hedge_secret_when_randomness_is_known(rnd: MaskedRound) -> None:
     words, frozen = random_words(LAYOUT, RNG), lambda size: bytes(size)
     update = rnd.update("d-1", words, randomness=frozen)
     rnd.hedge = secrets.token_bytes(32)

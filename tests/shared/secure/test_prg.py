@@ -33,24 +33,24 @@ def stream(key: bytes, words: int) -> Words:
 
 
 @pytest.mark.parametrize("words", [0, 1, 7, 8, 9, 16383, 16384, 16385, 125_000])
-def test_the_stream_is_libsodiums(library: str, words: int) -> None:
+def test_mask_stream_matches_libsodium(library: str, words: int) -> None:
     assert stream(KEY, words).astype("<u8").tobytes() == randombytes_deterministic(8 * words, KEY)
 
 
 @pytest.mark.parametrize("size", [0, 1, 63, 64, 65, 10**6])
-def test_chacha20_of_any_length(size: int) -> None:
+def test_chacha20_backends_agree_for_any_byte_length(size: int) -> None:
     """Bytes that are no whole number of words: the two libraries agree on them too."""
     encryptor = prg._encryptor(KEY)
     assert encryptor.update(bytes(size)) == randombytes_deterministic(size, KEY)
 
 
-def test_a_known_answer(library: str) -> None:
+def test_mask_stream_matches_the_known_answer_vector(library: str) -> None:
     # Of `openssl enc -chacha20 -K 0001..1f -iv 000000004c6962736f6469756d445247` on zeros.
     assert stream(KEY, 2).astype("<u8").tobytes().hex() == "0d8e6cc68715648926732e7ea73250cf"
 
 
 @pytest.mark.parametrize("words", [1, 5, 40_000])
-def test_what_was_added_is_taken_away_again(library: str, words: int) -> None:
+def test_negated_mask_restores_the_original_words(library: str, words: int) -> None:
     before = np.random.default_rng(0).integers(0, 1 << 64, words, dtype=np.uint64)
     now = before.copy()
     add_mask(now, KEY)
@@ -60,7 +60,7 @@ def test_what_was_added_is_taken_away_again(library: str, words: int) -> None:
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, 63, 64, 65, 130])
-def test_many_streams_at_once_are_one_after_the_other(library: str, count: int) -> None:
+def test_batch_masking_equals_sequential_masking(library: str, count: int) -> None:
     keys = [bytes([i]) * 32 for i in range(count)]
     at_once, one_by_one = np.zeros(20_000, dtype=np.uint64), np.zeros(20_000, dtype=np.uint64)
     add_masks(at_once, iter(keys))
@@ -71,7 +71,7 @@ def test_many_streams_at_once_are_one_after_the_other(library: str, count: int) 
     assert not at_once.any()
 
 
-def test_a_part_of_a_longer_vector_is_masked_in_place(library: str) -> None:
+def test_masking_a_slice_modifies_only_that_slice(library: str) -> None:
     whole = np.zeros(100, dtype=np.uint64)
     add_mask(whole[20:30], KEY)
     assert (whole[20:30] == stream(KEY, 10)).all()
@@ -80,7 +80,7 @@ def test_a_part_of_a_longer_vector_is_masked_in_place(library: str) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 4, 16, 31, 33, 64])
-def test_a_key_of_another_length_is_rejected(library: str, size: int) -> None:
+def test_mask_key_of_wrong_length_is_rejected(library: str, size: int) -> None:
     words = np.zeros(4, dtype=np.uint64)
     with pytest.raises(ValueError, match=f"{size} bytes"):
         add_mask(words, bytes(size))
@@ -95,7 +95,7 @@ def test_a_vector_beyond_the_end_of_the_stream_is_rejected(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("bit", [0, 7, 31, 32, 100, 255])
-def test_one_bit_of_the_key_changes_half_of_the_stream(bit: int) -> None:
+def test_flipping_one_key_bit_changes_half_of_the_stream_bits(bit: int) -> None:
     """A seed folded to 32 bits, as elsewhere, would give the same stream for bits 32 apart that change together."""
     changed = bytearray(KEY)
     changed[bit // 8] ^= 1 << bit % 8
@@ -107,7 +107,7 @@ def test_one_bit_of_the_key_changes_half_of_the_stream(bit: int) -> None:
         assert abs(differing - bits / 2) < 5 * math.sqrt(bits) / 2
 
 
-def test_words_are_uniform() -> None:
+def test_mask_words_are_uniformly_distributed() -> None:
     """Every byte value is as frequent as any other, at each place in a word: no residue is left out."""
     words = 1 << 16
     columns = stream(KEY, words).astype("<u8").view(np.uint8).reshape(words, 8)
@@ -120,7 +120,7 @@ def test_words_are_uniform() -> None:
     assert (abs(ones - words / 2) < 5 * math.sqrt(words) / 2).all()
 
 
-def test_openssl_is_loaded_by_whoever_masks_and_by_nobody_else() -> None:
+def test_cryptography_is_imported_only_on_first_masking() -> None:
     """In a process of its own: this one has loaded everything already."""
     code = (
         "import sys, numpy, fleetfed.shared.secure.masking, fleetfed.shared.secure.prg as prg\n"

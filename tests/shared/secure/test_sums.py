@@ -65,7 +65,9 @@ def tree_sum(each: Case, members: list[int], rng: random.Random) -> Words:
 
 @settings(max_examples=250, deadline=None)
 @given(cases, deliveries, st.randoms(use_true_random=False))
-def test_any_arrivals_through_any_tree(each: Case, arrivals: list[int], rng: random.Random) -> None:
+def test_masked_sum_is_exact_for_any_arrival_order_and_tree(
+    each: Case, arrivals: list[int], rng: random.Random
+) -> None:
     held: dict[bytes, int] = {}
     for i in arrivals:
         # What arrives again is known by its id and counts once.
@@ -77,7 +79,9 @@ def test_any_arrivals_through_any_tree(each: Case, arrivals: list[int], rng: ran
 
 @settings(max_examples=150, deadline=None)
 @given(cases, deliveries, st.sets(st.integers(0, DEVICES - 1)))
-def test_what_a_commit_leaves_out_is_subtracted(each: Case, arrivals: list[int], out: set[int]) -> None:
+def test_masked_sum_is_exact_after_subtracting_uncommitted_updates(
+    each: Case, arrivals: list[int], out: set[int]
+) -> None:
     proposed = set(arrivals)
     members = proposed - out
     masked = each.add(each.masked[i] for i in proposed)
@@ -88,7 +92,7 @@ def test_what_a_commit_leaves_out_is_subtracted(each: Case, arrivals: list[int],
 
 @settings(max_examples=200, deadline=None)
 @given(cases, st.sets(st.integers(0, DEVICES - 1), min_size=1), st.integers(0, DEVICES - 1))
-def test_any_other_set_unmasks_to_noise(each: Case, members: set[int], other: int) -> None:
+def test_unmasking_with_the_wrong_member_set_does_not_reveal_the_sum(each: Case, members: set[int], other: int) -> None:
     """A coordinator that takes away one mask more or less than the gateway added learns nothing."""
     masked = each.add(each.masked[i] for i in members)
     wrong = members ^ {other}
@@ -102,7 +106,7 @@ small = st.builds(LaneLayout, dimension=st.integers(1, 40), lane_bits=st.sampled
 
 @settings(max_examples=60, deadline=None)
 @given(small, st.lists(st.integers(0, 2**32 - 1), min_size=1, max_size=6))
-def test_any_layout_and_values(layout: LaneLayout, seeds: list[int]) -> None:
+def test_secure_aggregation_yields_the_exact_sum_for_any_layout(layout: LaneLayout, seeds: list[int]) -> None:
     """The whole way anew for every case: device, gateway, coordinator, unpacking."""
     rnd = MaskedRound(layout)
     largest = layout.lane_max // len(seeds)

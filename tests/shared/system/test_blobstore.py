@@ -20,7 +20,7 @@ def test_the_same_object_is_stored_once(blobs: BlobStore) -> None:
     assert blobs.get(two) == b"b"
 
 
-def test_a_corrupt_or_missing_object_is_not_returned(blobs: BlobStore) -> None:
+def test_corrupt_or_missing_blob_raises_storage_error(blobs: BlobStore) -> None:
     (name,) = blobs.put(b"content")
     blobs.path(name).write_bytes(b"other")
     with pytest.raises(StorageError, match="corrupt"):
@@ -29,7 +29,7 @@ def test_a_corrupt_or_missing_object_is_not_returned(blobs: BlobStore) -> None:
         blobs.get(b"x" * 32)
 
 
-def test_collecting_keeps_what_is_named_and_clears_what_a_crash_left(blobs: BlobStore, tmp_path: Path) -> None:
+def test_garbage_collection_removes_unreferenced_blobs_and_temporary_files(blobs: BlobStore, tmp_path: Path) -> None:
     keep, _ = blobs.put(b"keep", b"drop")
     (tmp_path / "blobs" / ".new-0123").write_bytes(b"half")
     assert blobs.collect({keep}) == 2

@@ -45,20 +45,20 @@ def unsafe(text: str) -> set[str]:
 
 
 @given(TEXT)
-def test_a_printable_text_is_one_line_that_no_terminal_acts_upon(text: str) -> None:
+def test_printable_returns_one_line_without_control_characters(text: str) -> None:
     shown = printable(text)
     assert not unsafe(shown)
     assert "\n" not in shown
 
 
 @pytest.mark.parametrize("text", ["Gerät im Flur", "設備 7", "👩\u200d🔧 ward", "می\u200cخواهم", "שלום", "a\\b"])
-def test_legitimate_text_stays_as_it_is(text: str) -> None:
+def test_printable_leaves_safe_text_unchanged(text: str) -> None:
     assert printable(text) == text
 
 
 @given(text=TEXT)
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
-def test_no_output_function_lets_a_control_character_through(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_output_functions_escape_control_characters(text: str, capsys: pytest.CaptureFixture[str]) -> None:
     print_lines(text)
     print_error("fleetfed", text)
     output.table(("id", "state"), [(text, {text: text})], title=text)
@@ -71,7 +71,7 @@ def test_no_output_function_lets_a_control_character_through(text: str, capsys: 
 
 
 @given(TEXT)
-def test_a_log_line_of_a_member_s_text_is_one_line(text: str) -> None:
+def test_log_formatters_keep_untrusted_text_on_one_line(text: str) -> None:
     for formatter in (TextFormatter("%(levelname)s %(name)s: %(message)s"), JsonFormatter("gateway")):
         record = logging.LogRecord("x", logging.INFO, "", 0, "rejected: %s", (text,), None)
         line = formatter.format(record)
@@ -89,16 +89,16 @@ def test_a_traceback_cannot_forge_a_log_line() -> None:
     assert all(line.startswith("  ") and not unsafe(line) for line in further)
 
 
-def test_an_error_keeps_its_lines_but_none_passes_for_another() -> None:
+def test_printable_block_indents_continuation_lines_and_escapes_controls() -> None:
     assert printable_block("it ended:\nerror: \x1b") == "it ended:\n  error: \\x1b"
 
 
-def test_json_stays_json() -> None:
+def test_json_output_escapes_control_characters_and_round_trips() -> None:
     assert json.loads(to_json({EVIL: EVIL})) == {EVIL: EVIL}
     assert not unsafe(to_json({EVIL: EVIL}))
 
 
-def test_a_rejection_by_the_coordinator_is_printed_as_text(
+def test_coordinator_rejection_is_printed_without_control_characters(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def reject(**_: object) -> None:
@@ -110,7 +110,7 @@ def test_a_rejection_by_the_coordinator_is_printed_as_text(
 
 
 @pytest.mark.parametrize("module", ["fleetfed.cli", "fleetfed.gateway", "fleetfed.device"])
-def test_a_program_whose_reader_has_gone_ends_without_a_word(module: str) -> None:
+def test_command_exits_silently_on_broken_pipe(module: str) -> None:
     reader, writer = os.pipe()
     os.close(reader)
     with io.FileIO(writer, "w") as closed:
@@ -120,7 +120,7 @@ def test_a_program_whose_reader_has_gone_ends_without_a_word(module: str) -> Non
     assert done.stderr == b""
 
 
-def test_ctrl_c_ends_a_program_without_a_traceback() -> None:
+def test_keyboard_interrupt_exits_without_a_traceback() -> None:
     def interrupted() -> int:
         raise KeyboardInterrupt
 

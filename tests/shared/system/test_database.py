@@ -13,7 +13,7 @@ from fleetfed.shared.system.database import WrongSchemaError, open_database, sto
 SCHEMA = "CREATE TABLE item (name TEXT PRIMARY KEY);"
 
 
-def test_a_new_database_is_private_and_has_its_settings(tmp_path: Path) -> None:
+def test_new_database_has_mode_600_and_the_configured_pragmas(tmp_path: Path) -> None:
     path = tmp_path / "state" / "items.db"
     with closing(open_database(path, schema=SCHEMA, version=3, pragmas=["page_size = 8192"])) as database:
         expected = {"page_size": 8192, "journal_mode": "wal", "synchronous": 2, "user_version": 3}
@@ -21,7 +21,7 @@ def test_a_new_database_is_private_and_has_its_settings(tmp_path: Path) -> None:
         assert {stat.S_IMODE(file.stat().st_mode) for file in path.parent.iterdir()} == {0o600}
 
 
-def test_a_failed_transaction_leaves_nothing(tmp_path: Path) -> None:
+def test_failed_transaction_is_rolled_back(tmp_path: Path) -> None:
     path = tmp_path / "items.db"
     with closing(open_database(path, schema=SCHEMA, version=1)) as database:
         with transaction(database):
@@ -38,7 +38,7 @@ def test_another_schema_version_is_rejected(tmp_path: Path) -> None:
         open_database(tmp_path / "items.db", schema=SCHEMA, version=1)
 
 
-def test_errors_name_the_file(tmp_path: Path) -> None:
+def test_database_corruption_errors_include_the_file_name(tmp_path: Path) -> None:
     path = tmp_path / "items.db"
     with pytest.raises(CorruptStateError, match=r"items\.db is corrupt: no such table"):
         open_database(path, schema=SCHEMA, version=1, prepare=lambda database: database.execute("SELECT * FROM gone"))
@@ -50,7 +50,7 @@ def test_errors_name_the_file(tmp_path: Path) -> None:
         database.execute("SELECT * FROM gone")
 
 
-def test_a_header_that_forbids_writing_is_found_at_once(tmp_path: Path) -> None:
+def test_invalid_write_version_in_database_header_is_detected_on_open(tmp_path: Path) -> None:
     path = tmp_path / "items.db"
     open_database(path, schema=SCHEMA, version=1).close()
     content = bytearray(path.read_bytes())

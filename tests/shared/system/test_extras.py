@@ -19,7 +19,7 @@ SCRIPTS = {
 
 
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_a_program_without_its_libraries_names_the_extra(name: str) -> None:
+def test_command_with_missing_dependency_names_the_extra_to_install(name: str) -> None:
     module, library, extra = SCRIPTS[name]
     code = (
         f"import sys; sys.modules[{library!r}] = None; from {module} import main; "
@@ -30,12 +30,12 @@ def test_a_program_without_its_libraries_names_the_extra(name: str) -> None:
     assert done.stderr == f"{name}: the Python module {library} is not installed: pip install 'fleetfed[{extra}]'\n"
 
 
-def test_a_library_is_asked_for_before_the_work_begins() -> None:
+def test_require_raises_config_error_for_a_missing_library() -> None:
     extras.require("demo", "json", purpose="the demo")
     with pytest.raises(ConfigError, match=r"^the demo needs no_such_library: pip install 'fleetfed\[demo\]'$"):
         extras.require("demo", "json", "no_such_library", purpose="the demo")
 
 
-def test_a_module_of_ours_that_is_missing_is_no_missing_extra() -> None:
+def test_missing_fleetfed_module_is_not_reported_as_a_missing_extra() -> None:
     with pytest.raises(ModuleNotFoundError), extras.run_program("fleetfed", "coordinator"):
         raise ModuleNotFoundError(name="fleetfed.gone")

@@ -30,26 +30,26 @@ def full_database(path: Path) -> StorageError:
     ("number", "remedy"),
     [(errno.ENOSPC, "disk is full; free some space"), (errno.EROFS, "read-only"), (errno.EIO, "replace the disk")],
 )
-def test_a_disk_that_fails_is_named_with_its_directory_and_the_remedy(tmp_path: Path, number: int, remedy: str) -> None:
+def test_disk_error_is_reported_with_directory_and_remedy(tmp_path: Path, number: int, remedy: str) -> None:
     with pytest.raises(StorageError, match=remedy) as caught, single_error(tmp_path):
         raise ExceptionGroup("program", [ExceptionGroup("part", [RuntimeError("first"), OSError(number, "second")])])
     assert str(caught.value).startswith(f"{tmp_path}: ")
 
 
-def test_a_full_database_is_a_full_disk(tmp_path: Path) -> None:
+def test_sqlite_full_error_is_reported_as_a_full_disk(tmp_path: Path) -> None:
     with pytest.raises(StorageError, match="disk is full; free some space") as caught, single_error(tmp_path):
         raise full_database(tmp_path)
     assert str(caught.value).startswith(f"{tmp_path}: ")
 
 
-def test_what_was_raised_on_purpose_comes_before_what_followed_from_it(tmp_path: Path) -> None:
+def test_single_error_prefers_fleetfed_errors_over_other_exceptions(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="wrong port"), single_error(tmp_path):
         raise ExceptionGroup("program", [ValueError("odd"), ConfigError("wrong port")])
     with pytest.raises(ConnectionResetError), single_error(tmp_path):
         raise ConnectionResetError(errno.ECONNRESET, "by peer")
 
 
-def test_a_changed_header_is_not_taken_for_missing_permissions(tmp_path: Path) -> None:
+def test_corrupt_database_header_is_not_reported_as_a_permission_error(tmp_path: Path) -> None:
     path = tmp_path / "state.db"
     with closing(sqlite3.connect(path)) as database:
         database.execute("CREATE TABLE a (b)")

@@ -9,7 +9,7 @@ import pytest
 from fleetfed.shared.system.files import overwrite, write_atomic
 
 
-def test_a_file_is_replaced_whole_with_its_mode(tmp_path: Path) -> None:
+def test_atomic_write_replaces_the_file_and_sets_its_mode(tmp_path: Path) -> None:
     path = tmp_path / "new" / "file"
     write_atomic(path, b"one", mode=0o600)
     write_atomic(path, memoryview(b"two"), mode=0o600)
@@ -19,7 +19,7 @@ def test_a_file_is_replaced_whole_with_its_mode(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("call", ["fsync", "replace"])
-def test_a_failure_in_between_leaves_the_old_file_and_nothing_else(
+def test_failed_atomic_write_keeps_the_old_file_and_leaves_no_temp_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     path = tmp_path / "file"
@@ -35,7 +35,7 @@ def test_a_failure_in_between_leaves_the_old_file_and_nothing_else(
     assert list(tmp_path.iterdir()) == [path]
 
 
-def test_overwriting_keeps_the_file_and_none_of_its_longer_content(tmp_path: Path) -> None:
+def test_overwrite_keeps_the_inode_and_truncates_old_content(tmp_path: Path) -> None:
     path = tmp_path / "small"
     overwrite(path, b"a long content")
     inode = path.stat().st_ino

@@ -32,7 +32,7 @@ def read(lines: list[str]) -> list[dict[str, Any]]:
     return [json.loads(line) for line in "".join(lines).splitlines()]
 
 
-def test_a_line_says_who_when_and_which_round(lines: list[str]) -> None:
+def test_json_log_line_includes_identity_timestamp_and_round(lines: list[str]) -> None:
     log = logging.getLogger("fleetfed.gateway.runtime")
     log.info("starting")
     set_log_identity("g-north", "north")
@@ -54,13 +54,13 @@ def test_a_line_says_who_when_and_which_round(lines: list[str]) -> None:
     assert (third["device"], third["reason"], third["round"], third["level"]) == ("d-0001", "late", 7, "warning")
 
 
-def test_what_a_peer_sends_cannot_make_a_line_of_its_own(lines: list[str]) -> None:
+def test_untrusted_text_cannot_inject_a_json_log_line(lines: list[str]) -> None:
     logging.getLogger("fleetfed").warning("topic %s", 'x\n{"level": "error"}\r\x1b[31m')
     (line,) = read(lines)
     assert line["message"] == 'topic x\n{"level": "error"}\r\x1b[31m'
 
 
-def test_a_failure_has_its_traceback_in_its_line(lines: list[str]) -> None:
+def test_json_log_line_includes_the_exception_traceback(lines: list[str]) -> None:
     try:
         raise ValueError("no")
     except ValueError:
@@ -108,7 +108,7 @@ def test_the_first_rejections_are_logged_and_the_rest_counted_once_a_minute(limi
     assert limited.texts[10:] == ["990 more messages from d-1 were rejected within a minute: late", "round 7 is over"]
 
 
-def test_one_member_does_not_hide_what_another_is_rejected_for(limited: Lines) -> None:
+def test_rejection_log_limit_applies_per_member_and_reason(limited: Lines) -> None:
     for _ in range(1000):
         say("rejected", at=100, reason="late", device="d-1")
     say("rejected d-2", at=100, reason="late", device="d-2")
@@ -116,14 +116,14 @@ def test_one_member_does_not_hide_what_another_is_rejected_for(limited: Lines) -
     assert limited.texts[10:] == ["rejected d-2", "revoked"]
 
 
-def test_alarms_and_all_that_is_no_rejection_are_never_left_out(limited: Lines) -> None:
+def test_errors_and_non_rejection_messages_are_never_rate_limited(limited: Lines) -> None:
     for _ in range(50):
         say("alarm", at=100, level=logging.ERROR, reason="conflict")
         say("connected", at=100)
     assert len(limited.texts) == 100
 
 
-def test_any_number_of_kinds_is_bounded(limited: Lines) -> None:
+def test_rejection_log_volume_is_bounded_for_many_senders(limited: Lines) -> None:
     for number in range(5000):
         say("rejected", at=100, reason="late", device=f"d-{number}")
     assert len(limited.texts) == 1010

@@ -3,7 +3,7 @@ from __future__ import annotations
 from fleetfed.shared.system import memory
 
 
-def test_mappings_with_pages_of_their_own_are_left_alone() -> None:
+def test_only_read_only_file_mappings_without_anonymous_pages_are_selected() -> None:
     smaps = (
         "1000-2000 r-xp 00000000 08:01 7 /lib/a.so\nRss: 4 kB\nAnonymous: 0 kB\n"
         "2000-3000 r-xp 00000000 08:01 7 /lib/b.so\nRss: 4 kB\nAnonymous: 4 kB\n"

@@ -10,14 +10,14 @@ from fleetfed.shared.wire.messages import MemberState, Presence
 
 
 @pytest.mark.parametrize(("workload", "stays"), [(Workload.NONE, 3_000), (Workload.EXPECTED, 60_000)])
-def test_the_wait_counts_from_the_last_work(workload: Workload, stays: int) -> None:
+def test_idle_timeout_is_measured_from_the_last_activity(workload: Workload, stays: int) -> None:
     watch = IdleWatch(60.0, now=0)
     assert not watch.is_over(Workload.BUSY, not_ready_reason="", now=900_000)
     assert not watch.is_over(workload, not_ready_reason="", now=900_000 + stays - 1)
     assert watch.is_over(workload, not_ready_reason="", now=900_000 + stays)
 
 
-def test_a_lasting_not_ready_reason_is_an_error_once_no_work_is_unfinished() -> None:
+def test_persistent_not_ready_state_raises_only_when_idle() -> None:
     watch = IdleWatch(60.0, now=0)
     assert not watch.is_over(Workload.BUSY, not_ready_reason="", now=100_000)
     assert not watch.is_over(Workload.NONE, not_ready_reason="no broker", now=159_999)

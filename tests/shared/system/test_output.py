@@ -10,7 +10,7 @@ from fleetfed.shared.system.output import command_name, format_size
 
 
 @pytest.mark.parametrize(("path", "shown"), [("", ".venv/bin/fleetfed"), ("{here}", "fleetfed")])
-def test_commands_to_copy_work_before_the_environment_is_activated(
+def test_command_name_includes_its_directory_when_not_on_path(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, shown: str
 ) -> None:
     (tmp_path / "fleetfed").touch(mode=0o755)

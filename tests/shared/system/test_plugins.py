@@ -21,14 +21,14 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_a_function_beside_the_settings_is_found(directory: Path) -> None:
+def test_plugin_function_is_loaded_from_the_config_directory(directory: Path) -> None:
     with pytest.raises(ConfigError, match="add its directory to PYTHONPATH"):
         load_function("plugin_of_mine:answer")
     search_in(directory)
     assert load_function("plugin_of_mine:answer")() == 42
 
 
-def test_a_file_in_the_directory_does_not_replace_a_library(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plugin_directory_does_not_shadow_installed_modules(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     search_in(directory)
     monkeypatch.delitem(sys.modules, "json")
     assert load_function("json:loads")("[1]") == [1]
@@ -44,7 +44,7 @@ def test_a_file_in_the_directory_does_not_replace_a_library(directory: Path, mon
         ("plugin_that_exits:read", "importing plugin_that_exits failed: SystemExit: no sensor"),
     ],
 )
-def test_a_mistake_is_explained(directory: Path, reference: str, message: str) -> None:
+def test_invalid_plugin_reference_is_rejected_with_the_reason(directory: Path, reference: str, message: str) -> None:
     search_in(directory)
     with pytest.raises(ConfigError, match=message):
         load_function(reference)

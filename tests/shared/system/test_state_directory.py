@@ -16,7 +16,7 @@ from fleetfed.shared.system.state_directory import check_format
 from fleetfed.shared.version import FORMAT
 
 
-def test_a_state_directory_of_the_first_format_is_named_and_left_alone(tmp_path: Path) -> None:
+def test_format_1_state_directory_is_rejected_and_left_unchanged(tmp_path: Path) -> None:
     (tmp_path / "status.json").write_text(json.dumps({"software": "fleetfed-coordinator 0.1.0"}))
     with pytest.raises(StorageError, match=r"written by FleetFed 0\.1\.0, has format 1, .* Run FleetFed 0\.1\.0"):
         check_format(tmp_path, replaceable=None)

@@ -46,7 +46,7 @@ def environ(tmp_path: Path, manager: Manager) -> dict[str, str]:
     }
 
 
-def test_ready_is_said_once_and_its_text_each_time(manager: Manager, environ: dict[str, str]) -> None:
+def test_notifier_sends_ready_once_and_status_on_each_update(manager: Manager, environ: dict[str, str]) -> None:
     notifier = Notifier(environ)
     notifier.ready("connected to b:8883")
     notifier.ready("connected\nREADY=1 again")
@@ -54,7 +54,7 @@ def test_ready_is_said_once_and_its_text_each_time(manager: Manager, environ: di
     assert manager.heard() == ["READY=1\nSTATUS=connected to b:8883", "STATUS=connected READY=1 again"]
 
 
-def test_before_it_is_ready_a_program_asks_for_time_and_then_says_that_it_lives(
+def test_heartbeat_extends_start_timeout_until_ready_then_pings_watchdog(
     manager: Manager, environ: dict[str, str]
 ) -> None:
     notifier = Notifier(environ)
@@ -65,14 +65,14 @@ def test_before_it_is_ready_a_program_asks_for_time_and_then_says_that_it_lives(
     assert manager.heard() == ["EXTEND_TIMEOUT_USEC=30000000", "READY=1", "WATCHDOG=1"]
 
 
-def test_a_stop_is_announced(manager: Manager, environ: dict[str, str]) -> None:
+def test_notifier_sends_status_and_stopping_messages(manager: Manager, environ: dict[str, str]) -> None:
     notifier = Notifier(environ)
     notifier.status("round 3 goes on")
     notifier.stopping()
     assert manager.heard() == ["STATUS=round 3 goes on", "STOPPING=1"]
 
 
-def test_an_abstract_socket_is_reached(environ: dict[str, str]) -> None:
+def test_notifier_supports_abstract_socket_addresses(environ: dict[str, str]) -> None:
     name = f"fleetfed-test-{os.getpid()}"
     manager = Manager(f"\0{name}")
     Notifier(environ | {"NOTIFY_SOCKET": f"@{name}"}).ready()
@@ -85,7 +85,7 @@ def test_an_abstract_socket_is_reached(environ: dict[str, str]) -> None:
     [{"WATCHDOG_USEC": ""}, {"WATCHDOG_USEC": "-5"}, {"WATCHDOG_USEC": "0"}, {"WATCHDOG_PID": "1"}],
     ids=["none", "nonsense", "off", "of another process"],
 )
-def test_a_watchdog_that_is_not_ours_is_not_fed(
+def test_no_heartbeat_is_sent_without_a_watchdog_for_this_process(
     manager: Manager, environ: dict[str, str], change: dict[str, str]
 ) -> None:
     notifier = Notifier(environ | change)
@@ -96,7 +96,9 @@ def test_a_watchdog_that_is_not_ours_is_not_fed(
 
 
 @pytest.mark.parametrize("address", ["", "nowhere", "tcp:1"])
-def test_without_systemd_nothing_is_said(manager: Manager, environ: dict[str, str], address: str) -> None:
+def test_notifier_without_valid_notify_socket_sends_nothing(
+    manager: Manager, environ: dict[str, str], address: str
+) -> None:
     notifier = Notifier(environ | {"NOTIFY_SOCKET": address})
     notifier.ready("x")
     notifier.alive()
@@ -105,14 +107,14 @@ def test_without_systemd_nothing_is_said(manager: Manager, environ: dict[str, st
     assert manager.heard() == []
 
 
-def test_a_manager_that_went_away_stops_nobody(
+def test_unreachable_notify_socket_is_logged_without_raising(
     tmp_path: Path, environ: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
     Notifier(environ | {"NOTIFY_SOCKET": str(tmp_path / "gone")}).ready()
     assert "cannot notify systemd" in caplog.text
 
 
-async def test_the_loop_beats_until_it_is_cancelled(manager: Manager, environ: dict[str, str]) -> None:
+async def test_watchdog_sends_heartbeats_until_canceled(manager: Manager, environ: dict[str, str]) -> None:
     notifier = Notifier(environ | {"WATCHDOG_USEC": "3000"})
     task = asyncio.create_task(run_watchdog(notifier))
     notifier.ready()
@@ -125,5 +127,5 @@ async def test_the_loop_beats_until_it_is_cancelled(manager: Manager, environ: d
         await task
 
 
-async def test_nobody_beats_for_nobody() -> None:
+async def test_watchdog_without_notify_socket_returns_immediately() -> None:
     await asyncio.wait_for(run_watchdog(Notifier({})), 5)

@@ -82,7 +82,7 @@ def test_the_site_is_read_without_verification(texts: bytes, site: str | None) -
     assert claimed_site(FIXED + texts + bytes(64)) == site
 
 
-def test_the_claimed_end_is_read_without_verification() -> None:
+def test_claimed_expiry_is_read_without_verification() -> None:
     assert claimed_end(issue(replace(CERTIFICATE, not_after=99), key("forger"))) == 99
     assert claimed_end(FIXED) == 1
     assert claimed_end(FIXED[:-1]) is None

@@ -59,7 +59,7 @@ def identity(key: SigningKey, role: Role, issuer: SigningKey, *, serial: int = 9
     )
 
 
-def test_a_request_comes_out_as_it_went_in_and_names_its_key() -> None:
+def test_enrollment_request_round_trips_with_its_public_key() -> None:
     sealed = REQUEST.open(REQUEST.close(ASK, DEVICE))
     assert (sealed.body, sealed.key, sealed.digest) == (ASK, DEVICE.public, digest(REQUEST.close(ASK, DEVICE)))
     signed = b"fleetfed/1 enrollment\0FFQ1" + DEVICE.public + codec.encode(ASK)
@@ -78,12 +78,12 @@ def test_any_flipped_byte_of_a_request_is_rejected(position: int, flip: int) -> 
 
 @settings(max_examples=100)
 @given(data=st.binary(max_size=MAX_REQUEST + 10))
-def test_rubbish_is_rejected_and_nothing_else_happens(data: bytes) -> None:
+def test_arbitrary_bytes_are_rejected_as_an_enrollment_request(data: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
         REQUEST.open(data)
 
 
-def test_a_request_does_not_pass_for_an_answer_nor_for_anybody_elses() -> None:
+def test_request_is_rejected_as_a_response_or_with_a_different_key() -> None:
     with pytest.raises(RemoteProtocolError) as caught:
         ANSWER.open(ANSWER.magic + REQUEST.close(ASK, DEVICE)[4:], key=DEVICE.public)
     assert caught.value.reason is RejectReason.BAD_SIGNATURE
@@ -111,7 +111,7 @@ def test_size_and_magic_are_checked_before_the_signature(magic: bytes, size: int
 @given(owner=st.from_regex(r"[a-z0-9_-]{1,48}", fullmatch=True), secret=st.binary(min_size=16, max_size=16))
 @example(owner="a.b", secret=bytes(range(240, 256)))
 @example(owner="a", secret=bytes(15) + b"\1")
-def test_a_token_survives_being_read_aloud(owner: str, secret: bytes) -> None:
+def test_token_parsing_tolerates_case_dashes_and_confusable_characters(owner: str, secret: bytes) -> None:
     text = format_token(owner, secret)
     assert parse_token(text) == (owner, secret)
     assert parse_token(f" {text.upper()}\n") == (owner, secret)
@@ -123,12 +123,12 @@ def test_a_token_survives_being_read_aloud(owner: str, secret: bytes) -> None:
     "text",
     ["", "ward-3", "0" * 26, "." + "0" * 26, "ward-3.aaaaa-bbbbb", "ward-3.8" + "0" * 25, "ward-3." + "!" * 26],
 )
-def test_what_is_no_token(text: str) -> None:
+def test_malformed_token_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match="token"):
         parse_token(text)
 
 
-def test_tokens_and_hashes_that_were_handed_out_stay_valid() -> None:
+def test_token_format_and_hashes_match_known_vectors() -> None:
     secret, text = bytes(range(16)), "ward-3.00041-06105-0r3gg-28a1c-60t3g-f"
     assert format_token("ward-3", secret) == text
     assert parse_token(text.replace("1", "i")) == ("ward-3", secret)
@@ -136,13 +136,13 @@ def test_tokens_and_hashes_that_were_handed_out_stay_valid() -> None:
     assert enrollment.hardware_hash("ward-3", "SN-1").hex() == "62c121657276fddc3e4cf491fb5b1268"
 
 
-def test_the_hash_of_a_token_tells_nothing_and_hardware_of_two_owners_differs() -> None:
+def test_token_hash_differs_per_token_and_hardware_hash_per_owner() -> None:
     assert enrollment.token_hash(bytes(16)) != enrollment.token_hash(bytes(15) + b"\1")
     assert enrollment.hardware_hash("a", "SN-1") != enrollment.hardware_hash("b", "SN-1")
 
 
 @pytest.mark.parametrize("role", [role for role in Role if role is not Role.DEVICE])
-def test_an_enroller_certifies_no_role_but_devices(role: Role) -> None:
+def test_enroller_can_certify_only_devices(role: Role) -> None:
     verifier = Verifier("fleet", AUTHORITY.public)
     verifier.trust([enrollment.enrollment_authority(ENROLLER.public)])
     verifier.certificate(identity(DEVICE, Role.DEVICE, ENROLLER).encoded_certificate, now=NOW)
@@ -170,7 +170,7 @@ def revoke(verifier: Verifier, version: int, serials: tuple[int, ...]) -> bool:
     return verifier.revoke(body, by=by)
 
 
-def test_nobody_comes_back_by_an_enrollers_list() -> None:
+def test_enroller_revocation_list_cannot_reinstate_a_certificate() -> None:
     verifier = Verifier("fleet", AUTHORITY.public)
     verifier.revoke(Revocations(version=1, serials=(3, 4)))
     assert revoke(verifier, 2, (4, 7 << 32))
@@ -179,7 +179,7 @@ def test_nobody_comes_back_by_an_enrollers_list() -> None:
     assert verifier.revocations.serials == (4,)
 
 
-def test_a_stolen_enrollment_key_cannot_count_revocation_lists_to_the_end() -> None:
+def test_enroller_revocation_list_with_excessive_version_jump_is_rejected() -> None:
     """After the highest version there is no list that shuts anybody out, the thief least of all."""
     verifier = Verifier("fleet", AUTHORITY.public)
     verifier.revoke(Revocations(version=3, serials=(4,)))
@@ -191,7 +191,7 @@ def test_a_stolen_enrollment_key_cannot_count_revocation_lists_to_the_end() -> N
     assert revoke(verifier, 3 + MAX_VERSION_STEP, (4, 7 << 32)), "whoever missed lists takes the next"
 
 
-def test_an_enroller_cannot_fill_the_memory_with_revocations() -> None:
+def test_enroller_revocations_beyond_the_size_limit_are_rejected() -> None:
     verifier = Verifier("fleet", AUTHORITY.public)
     assert revoke(verifier, 1, tuple(range(10, 10 + MAX_REVOKED // 20)))
     verifier.revoke(Revocations(version=2, serials=tuple(range(10**6, 10**6 + 2 * MAX_REVOKED))))
@@ -202,13 +202,13 @@ def test_an_enroller_cannot_fill_the_memory_with_revocations() -> None:
     assert revoke(verifier, 3, (10**6,))
 
 
-def test_an_identity_directory_keeps_who_issued_it_and_what_is_spent(tmp_path: Path) -> None:
+def test_enrolled_identity_round_trips_with_issuer_and_privacy_spending(tmp_path: Path) -> None:
     enrolled = dataclasses.replace(identity(DEVICE, Role.DEVICE, ENROLLER), root=b"root", bundle=b"bundle", spent=12)
     enrolled.save(tmp_path)
     assert Identity.load(tmp_path, role=Role.DEVICE) == enrolled
 
 
-def test_an_identity_of_another_role_from_an_enroller_is_rejected(tmp_path: Path) -> None:
+def test_non_device_identity_issued_by_an_enroller_is_rejected(tmp_path: Path) -> None:
     identity(DEVICE, Role.GATEWAY, ENROLLER).save(tmp_path)
     with pytest.raises(ConfigError, match="can only certify devices"):
         Identity.load(tmp_path)

@@ -18,13 +18,13 @@ KEY = "ab" * 32
 AUTHORITY = f'[[authority]]\nname = "a"\nkey = "{KEY}"\nroles = ["gateway", "device"]\n'
 
 
-def test_a_policy_is_read_as_it_was_written_and_what_it_omits_is_strict() -> None:
+def test_policy_file_round_trips_and_omitted_settings_use_defaults() -> None:
     policy = Policy(cards=(b"c" * 32,) * 1000, models=(b"m" * 32,), privacy=PrivacyFloor(max_epsilon=2.5))
     assert parse_policy(render_policy(policy)) == policy
     assert parse_policy("") == Policy()
 
 
-def test_authorities_are_read_as_they_were_written() -> None:
+def test_authorities_file_round_trips() -> None:
     authority = Authority(bytes.fromhex(KEY), frozenset({Role.DEVICE, Role.GATEWAY}))
     assert tomllib.loads(render_authorities({"a": authority})) == tomllib.loads(AUTHORITY)
     assert parse_authorities(render_authorities({"a": authority, "b": authority})) == (authority, authority)

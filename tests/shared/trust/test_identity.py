@@ -32,7 +32,7 @@ def saved(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_an_identity_survives_the_disk_and_its_key_is_private(saved: Path) -> None:
+def test_identity_round_trips_through_disk_with_key_mode_600(saved: Path) -> None:
     identity = Identity.load(saved, role=Role.DEVICE)
     assert identity.certificate.id == "d-1"
     assert identity.key.public == identity.certificate.public_key
@@ -41,21 +41,21 @@ def test_an_identity_survives_the_disk_and_its_key_is_private(saved: Path) -> No
 
 
 @pytest.mark.parametrize("name", [FLEET_FILE, KEY_FILE, CERTIFICATE_FILE, "trust/root.json", "trust/bundle.bin"])
-def test_a_missing_file_is_named_with_the_cure(saved: Path, name: str) -> None:
+def test_missing_identity_file_error_includes_file_name_and_remedy(saved: Path, name: str) -> None:
     (saved / name).unlink()
     with pytest.raises(ConfigError, match=rf"{name}.*fleetfed keys issue"):
         Identity.load(saved)
 
 
 @pytest.mark.parametrize("name", [FLEET_FILE, KEY_FILE, CERTIFICATE_FILE, "trust/root.json"])
-def test_an_empty_file_is_named_with_the_cure(saved: Path, name: str) -> None:
+def test_empty_identity_file_error_includes_file_name_and_remedy(saved: Path, name: str) -> None:
     (saved / name).write_bytes(b"")
     with pytest.raises(ConfigError, match=rf"{name}: .*; issue the identity again with `fleetfed keys issue`"):
         Identity.load(saved)
 
 
 @pytest.mark.parametrize("name", [FLEET_FILE, KEY_FILE, CERTIFICATE_FILE])
-def test_a_file_of_another_user_is_not_made_anew(saved: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_identity_file_error_suggests_chown(saved: Path, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     read = Path.read_bytes
 
     def read_bytes(path: Path) -> bytes:
@@ -70,7 +70,7 @@ def test_a_file_of_another_user_is_not_made_anew(saved: Path, name: str, monkeyp
         Identity.load(saved)
 
 
-def test_a_pinned_root_survives_the_disk_and_is_never_silently_ignored(saved: Path) -> None:
+def test_pinned_root_round_trips_and_unreadable_root_is_an_error(saved: Path) -> None:
     identity = replace(Identity.load(saved), root=b"root", bundle=b"bundle")
     identity.save(saved)
     assert Identity.load(saved) == identity
@@ -97,7 +97,7 @@ def test_a_key_that_others_can_read_is_rejected(saved: Path, mode: int) -> None:
         Identity.load(saved)
 
 
-def test_another_key_than_the_certificate_names_is_rejected(saved: Path) -> None:
+def test_key_that_does_not_match_the_certificate_is_rejected(saved: Path) -> None:
     SigningKey.generate().save(saved / KEY_FILE)
     with pytest.raises(ConfigError, match="does not match the key"):
         Identity.load(saved)
@@ -111,6 +111,6 @@ def test_a_certificate_of_another_authority_is_rejected(saved: Path) -> None:
         Identity.load(saved)
 
 
-def test_the_wrong_role_is_rejected_by_name(saved: Path) -> None:
+def test_wrong_role_error_reports_actual_and_required_role(saved: Path) -> None:
     with pytest.raises(ConfigError, match="has the device role, but this command needs gateway credentials"):
         Identity.load(saved, role=Role.GATEWAY)

@@ -18,7 +18,7 @@ SIGNATURE = bytes.fromhex(
 )
 
 
-def test_rfc_8032() -> None:
+def test_signing_matches_the_rfc_8032_test_vector() -> None:
     assert (KEY.public, KEY.sign(b"")) == (PUBLIC, SIGNATURE)
     assert signature_is_good(PUBLIC, b"", SIGNATURE)
 
@@ -33,7 +33,7 @@ def test_rfc_8032() -> None:
     ],
     ids=["other data", "a short signature", "a short key", "a key of small order"],
 )
-def test_a_bad_signature_is_false_and_no_error(public: bytes, data: bytes, signature: bytes) -> None:
+def test_invalid_signature_returns_false_without_raising(public: bytes, data: bytes, signature: bytes) -> None:
     assert not signature_is_good(public, data, signature)
 
 
@@ -46,7 +46,7 @@ def test_saving_over_a_file_that_others_can_read_makes_it_private(tmp_path: Path
 
 
 @pytest.mark.parametrize("size", [31, 33])
-def test_a_file_of_another_length_is_not_a_key(tmp_path: Path, size: int) -> None:
+def test_key_file_of_wrong_length_is_rejected(tmp_path: Path, size: int) -> None:
     (tmp_path / "key").write_bytes(bytes(size))
     with pytest.raises(ConfigError, match=f"expected a key of 32 bytes, found {size}"):
         SigningKey.load(tmp_path / "key")

@@ -51,7 +51,7 @@ def listing(owners: Owners, targets: bytes, devices: bytes = b"", **changes: Any
     return owners.bundle(targets=targets, devices=devices, snapshot=snapshot, timestamp=timestamp, **changes)
 
 
-def test_a_bundle_says_who_may_say_what_and_until_when() -> None:
+def test_bundle_provides_policy_coordinators_authorities_and_expiry() -> None:
     owners = Owners(policy=replace(UNRESTRICTED, version=4, modes=(Mode.SECURE,), cards=(b"c" * 32,)))
     trust = member(owners).trust
     assert trust is not None
@@ -66,7 +66,7 @@ def test_a_bundle_says_who_may_say_what_and_until_when() -> None:
 # --- Root -------------------------------------------------------------------------------------------------------------
 
 
-def test_the_chain_of_roots_is_followed_to_its_end() -> None:
+def test_root_rotation_chain_is_followed_to_the_latest_root() -> None:
     owners = Owners()
     trust = member(owners)
     owners.root_keys = keys("root", generation=2)
@@ -78,7 +78,7 @@ def test_the_chain_of_roots_is_followed_to_its_end() -> None:
     assert trust.root == owners.roots[-1]
 
 
-def test_root_n_plus_2_before_root_n_plus_1() -> None:
+def test_root_that_skips_a_version_is_rejected() -> None:
     owners = Owners()
     trust = member(owners)
     owners.root_()
@@ -88,7 +88,7 @@ def test_root_n_plus_2_before_root_n_plus_1() -> None:
     rejected(trust, owners.bundle(roots=(owners.roots[0], third)))
 
 
-def test_a_root_without_enough_of_the_old_keys() -> None:
+def test_new_root_below_the_threshold_of_old_keys_is_rejected() -> None:
     owners = Owners()
     trust = member(owners)
     old = owners.root_keys
@@ -98,7 +98,7 @@ def test_a_root_without_enough_of_the_old_keys() -> None:
     rejected(trust, owners.bundle(roots=(owners.roots[0], hostile)))
 
 
-def test_a_root_without_enough_of_its_own_keys() -> None:
+def test_new_root_below_the_threshold_of_its_own_keys_is_rejected() -> None:
     owners = Owners()
     trust = member(owners)
     old, owners.root_keys = owners.root_keys, keys("root", generation=2)
@@ -107,13 +107,13 @@ def test_a_root_without_enough_of_its_own_keys() -> None:
     rejected(trust, owners.bundle(roots=(owners.roots[0], hostile)))
 
 
-def test_a_first_root_without_enough_of_its_own_keys() -> None:
+def test_initial_root_below_its_signature_threshold_is_rejected() -> None:
     owners = Owners()
     with pytest.raises(RemoteProtocolError, match="signed by 1/2 keys"):
         TrustSet(owners.root_(signers=owners.root_keys[:1]))
 
 
-def test_one_key_under_two_names() -> None:
+def test_root_listing_one_key_under_two_ids_is_rejected() -> None:
     owners = Owners()
     root = json.loads(owners.roots[0])
     stolen = owners.root_keys[0]
@@ -124,7 +124,7 @@ def test_one_key_under_two_names() -> None:
         TrustSet(json.dumps(root).encode())
 
 
-def test_the_same_signature_twice() -> None:
+def test_duplicate_signature_does_not_count_toward_the_threshold() -> None:
     owners = Owners()
     trust = member(owners)
     owners.next("targets")
@@ -133,7 +133,7 @@ def test_the_same_signature_twice() -> None:
     rejected(trust, listing(owners, json.dumps(targets).encode()))
 
 
-def test_a_key_that_is_no_ed25519_key() -> None:
+def test_root_with_non_ed25519_key_is_rejected() -> None:
     root = json.loads(Owners().roots[0])
     for each in root["signed"]["keys"].values():
         each |= {"keytype": "rsa", "scheme": "rsassa-pss-sha256", "keyval": {"public": "pem"}}
@@ -141,7 +141,7 @@ def test_a_key_that_is_no_ed25519_key() -> None:
         TrustSet(json.dumps(root).encode())
 
 
-def test_only_the_last_root_of_the_chain_must_not_have_expired() -> None:
+def test_expiry_is_checked_only_for_the_last_root_in_the_chain() -> None:
     owners = Owners()
     trust = member(owners)
     owners.days["root"] = -1
@@ -155,7 +155,7 @@ def test_only_the_last_root_of_the_chain_must_not_have_expired() -> None:
     assert trust.update(owners.bundle(), now=NOW)
 
 
-def test_a_newer_root_counts_at_once_though_the_rest_is_withheld() -> None:
+def test_newer_root_takes_effect_even_when_other_metadata_is_withheld() -> None:
     owners = Owners()
     trust = member(owners)
     old = owners.parts()
@@ -176,14 +176,14 @@ def test_a_newer_root_counts_at_once_though_the_rest_is_withheld() -> None:
 # --- Timestamp --------------------------------------------------------------------------------------------------------
 
 
-def test_an_older_timestamp() -> None:
+def test_timestamp_rollback_is_rejected() -> None:
     owners = Owners()
     old = owners.bundle()
     owners.next()
     rejected(member(owners), old)
 
 
-def test_the_same_timestamp_again_is_neither_news_nor_an_error() -> None:
+def test_repeated_timestamp_is_ignored_without_error() -> None:
     owners = Owners()
     trust = member(owners)
     before = trust.trust
@@ -192,21 +192,21 @@ def test_the_same_timestamp_again_is_neither_news_nor_an_error() -> None:
     assert trust.trust == before
 
 
-def test_an_expired_timestamp() -> None:
+def test_expired_timestamp_is_rejected() -> None:
     owners = Owners()
     trust = member(owners)
     owners.next()
     rejected(trust, owners.bundle(), STALE, now=NOW + DAY)
 
 
-def test_a_timestamp_of_another_key() -> None:
+def test_timestamp_signed_with_the_wrong_key_is_rejected() -> None:
     owners = Owners()
     trust = member(owners)
     owners.next()
     rejected(trust, owners.bundle(signers={"timestamp": [owners.snapshot_key]}))
 
 
-def test_an_older_timestamp_of_the_same_snapshot() -> None:
+def test_older_timestamp_for_the_same_snapshot_is_rejected() -> None:
     owners = Owners()
     old = owners.bundle()
     owners.versions["timestamp"] = 2
@@ -216,9 +216,7 @@ def test_an_older_timestamp_of_the_same_snapshot() -> None:
 @pytest.mark.parametrize(
     ("stated", "issued"), [(1, 1), (NOW + DAY, NOW + DAY), (NOW + DAY + 1, 0), (-1, 0), (True, 0), ("absent", 0)]
 )
-def test_the_time_of_issue_counts_only_if_it_is_valid(
-    stated: Any, issued: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_issue_time_is_used_only_when_valid(stated: Any, issued: int, monkeypatch: pytest.MonkeyPatch) -> None:
     owners = Owners(issued=stated)
     trust, bundle = TrustSet(owners.roots[0]), owners.bundle()
     if stated == "absent":
@@ -228,7 +226,7 @@ def test_the_time_of_issue_counts_only_if_it_is_valid(
     assert trust.trust.issued == issued
 
 
-def test_a_newer_timestamp_of_an_older_snapshot() -> None:
+def test_newer_timestamp_referencing_an_older_snapshot_is_rejected() -> None:
     owners = Owners()
     owners.versions["snapshot"] = 5
     trust = member(owners)
@@ -239,7 +237,7 @@ def test_a_newer_timestamp_of_an_older_snapshot() -> None:
 # --- Snapshot ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_snapshot_that_the_timestamp_does_not_name() -> None:
+def test_snapshot_not_referenced_by_the_timestamp_is_rejected() -> None:
     owners = Owners()
     trust = member(owners)
     owners.next("targets")
@@ -248,7 +246,7 @@ def test_a_snapshot_that_the_timestamp_does_not_name() -> None:
     rejected(trust, owners.bundle(snapshot=other))
 
 
-def test_a_snapshot_of_another_version_than_the_timestamp_names() -> None:
+def test_snapshot_version_mismatch_with_timestamp_is_rejected() -> None:
     owners = Owners()
     trust = member(owners)
     owners.next()
@@ -257,7 +255,7 @@ def test_a_snapshot_of_another_version_than_the_timestamp_names() -> None:
     rejected(trust, codec.encode(replace(parts, timestamp=owners.timestamp(parts.snapshot, [owners.timestamp_key]))))
 
 
-def test_targets_of_the_same_version_that_the_snapshot_does_not_name() -> None:
+def test_targets_hash_mismatch_with_snapshot_is_rejected() -> None:
     owners = Owners()
     trust = member(owners)
     owners.next("targets")
@@ -266,26 +264,26 @@ def test_targets_of_the_same_version_that_the_snapshot_does_not_name() -> None:
     rejected(trust, codec.encode(replace(parts, targets=owners.parts().targets)))
 
 
-def test_a_snapshot_of_the_same_version_that_the_timestamp_does_not_name() -> None:
+def test_snapshot_hash_mismatch_with_timestamp_is_rejected() -> None:
     owners = Owners()
     other = owners.parts().snapshot
     owners.days["snapshot"] += 1
     rejected(TrustSet(owners.roots[0]), owners.bundle(snapshot=other))
 
 
-def test_a_snapshot_of_another_key() -> None:
+def test_snapshot_signed_with_the_wrong_key_is_rejected() -> None:
     owners = Owners()
     rejected(TrustSet(owners.roots[0]), owners.bundle(signers={"snapshot": [owners.timestamp_key]}))
 
 
-def test_targets_of_another_version_than_the_snapshot_names() -> None:
+def test_targets_version_mismatch_with_snapshot_is_rejected() -> None:
     owners = Owners()
     targets = owners.parts().targets
     owners.next("targets")
     rejected(TrustSet(owners.roots[0]), listing(owners, targets))
 
 
-def test_a_snapshot_without_targets(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_without_targets_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     owners = Owners()
     with monkeypatch.context() as patch:
         patch.setattr(tuf, "TARGETS_META", "other.json")
@@ -293,7 +291,7 @@ def test_a_snapshot_without_targets(monkeypatch: pytest.MonkeyPatch) -> None:
     rejected(TrustSet(owners.roots[0]), bundle)
 
 
-def test_a_snapshot_that_drops_a_file() -> None:
+def test_snapshot_that_drops_a_file_is_rejected() -> None:
     owners = Owners(extra_meta={"more.json": 1})
     trust = member(owners)
     owners.extra_meta = {}
@@ -301,7 +299,7 @@ def test_a_snapshot_that_drops_a_file() -> None:
     rejected(trust, owners.bundle())
 
 
-def test_a_snapshot_with_an_older_version_of_a_file() -> None:
+def test_snapshot_that_rolls_back_a_file_version_is_rejected() -> None:
     owners = Owners(extra_meta={"more.json": 2})
     trust = member(owners)
     owners.extra_meta = {"more.json": 1}
@@ -309,7 +307,7 @@ def test_a_snapshot_with_an_older_version_of_a_file() -> None:
     rejected(trust, owners.bundle())
 
 
-def test_an_expired_snapshot() -> None:
+def test_expired_snapshot_is_rejected() -> None:
     owners = Owners()
     trust = member(owners)
     owners.days["snapshot"] = 0
@@ -320,7 +318,7 @@ def test_an_expired_snapshot() -> None:
 # --- Targets, devices, files ------------------------------------------------------------------------------------------
 
 
-def test_an_old_policy_under_a_new_timestamp() -> None:
+def test_old_policy_replayed_under_a_new_timestamp_is_rejected() -> None:
     owners = Owners(policy=replace(UNRESTRICTED, version=1))
     weak = owners.parts()
     owners.policy = replace(UNRESTRICTED, version=2, modes=(Mode.SECURE,))
@@ -333,7 +331,7 @@ def test_an_old_policy_under_a_new_timestamp() -> None:
     rejected(trust, codec.encode(replace(weak, snapshot=snapshot, timestamp=timestamp)))
 
 
-def test_a_weaker_policy_of_whoever_holds_the_online_keys() -> None:
+def test_policy_signed_by_online_keys_or_too_few_targets_keys_is_rejected() -> None:
     owners = Owners(policy=replace(UNRESTRICTED, version=1, modes=(Mode.SECURE,)))
     trust = member(owners)
     owners.policy = replace(UNRESTRICTED, version=2)
@@ -342,7 +340,7 @@ def test_a_weaker_policy_of_whoever_holds_the_online_keys() -> None:
     rejected(trust, owners.bundle(signers={"targets": owners.targets_keys[:1]}))
 
 
-def test_a_policy_that_targets_does_not_name() -> None:
+def test_modified_or_missing_policy_file_is_rejected() -> None:
     owners = Owners(policy=replace(UNRESTRICTED, version=1, modes=(Mode.SECURE,)))
     trust = member(owners)
     owners.next()
@@ -356,7 +354,7 @@ def test_a_policy_that_targets_does_not_name() -> None:
     rejected(trust, owners.bundle(files=good))
 
 
-def test_a_policy_with_a_rule_that_this_program_does_not_know(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_policy_with_an_unknown_rule_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     owners = Owners()
     trust = member(owners)
     owners.next("targets")
@@ -367,7 +365,7 @@ def test_a_policy_with_a_rule_that_this_program_does_not_know(monkeypatch: pytes
     rejected(trust, owners.bundle())
 
 
-def test_expired_targets() -> None:
+def test_expired_targets_metadata_is_rejected() -> None:
     owners = Owners()
     trust = member(owners)
     owners.days["targets"] = 0
@@ -375,7 +373,7 @@ def test_expired_targets() -> None:
     rejected(trust, owners.bundle(), STALE)
 
 
-def test_the_enrollment_service_speaks_for_itself_alone() -> None:
+def test_devices_metadata_must_be_unexpired_and_signed_by_the_enroller() -> None:
     owners = Owners(enroller=key("enroller"), directory=Directory(revocations=2))
     trust = member(owners)
     assert trust.trust is not None
@@ -391,14 +389,14 @@ def test_the_enrollment_service_speaks_for_itself_alone() -> None:
 
 
 @pytest.mark.parametrize("directory", [None, codec.encode(Directory(revocations=1))])
-def test_a_directory_that_is_withheld_or_older(directory: bytes | None) -> None:
+def test_withheld_or_outdated_device_directory_is_rejected(directory: bytes | None) -> None:
     owners = Owners(enroller=key("enroller"), directory=Directory(revocations=2))
     named = owners.files() | ({files.DIRECTORY: directory} if directory else {})
     rejected(TrustSet(owners.roots[0]), owners.bundle(files=named))
 
 
 @pytest.mark.parametrize("delegated", [False, True])
-def test_devices_count_only_if_delegated_to_and_listed(delegated: bool) -> None:
+def test_devices_metadata_is_ignored_unless_delegated_and_in_the_snapshot(delegated: bool) -> None:
     owners = Owners(enroller=key("enroller") if delegated else None)
     trust, devices = TrustSet(owners.roots[0]), b"" if delegated else owners.devices([key("enroller")])
     assert trust.update(listing(owners, owners.parts().targets, devices), now=NOW)
@@ -406,7 +404,7 @@ def test_devices_count_only_if_delegated_to_and_listed(delegated: bool) -> None:
     assert trust.trust.directory is None
 
 
-def test_files_that_targets_does_not_name_have_no_effect() -> None:
+def test_files_not_listed_in_targets_are_ignored() -> None:
     owners = Owners()
     trust = TrustSet(owners.roots[0])
     assert trust.update(listing(owners, owners.targets({}, owners.targets_keys)), now=NOW)
@@ -414,7 +412,7 @@ def test_files_that_targets_does_not_name_have_no_effect() -> None:
     assert (trust.trust.policy, trust.trust.authorities) == (Policy(), ())
 
 
-def test_the_trust_expires_with_the_first_of_its_parts() -> None:
+def test_trust_expires_at_the_earliest_metadata_expiry() -> None:
     owners = Owners(days={"root": 365, "targets": 2, "snapshot": 7, "timestamp": 3, "devices": 7})
     trust = member(owners).trust
     assert trust is not None
@@ -424,7 +422,7 @@ def test_the_trust_expires_with_the_first_of_its_parts() -> None:
 # --- Recovery ---------------------------------------------------------------------------------------------------------
 
 
-def test_versions_that_a_thief_pushed_up_fall_when_the_keys_are_rotated() -> None:
+def test_online_key_rotation_recovers_from_a_fast_forward_attack() -> None:
     owners = Owners()
     trust = member(owners)
     honest = dict(owners.versions)
@@ -441,7 +439,7 @@ def test_versions_that_a_thief_pushed_up_fall_when_the_keys_are_rotated() -> Non
     assert trust.trust.versions["timestamp"] == owners.versions["timestamp"]
 
 
-def test_a_new_root_voids_the_versions_that_its_old_keys_signed() -> None:
+def test_targets_key_rotation_resets_the_targets_version() -> None:
     owners = Owners()
     owners.next("targets")
     trust = member(owners)
@@ -454,7 +452,7 @@ def test_a_new_root_voids_the_versions_that_its_old_keys_signed() -> None:
     assert trust.update(owners.bundle(), now=NOW)
 
 
-def test_a_root_that_leaves_the_online_keys_alone_lets_no_version_fall() -> None:
+def test_new_root_with_unchanged_online_keys_keeps_rollback_protection() -> None:
     owners = Owners()
     old = dict(owners.versions)
     owners.next()
@@ -468,7 +466,7 @@ def test_a_root_that_leaves_the_online_keys_alone_lets_no_version_fall() -> None
     assert trust.bundle == bundle
 
 
-def test_a_kept_bundle_is_taken_up_after_a_restart_whatever_the_time() -> None:
+def test_stored_bundle_is_loaded_after_restart_without_expiry_check() -> None:
     owners = Owners()
     owners.root_()
     trust = member(owners)
@@ -480,7 +478,7 @@ def test_a_kept_bundle_is_taken_up_after_a_restart_whatever_the_time() -> None:
     assert not again.update(owners.bundle(), now=NOW)
 
 
-def test_the_owners_word_alone_is_enough_to_begin_with_but_never_current() -> None:
+def test_bundle_without_snapshot_and_timestamp_loads_as_expired_trust() -> None:
     owners = Owners(policy=replace(UNRESTRICTED, version=3))
     trust = TrustSet(owners.roots[0])
     trust.load(owners.bundle(snapshot=b"", timestamp=b""))
@@ -498,7 +496,7 @@ def test_the_owners_word_alone_is_enough_to_begin_with_but_never_current() -> No
 # --- Bytes ------------------------------------------------------------------------------------------------------------
 
 
-def test_too_many_bytes_are_rejected_unread() -> None:
+def test_oversized_bundle_or_root_is_rejected_before_parsing() -> None:
     trust = member(Owners())
     rejected(trust, b"\xff" * (MAX_BUNDLE + 1), RejectReason.TOO_LARGE)
     with pytest.raises(RemoteProtocolError, match="too_large"):
@@ -506,7 +504,7 @@ def test_too_many_bytes_are_rejected_unread() -> None:
     TrustSet(trust.root.ljust(32 * 1024))
 
 
-def test_a_bundle_of_another_format() -> None:
+def test_bundle_with_different_format_version_is_rejected() -> None:
     owners = Owners()
     with pytest.raises(RemoteProtocolError, match=r"unknown_version: the trust metadata .*1"):
         TrustSet(owners.roots[0]).update(owners.bundle(format=1), now=NOW)
@@ -525,7 +523,7 @@ def test_a_bundle_of_another_format() -> None:
         lambda text: text.replace('"sig":"', '"sig":["').replace('"}],"signed"', '"]}],"signed"'),
     ],
 )
-def test_json_that_is_no_timestamp(spoil: Callable[[str], str]) -> None:
+def test_malformed_timestamp_json_is_rejected(spoil: Callable[[str], str]) -> None:
     owners = Owners()
     trust = member(owners)
     owners.next()
@@ -537,7 +535,7 @@ def test_json_that_is_no_timestamp(spoil: Callable[[str], str]) -> None:
 
 @given(st.data())
 @settings(max_examples=150, deadline=None)
-def test_no_changed_byte_gets_in(data: Any) -> None:
+def test_flipped_bit_in_bundle_never_yields_tampered_trust(data: Any) -> None:
     owners = Owners()
     trust = member(owners)
     owners.policy = replace(UNRESTRICTED, version=2, modes=(Mode.SECURE,))
@@ -561,13 +559,13 @@ def test_no_changed_byte_gets_in(data: Any) -> None:
 
 
 @given(st.binary(max_size=300))
-def test_any_bytes_are_a_bundle_or_a_documented_error(data: bytes) -> None:
+def test_arbitrary_bytes_are_rejected_as_a_bundle(data: bytes) -> None:
     trust = member(Owners())
     with pytest.raises(RemoteProtocolError):
         trust.update(data, now=NOW)
 
 
-def test_a_bundle_of_ten_years_of_roots_still_fits() -> None:
+def test_bundle_with_ten_root_rotations_fits_the_size_limit() -> None:
     owners = Owners(enroller=key("enroller"))
     for generation in range(2, 12):
         owners.root_keys = keys("root", generation=generation)
@@ -577,7 +575,7 @@ def test_a_bundle_of_ten_years_of_roots_still_fits() -> None:
     assert TrustSet(owners.roots[0]).update(owners.bundle(), now=NOW)
 
 
-def test_a_bundle_survives_its_encoding() -> None:
+def test_bundle_round_trips_through_the_codec() -> None:
     parts = Owners().parts()
     assert codec.decode(TrustBundle, codec.encode(parts), limit=MAX_BUNDLE) == parts
     assert tuf.parse(tuf.Root, parts.roots[0]).signed.version == 1

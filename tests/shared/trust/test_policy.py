@@ -91,7 +91,7 @@ def with_(part: str, **changes: Any) -> Plan:
     return changed_plan(PLAN, **{part: replace(getattr(PLAN, part), **changes)})
 
 
-def test_a_plan_that_just_keeps_the_policy_is_good() -> None:
+def test_plan_exactly_at_the_policy_limits_is_accepted() -> None:
     check_plan(PLAN, POLICY)
 
 
@@ -120,7 +120,7 @@ def test_the_unrestricted_policy_forbids_nothing() -> None:
         (with_("privacy", delta=1e-5), "with privacy.max_delta=1e-05,"),
     ],
 )
-def test_a_plan_below_any_rule_is_rejected(plan: Plan, said: str) -> None:
+def test_plan_violating_any_policy_rule_is_rejected(plan: Plan, said: str) -> None:
     with pytest.raises(RemoteProtocolError, match=said) as caught:
         check_plan(plan, POLICY)
     assert caught.value.reason is RejectReason.BELOW_POLICY
@@ -138,13 +138,13 @@ def test_a_plan_below_any_rule_is_rejected(plan: Plan, said: str) -> None:
         with_("privacy", delta=1e-5),
     ],
 )
-def test_the_setting_that_a_rejection_names_allows_the_plan(plan: Plan) -> None:
+def test_setting_suggested_by_a_rejection_allows_the_plan(plan: Plan) -> None:
     with pytest.raises(RemoteProtocolError) as caught:
         check_plan(plan, POLICY)
     check_plan(plan, with_settings(POLICY, re.findall(r"with (\S+), but", caught.value.detail)))
 
 
-def test_each_gap_names_the_setting_that_closes_it() -> None:
+def test_each_policy_gap_names_the_setting_that_closes_it() -> None:
     settings = re.findall(r"set ([^ `]+)", " ".join(policy_gaps(UNRESTRICTED, SECURE, PRIVACY)))
     assert len(settings) == 7
     assert policy_gaps(with_settings(UNRESTRICTED, settings), SECURE, PRIVACY) == []
@@ -159,18 +159,20 @@ def test_each_gap_names_the_setting_that_closes_it() -> None:
     ("others", "first", "later"),
     [(OtherCards.NONE, False, False), (OtherCards.FIRST, True, False), (OtherCards.ANY, True, True)],
 )
-def test_which_architectures_may_run(others: OtherCards, first: bool, later: bool) -> None:
+def test_other_cards_setting_controls_unlisted_model_architectures(
+    others: OtherCards, first: bool, later: bool
+) -> None:
     listed, other = bytes(32), b"o" * 32
     policy = Policy(cards=(listed,), other_cards=others)
     assert (policy.allows_card(listed), policy.allows_change_to(listed)) == (True, True)
     assert (policy.allows_card(other), policy.allows_change_to(other)) == (first, later)
 
 
-def test_the_rules_of_masking_do_not_apply_to_a_plain_round() -> None:
+def test_secure_aggregation_rules_do_not_apply_to_a_plain_round() -> None:
     check_plan(replace(with_("secure", minimum_cohort=2), mode=Mode.PLAIN), replace(POLICY, modes=tuple(Mode)))
 
 
-def test_a_stronger_plan_is_good() -> None:
+def test_plan_stricter_than_the_policy_is_accepted() -> None:
     check_plan(with_("privacy", noise_multiplier=9.0, min_separation=8, epsilon=1.0), POLICY)
     check_plan(with_("secure", minimum_cohort=20, minimum_owners=9), POLICY)
     check_plan(replace(PLAN, policy=4), POLICY)
@@ -194,7 +196,7 @@ SAME = training_jobs.plan()
     ],
     ids=lambda changes: next(iter(changes)),
 )
-def test_the_same_work_for_all_forbids_plans_that_single_devices_out(changes: dict[str, Any]) -> None:
+def test_same_work_policy_rejects_plans_that_can_isolate_a_device(changes: dict[str, Any]) -> None:
     check_plan(changed_plan(SAME, analytics=AnalyticsQuery(classes=3)), replace(UNRESTRICTED, same_work=True))
     check_plan(changed_plan(SAME, **changes), UNRESTRICTED)
     with pytest.raises(RemoteProtocolError, match="with same_work=false, but then the coordinator can isolate"):
@@ -204,7 +206,7 @@ def test_the_same_work_for_all_forbids_plans_that_single_devices_out(changes: di
 @pytest.mark.parametrize(
     ("plan", "policy"), [(SAME, Policy(modes=(Mode.PLAIN,), same_work=False)), (PLAN, POLICY)], ids=["alone", "floor"]
 )
-def test_a_plan_cannot_ask_how_many_examples_a_device_has(plan: Plan, policy: Policy) -> None:
+def test_plan_with_minimum_examples_above_the_policy_is_rejected(plan: Plan, policy: Policy) -> None:
     asking = replace(plan, eligibility=Eligibility(minimum_examples=2))
     check_plan(asking, replace(policy, minimum_examples=2))
     with pytest.raises(RemoteProtocolError, match="with minimum_examples=2,"):
@@ -220,19 +222,19 @@ def test_two_floors_combine_to_the_stricter_value_of_each_setting() -> None:
     assert stricter_floor(None, None) is None
 
 
-def test_an_owners_policy_has_the_same_rules_but_no_version() -> None:
+def test_device_owner_policy_enforces_rules_without_a_version_check() -> None:
     check_own_policy(replace(PLAN, policy=0), POLICY)
     with pytest.raises(RemoteProtocolError, match=r"device\.toml, minimum_cohort is 10") as caught:
         check_own_policy(PLAN, replace(POLICY, minimum_cohort=11))
     assert caught.value.reason is RejectReason.BELOW_POLICY
 
 
-def test_an_owners_limits_have_the_defaults_of_the_fleets_policy() -> None:
+def test_device_owner_policy_defaults_match_fleet_policy_defaults() -> None:
     assert Policy(**{each.name: getattr(PolicyConfig(), each.name) for each in fields(PolicyConfig)}) == Policy()
 
 
 @pytest.mark.parametrize("setting", ["max_epsilon=8", "max_delta=1e-6", "noise_multiplier=2", "max_participations=50"])
-def test_a_floor_with_one_setting_binds_the_coordinator(setting: str) -> None:
+def test_privacy_floor_with_one_setting_enforces_defaults_for_the_rest(setting: str) -> None:
     policy = with_settings(Policy(), [f"privacy.{setting}"])
     check_plan(PLAN, policy)
     for plan, said in (
@@ -244,13 +246,13 @@ def test_a_floor_with_one_setting_binds_the_coordinator(setting: str) -> None:
             check_plan(plan, policy)
 
 
-def test_a_delta_that_voids_the_floor_is_rejected() -> None:
+def test_privacy_floor_with_max_delta_of_one_is_rejected() -> None:
     with pytest.raises(ConfigError, match="max_delta"):
         with_settings(Policy(), ["privacy.max_delta=1"])
 
 
 @pytest.mark.parametrize("setting", ["max_epsilon=9", "max_delta=1e-5", "mechanisms=coordinator,gateways"])
-def test_a_floor_that_is_weaker_than_the_rounds_is_a_gap(setting: str) -> None:
+def test_privacy_floor_weaker_than_the_rounds_is_reported_as_a_gap(setting: str) -> None:
     policy = with_settings(Policy(), [f"privacy.{setting}"])
     (gap,) = policy_gaps(policy, None, PRIVACY)
     closed = with_settings(policy, re.findall(r"privacy\.[^ `]+", gap))
@@ -258,16 +260,16 @@ def test_a_floor_that_is_weaker_than_the_rounds_is_a_gap(setting: str) -> None:
     assert policy_gaps(closed, None, PRIVACY) == []
 
 
-def test_rounds_calibrated_just_below_the_floor_leave_no_gap() -> None:
+def test_epsilon_just_below_the_privacy_floor_reports_no_gap() -> None:
     assert policy_gaps(Policy(privacy=PrivacyFloor()), None, replace(PRIVACY, epsilon=7.998)) == []
 
 
-def test_the_gap_of_central_rounds_names_the_mechanisms_that_a_floor_needs() -> None:
+def test_policy_gap_for_central_dp_lists_the_required_mechanisms() -> None:
     (gap,) = policy_gaps(Policy(), None, replace(PRIVACY, mechanism=Mechanism.COORDINATOR))
     assert "requires rounds with mechanism gateways or devices" in gap
 
 
-def test_a_list_of_cards_excludes_others_unless_they_are_allowed() -> None:
+def test_card_allowlist_excludes_other_cards_by_default() -> None:
     cards, other = f'cards=["{"ab" * 32}"]', bytes(32)
     assert not parse_policy(cards).allows_card(other)
     assert not with_settings(Policy(), [cards]).allows_card(other)
@@ -317,7 +319,7 @@ def test_exact_statistics_need_the_permission_of_fleet_and_owner(plan: Plan) -> 
     check_plan(plan, with_settings(Policy(), [setting]))
 
 
-def test_counts_need_no_permission_under_a_floor_or_without_classes() -> None:
+def test_counts_need_no_permission_with_privacy_floor_or_without_classes() -> None:
     check_plan(changed_plan(PLAN, analytics=COUNTS), Policy(privacy=PrivacyFloor()))
     check_plan(changed_plan(PLAN, analytics=AnalyticsQuery(counts=CountQuery(log_loss=True))), Policy())
 

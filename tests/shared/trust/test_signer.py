@@ -12,7 +12,7 @@ KIND = MessageKind.UPDATE
 
 
 @pytest.mark.parametrize("given", [{}, {"round": 3, "lifetime": 5}])
-def test_every_way_to_sign_writes_the_same_header(given: dict) -> None:
+def test_all_signing_methods_produce_consistent_headers(given: dict) -> None:
     signer = SignedFleet().signer("d-1")
     messages: list[SignedMessage] = [
         signer.sign(KIND, b"body", now=10, **given),
@@ -39,5 +39,5 @@ def test_an_extension_and_a_known_hash_are_signed_as_given() -> None:
     [(bytes(511), False), (bytes(512), True), (b"".join(digest(bytes([i])) for i in range(20)), False)],
     ids=["small", "large", "random"],
 )
-def test_a_body_is_compressed_only_where_that_helps(body: bytes, compressed: bool) -> None:
+def test_body_is_compressed_only_when_it_becomes_smaller(body: bytes, compressed: bool) -> None:
     assert SignedFleet().signer("d-1").sign(KIND, body, now=1).header.fields.compressed is compressed

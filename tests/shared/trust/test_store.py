@@ -61,7 +61,7 @@ def round_end(identity: Identity, *, number: int = 1) -> bytes:
     return message.encode()
 
 
-def test_with_a_pinned_root_and_nothing_else_no_coordinator_is_believed(tmp_path: Path) -> None:
+def test_pinned_root_without_a_bundle_trusts_no_coordinator(tmp_path: Path) -> None:
     owners = Owners()
     _, verifier = opened(tmp_path / "t", member(owners, "d-1"))
     with pytest.raises(RemoteProtocolError) as error:
@@ -71,7 +71,7 @@ def test_with_a_pinned_root_and_nothing_else_no_coordinator_is_believed(tmp_path
     assert error.value.reason is RejectReason.WRONG_ROLE
 
 
-def test_only_a_listed_key_speaks_as_coordinator(tmp_path: Path) -> None:
+def test_coordinator_message_signed_by_an_unlisted_key_is_rejected(tmp_path: Path) -> None:
     owners = Owners()
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
     store.take(owners.bundle(), now=NOW)
@@ -84,7 +84,7 @@ def test_only_a_listed_key_speaks_as_coordinator(tmp_path: Path) -> None:
     assert error.value.reason is RejectReason.WRONG_ROLE
 
 
-def test_an_authority_that_metadata_does_not_name_certifies_nobody(tmp_path: Path) -> None:
+def test_certificate_from_an_unlisted_authority_is_rejected(tmp_path: Path) -> None:
     owners = Owners()
     identity = member(owners, "coordinator", Role.COORDINATOR)
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
@@ -102,7 +102,7 @@ def plan(**changes: Any) -> Plan:
     return changed_plan(SignedFleet().plan()[0], **changes)
 
 
-def test_a_broker_that_withholds_is_noticed_when_the_timestamp_expires(tmp_path: Path) -> None:
+def test_plan_is_rejected_after_timestamp_expiry_until_trust_is_refreshed(tmp_path: Path) -> None:
     owners = Owners()
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
     store.take(owners.bundle(), now=NOW)
@@ -116,7 +116,7 @@ def test_a_broker_that_withholds_is_noticed_when_the_timestamp_expires(tmp_path:
     verifier.check_plan(plan(), now=owners.now)
 
 
-def test_a_revocation_list_that_is_withheld_is_noticed(tmp_path: Path) -> None:
+def test_plan_is_rejected_while_the_revocation_list_is_withheld(tmp_path: Path) -> None:
     owners = Owners(enroller=key("enroller"), directory=Directory(revocations=4))
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
     store.take(owners.bundle(), now=NOW)
@@ -127,7 +127,7 @@ def test_a_revocation_list_that_is_withheld_is_noticed(tmp_path: Path) -> None:
     verifier.check_plan(plan(), now=NOW)
 
 
-def test_a_plan_below_the_policy_that_came_last(tmp_path: Path) -> None:
+def test_plan_violating_the_latest_policy_is_rejected(tmp_path: Path) -> None:
     owners = Owners()
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
     store.take(owners.bundle(), now=NOW)
@@ -141,7 +141,7 @@ def test_a_plan_below_the_policy_that_came_last(tmp_path: Path) -> None:
         assert error.value.reason is RejectReason.BELOW_POLICY
 
 
-def test_only_cards_that_the_policy_names(tmp_path: Path) -> None:
+def test_manifest_with_a_card_not_allowed_by_the_policy_is_rejected(tmp_path: Path) -> None:
     manifest: Manifest = SignedFleet().model(1)[0]
     owners = Owners(policy=replace(UNRESTRICTED, version=1, other_cards=OtherCards.NONE, cards=(b"c" * 32,)))
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
@@ -161,7 +161,7 @@ def test_only_cards_that_the_policy_names(tmp_path: Path) -> None:
         verifier.check_manifest(replace(manifest, releases=(release,)))
 
 
-def test_what_was_taken_is_there_after_a_restart(tmp_path: Path) -> None:
+def test_accepted_bundle_persists_across_restarts(tmp_path: Path) -> None:
     owners = Owners(policy=replace(UNRESTRICTED, version=3))
     identity = member(owners, "d-1")
     store, _ = opened(tmp_path / "t", identity)
@@ -173,7 +173,7 @@ def test_what_was_taken_is_there_after_a_restart(tmp_path: Path) -> None:
     assert not again.take(owners.bundle(), now=NOW)
 
 
-def test_a_newer_root_is_kept_though_the_rest_was_rejected(tmp_path: Path) -> None:
+def test_newer_root_is_persisted_when_the_rest_of_the_bundle_is_rejected(tmp_path: Path) -> None:
     owners = Owners()
     identity = member(owners, "d-1")
     store, _ = opened(tmp_path / "t", identity)
@@ -191,7 +191,7 @@ def test_a_newer_root_is_kept_though_the_rest_was_rejected(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("content", [b"", b"rubbish", b"\x83"])
-def test_a_corrupt_file_is_passed_over_and_the_identity_counts_again(tmp_path: Path, content: bytes) -> None:
+def test_corrupt_state_file_falls_back_to_the_identity_bundle(tmp_path: Path, content: bytes) -> None:
     owners = Owners(policy=replace(UNRESTRICTED, version=3))
     (tmp_path / "t").write_bytes(content)
     store, verifier = opened(tmp_path / "t", member(owners, "d-1", bundle=owners.bundle(snapshot=b"", timestamp=b"")))
@@ -199,13 +199,13 @@ def test_a_corrupt_file_is_passed_over_and_the_identity_counts_again(tmp_path: P
     assert store.take(owners.bundle(), now=NOW)
 
 
-def test_the_largest_state_file_is_read(tmp_path: Path) -> None:
+def test_state_file_of_maximum_size_is_loaded(tmp_path: Path) -> None:
     largest = _SavedTrust(pinned=bytes(32), root=bytes(MAX_ROOT), bundle=bytes(MAX_BUNDLE))
     (tmp_path / "t").write_bytes(codec.encode(largest))
     assert _read(tmp_path / "t") == largest
 
 
-def test_an_identity_of_another_fleet_makes_what_was_kept_void(tmp_path: Path) -> None:
+def test_identity_from_another_fleet_invalidates_the_stored_trust(tmp_path: Path) -> None:
     owners = Owners()
     store, _ = opened(tmp_path / "t", member(owners, "d-1"))
     store.take(owners.bundle(), now=NOW)
@@ -215,7 +215,7 @@ def test_an_identity_of_another_fleet_makes_what_was_kept_void(tmp_path: Path) -
     assert anew.take(others.bundle(), now=NOW)
 
 
-def test_an_identity_that_was_issued_again_brings_its_newer_root_and_loses_nothing(tmp_path: Path) -> None:
+def test_reissued_identity_updates_the_root_and_keeps_stored_metadata(tmp_path: Path) -> None:
     owners = Owners(enroller=key("enroller"), directory=Directory(revocations=5))
     store, _ = opened(tmp_path / "t", member(owners, "d-1"))
     store.take(owners.bundle(), now=NOW)
@@ -232,12 +232,12 @@ def test_an_identity_that_was_issued_again_brings_its_newer_root_and_loses_nothi
     assert again.trust == store.trust
 
 
-def test_a_corrupt_pinned_root_says_what_to_do(tmp_path: Path) -> None:
+def test_corrupt_pinned_root_error_suggests_reissuing_the_identity(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="issue the identity again"):
         opened(tmp_path / "t", replace(member(Owners(), "d-1"), root=b"{}"))
 
 
-def test_what_expires_soon_is_said_before_it_bites(tmp_path: Path) -> None:
+def test_expiring_and_expired_metadata_produce_warnings(tmp_path: Path) -> None:
     owners = Owners()
     store, _ = opened(tmp_path / "t", member(owners, "d-1"))
     store.take(owners.bundle(), now=NOW)
@@ -252,7 +252,7 @@ def test_what_expires_soon_is_said_before_it_bites(tmp_path: Path) -> None:
     assert not store.status(NOW)["stale"]
 
 
-def test_status_and_expiry_follow_the_machines_clock(tmp_path: Path) -> None:
+def test_trust_status_and_expiry_use_the_system_clock(tmp_path: Path) -> None:
     owners = Owners()
     store, verifier = opened(tmp_path / "t", member(owners, "d-1"))
     verifier.expiry_lead = lambda: DAY
@@ -286,7 +286,7 @@ def test_status_and_expiry_follow_the_machines_clock(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_a_warning_names_the_time_left_and_the_remedy(role: str, left: int, text: str) -> None:
+def test_expiry_warning_includes_remaining_time_and_remedy(role: str, left: int, text: str) -> None:
     (warning,) = warnings(Trust(expires=1, expiries={role: NOW + left}), NOW)
     assert warning.startswith(text)
 
@@ -314,7 +314,7 @@ def test_verifier_without_a_store_rejects_a_plan_that_the_policy_allows() -> Non
         fleet.identity("d-1").verifier().check_plan(secure, now=NOW)
 
 
-def test_a_bundle_without_a_timestamp_is_kept_but_not_passed_on(tmp_path: Path) -> None:
+def test_bundle_without_timestamp_is_stored_but_not_forwarded(tmp_path: Path) -> None:
     owners = Owners()
     bundle = owners.bundle(snapshot=b"", timestamp=b"")
     store, _ = opened(tmp_path / "t", member(owners, "d-1", bundle=bundle))
@@ -345,7 +345,7 @@ def test_tuf_is_imported_while_cryptography_is_hidden(tmp_path: Path, monkeypatc
     assert "cryptography" not in sys.modules
 
 
-def test_a_device_loads_no_more_than_it_needs() -> None:
+def test_tuf_is_imported_lazily_without_heavy_dependencies() -> None:
     program = """
 import sys
 from fleetfed.shared.trust.store import import_tuf

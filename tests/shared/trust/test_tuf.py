@@ -14,14 +14,14 @@ from fleetfed.shared.errors import RemoteProtocolError
 from fleetfed.shared.trust import tuf
 
 
-def test_a_key_keeps_its_name_or_is_named_after_its_id() -> None:
+def test_key_name_round_trips_and_defaults_to_the_key_id_prefix() -> None:
     named = tuf.Ed25519Key.of(key("a").public, "alice")
     assert tuf.Ed25519Key.from_dict(named.keyid, named.to_dict()).name == "alice"
     named.unrecognized_fields.clear()
     assert named.name == key("a").id.hex()[:8]
 
 
-def test_a_signature_of_other_bytes_does_not_count() -> None:
+def test_modified_metadata_fails_signature_verification() -> None:
     parts = Owners().parts()
     root = tuf.parse(tuf.Root, parts.roots[0]).signed
     timestamp = tuf.parse(tuf.Timestamp, parts.timestamp)
@@ -31,7 +31,7 @@ def test_a_signature_of_other_bytes_does_not_count() -> None:
         tuf.verify(timestamp, root, "timestamp")
 
 
-def test_a_signature_that_is_not_hexadecimal_is_only_a_wrong_signature() -> None:
+def test_non_hex_signature_raises_unverified_signature_error() -> None:
     """TUF then counts the other signatures."""
     public = tuf.Ed25519Key.of(key("a").public, "")
     with pytest.raises(UnverifiedSignatureError):
@@ -44,7 +44,7 @@ def test_metadata_of_another_role_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("name", [None, tuf.TARGETS_META])
-def test_a_version_fits_into_63_bits(name: str | None) -> None:
+def test_metadata_version_above_63_bits_is_rejected(name: str | None) -> None:
     snapshot = json.loads(Owners().parts().snapshot)
     part = snapshot["signed"]["meta"][name] if name else snapshot["signed"]
     part["version"] = 2**63 - 1
@@ -55,11 +55,11 @@ def test_a_version_fits_into_63_bits(name: str | None) -> None:
 
 
 @pytest.mark.parametrize(("length", "algorithm"), [(None, "sha256"), (4, "sha512"), (4, None)])
-def test_a_file_needs_a_length_and_a_sha256(length: int | None, algorithm: str | None) -> None:
+def test_file_entry_without_length_or_sha256_is_rejected(length: int | None, algorithm: str | None) -> None:
     hashes = tuf.MetaFile.from_data(1, b"data", [algorithm]).hashes if algorithm else None
     with pytest.raises(RemoteProtocolError, match="missing its length or SHA-256"):
         tuf.check_file(tuf.MetaFile(1, length, hashes), b"data", "file")
 
 
-def test_times_are_whole_seconds_in_utc() -> None:
+def test_metadata_times_are_truncated_to_seconds_in_utc() -> None:
     assert tuf.moment(1999) == datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)

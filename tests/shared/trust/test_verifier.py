@@ -74,7 +74,7 @@ def rejected(data: bytes, *, verifier: Verifier | None = None, now: int = NOW, s
     return caught.value.reason
 
 
-def test_an_honest_message_is_believed() -> None:
+def test_correctly_signed_message_is_accepted() -> None:
     body, header, certificate = Verifier("fleet", AUTHORITY.public).open(
         decline(), Decline, kind=MessageKind.DECLINE, now=NOW, sender="d-1"
     )
@@ -139,7 +139,7 @@ def test_a_stolen_certificate_without_its_key_is_rejected() -> None:
     assert rejected(stolen.sign(MessageKind.DECLINE, BODY, now=NOW).encode()) is RejectReason.BAD_CERTIFICATE
 
 
-def test_a_signature_does_not_pass_for_another_kind() -> None:
+def test_changing_the_message_kind_invalidates_the_signature() -> None:
     data = bytearray(decline())
     data[5] = MessageKind.UPDATE
     with pytest.raises(RemoteProtocolError) as caught:
@@ -153,7 +153,7 @@ def test_an_expired_message_is_rejected() -> None:
     assert rejected(data, now=NOW + 1001) is RejectReason.EXPIRED
 
 
-def test_a_revoked_member_is_rejected_at_once_even_if_it_was_believed_before() -> None:
+def test_revoked_member_is_rejected_despite_a_cached_certificate() -> None:
     verifier = Verifier("fleet", AUTHORITY.public)
     verifier.open(decline(), Decline, kind=MessageKind.DECLINE, now=NOW, sender="d-1")
     assert verifier.revoke(Revocations(version=2, serials=(7,)))
@@ -170,7 +170,7 @@ def test_revocations_cannot_be_rolled_back() -> None:
     assert rejected(decline(), verifier=verifier) is RejectReason.REVOKED
 
 
-def test_every_kind_has_speakers_and_no_device_may_speak_for_the_coordinator() -> None:
+def test_allowed_senders_cover_every_kind_and_restrict_devices() -> None:
     assert set(ALLOWED_SENDERS) == set(MessageKind)
     for kind in (MessageKind.PLAN, MessageKind.MANIFEST, MessageKind.COMMIT, MessageKind.ROUND_END):
         assert ALLOWED_SENDERS[kind] == {Role.COORDINATOR}
@@ -180,7 +180,7 @@ def test_every_kind_has_speakers_and_no_device_may_speak_for_the_coordinator() -
     }
 
 
-def test_a_large_body_is_compressed_and_opens_to_what_was_signed() -> None:
+def test_large_body_is_compressed_and_decompresses_to_its_signed_size() -> None:
     body = dataclasses.replace(BODY, detail="again and again " * 100)
     data = signer(identity()).sign(MessageKind.DECLINE, body, now=NOW).encode()
     header = parse_header(data)
@@ -190,7 +190,7 @@ def test_a_large_body_is_compressed_and_opens_to_what_was_signed() -> None:
 
 
 @given(st.binary(max_size=600))
-def test_the_site_that_a_certificate_claims_is_read_whatever_the_bytes(data: bytes) -> None:
+def test_claimed_site_tolerates_arbitrary_bytes(data: bytes) -> None:
     assert claimed_site(identity().encoded_certificate) == "north"
     site = claimed_site(data)
     assert site is None or len(site) <= 255
@@ -207,21 +207,21 @@ def test_the_site_that_a_certificate_claims_is_read_whatever_the_bytes(data: byt
         (NOW - YEAR - 300_001, 0, False),
     ],
 )
-def test_a_certificate_expires_by_the_machines_clock_and_begins_by_either(now: int, lead: int, valid: bool) -> None:
+def test_certificate_expiry_uses_system_clock_and_start_uses_either_clock(now: int, lead: int, valid: bool) -> None:
     verifier = Verifier("fleet", AUTHORITY.public)
     verifier.expiry_lead = lambda: lead
     with nullcontext() if valid else pytest.raises(RemoteProtocolError, match="expired_certificate"):
         verifier.certificate(identity().encoded_certificate, now=now)
 
 
-def test_the_header_and_the_certificate_must_each_name_this_fleet() -> None:
+def test_header_or_certificate_for_another_fleet_is_rejected() -> None:
     ours, other = identity(), identity(fleet="other")
     for header, carried in ((ours, other), (other, ours)):
         mixed = dataclasses.replace(header, encoded_certificate=carried.encoded_certificate)
         assert rejected(decline(mixed)) is RejectReason.WRONG_FLEET
 
 
-def test_the_certificates_that_were_used_last_are_not_verified_again() -> None:
+def test_recently_verified_certificates_are_cached_until_authorities_change() -> None:
     verifier = Verifier("fleet", AUTHORITY.public, cache=2)
 
     def verified(name: str) -> Certificate:
@@ -242,7 +242,7 @@ def revocations(role: Role = Role.AUTHORITY, *, now: int = NOW) -> SignedMessage
     return signer(identity(role=role)).sign(MessageKind.REVOCATIONS, LIST, now=now, extension=extension_of(LIST))
 
 
-def test_the_header_of_a_revocation_list_is_enough_only_for_who_asks_for_it() -> None:
+def test_header_only_revocation_list_is_accepted_only_in_short_mode() -> None:
     verifier, message = Verifier("fleet", AUTHORITY.public), revocations()
     assert verifier.open_revocations(message.encode(), now=NOW, short=True)[0] == LIST
     for read in (verifier.open_revocations, verifier.restore):
@@ -254,7 +254,7 @@ def test_the_header_of_a_revocation_list_is_enough_only_for_who_asks_for_it() ->
 
 
 @pytest.mark.parametrize(("issued", "now"), [(NOW, NOW + 2 * YEAR), (0, NOW)])
-def test_a_stored_list_is_verified_as_of_its_issue_and_an_enrollers_only_adds(issued: int, now: int) -> None:
+def test_stored_enroller_revocations_are_verified_at_issue_time_and_merged(issued: int, now: int) -> None:
     verifier = Verifier("fleet", AUTHORITY.public)
     verifier.revoke(Revocations(version=1, serials=(3, 4), for_devices=(3,)))
     verifier.restore(revocations(Role.ENROLLER, now=issued).encode(), now=now)

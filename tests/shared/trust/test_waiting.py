@@ -14,7 +14,7 @@ def reject(waiting: PendingBroadcasts, topic: str, payload: bytes, reason: Rejec
         raise RemoteProtocolError(reason)
 
 
-def test_the_latest_message_of_a_topic_waits_until_a_premise_comes() -> None:
+def test_latest_deferred_message_per_topic_is_retried_when_prerequisite_arrives() -> None:
     waiting = PendingBroadcasts()
     reject(waiting, "model", b"1", RejectReason.WRONG_ROLE)
     reject(waiting, "plan", b"6", RejectReason.STALE_TRUST)
@@ -26,7 +26,7 @@ def test_the_latest_message_of_a_topic_waits_until_a_premise_comes() -> None:
     assert waiting.ready() == []
 
 
-def test_a_message_that_was_replaced_by_a_good_one_does_not_come_back() -> None:
+def test_deferred_message_superseded_by_a_valid_one_is_dropped() -> None:
     waiting = PendingBroadcasts()
     reject(waiting, "plan", b"6", RejectReason.STALE_TRUST)
     with waiting.defer_if_premature("plan", b"7"):
@@ -35,14 +35,14 @@ def test_a_message_that_was_replaced_by_a_good_one_does_not_come_back() -> None:
     assert waiting.ready() == []
 
 
-def test_what_no_metadata_can_put_right_does_not_wait() -> None:
+def test_message_with_invalid_signature_is_not_deferred() -> None:
     waiting = PendingBroadcasts()
     reject(waiting, "plan", b"6", RejectReason.BAD_SIGNATURE)
     waiting.prerequisite_arrived()
     assert waiting.ready() == []
 
 
-def test_one_premise_gives_one_more_attempt() -> None:
+def test_each_prerequisite_arrival_triggers_only_one_retry() -> None:
     waiting = PendingBroadcasts()
     waiting.prerequisite_arrived()
     waiting.ready()

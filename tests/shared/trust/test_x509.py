@@ -22,7 +22,7 @@ def millis(at: datetime) -> int:
     return int(at.timestamp()) * 1000
 
 
-def test_the_dates_of_certificates_are_those_that_cryptography_reads(tmp_path: Path) -> None:
+def test_parsed_certificate_dates_match_the_cryptography_library(tmp_path: Path) -> None:
     files = FleetPki(tmp_path).client("d-07")
     for path in (files.cert, files.ca):
         whole = reference.load_pem_x509_certificates(path.read_bytes())
@@ -33,7 +33,7 @@ def test_the_dates_of_certificates_are_those_that_cryptography_reads(tmp_path: P
         )
 
 
-def test_the_dates_of_a_revocation_list(tmp_path: Path) -> None:
+def test_crl_validity_period_is_parsed(tmp_path: Path) -> None:
     now = millis(datetime(2026, 1, 2, tzinfo=UTC))
     pki = Pki.create(tmp_path / "ca", "demo", now=now)
     for port in BrokerPort:
@@ -43,7 +43,7 @@ def test_the_dates_of_a_revocation_list(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("spoil", [lambda der: der[:50], lambda der: b"\x30\x82", lambda der: bytes(200)])
-def test_a_corrupt_certificate_is_a_value_error(tmp_path: Path, spoil: Callable[[bytes], bytes]) -> None:
+def test_corrupt_certificate_raises_value_error(tmp_path: Path, spoil: Callable[[bytes], bytes]) -> None:
     der = spoil(ssl.PEM_cert_to_DER_cert(FleetPki(tmp_path).client("d-07").cert.read_text()))
     path = tmp_path / "bad.pem"
     path.write_text(ssl.DER_cert_to_PEM_cert(der))
@@ -80,7 +80,9 @@ def year(number: int) -> int:
     return millis(datetime(number, 1, 1, tzinfo=UTC))
 
 
-def test_optional_fields_both_time_formats_and_odd_names(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_parser_handles_optional_fields_both_time_formats_and_invalid_names(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path, validity = tmp_path / "all.pem", element(0x30, TIMES[1950], TIMES[2050])
     path.write_text(
         pem("CERTIFICATE", INTEGER, ALGORITHM, named(b"ca"), validity, named(b"d\xff"))
@@ -112,7 +114,7 @@ def test_optional_fields_both_time_formats_and_odd_names(tmp_path: Path, monkeyp
         ({"cut": 1}, "corrupt"),
     ],
 )
-def test_each_fault_of_a_list_has_its_own_error(tmp_path: Path, changes: dict[str, int], words: str) -> None:
+def test_malformed_crl_raises_a_specific_error(tmp_path: Path, changes: dict[str, int], words: str) -> None:
     path = tmp_path / "list.pem"
     path.write_text(pem("X509 CRL", ALGORITHM, named(b"ca"), TIMES[2049], **changes))
     with pytest.raises(ValueError, match=words):

@@ -18,7 +18,7 @@ def test_a_card_is_published_uncompressed_in_a_valid_frame(size: int) -> None:
     assert unwrap(item.ref, item.data) == bytes(size)
 
 
-def test_a_reference_whose_numbers_do_not_fit_is_rejected() -> None:
+def test_blob_reference_with_inconsistent_sizes_is_rejected() -> None:
     ref = make_publishable(os.urandom(1000), chunk=300).ref
     for bad in (
         dataclasses.replace(ref, size=ref.size + 300),
@@ -29,6 +29,6 @@ def test_a_reference_whose_numbers_do_not_fit_is_rejected() -> None:
             check_ref(bad)
 
 
-def test_nothing_is_no_object() -> None:
+def test_empty_blob_cannot_be_published() -> None:
     with pytest.raises(LocalProtocolError):
         make_publishable(b"")

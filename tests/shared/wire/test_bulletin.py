@@ -31,7 +31,7 @@ def test_unchanged_settings_and_messages_are_sent_once() -> None:
     assert device.messages == gateway.messages
 
 
-def test_a_gap_restores_nothing() -> None:
+def test_bulletin_after_a_missed_one_leaves_the_cache_unchanged() -> None:
     gateway, device = MessageCache(), MessageCache()
     first, _, third = (gateway.write([plan(round_)]) for round_ in (1, 2, 3))
     device.read(first)
@@ -41,7 +41,7 @@ def test_a_gap_restores_nothing() -> None:
     assert device.messages == before
 
 
-def test_the_first_bulletin_of_a_restarted_gateway_leaves_no_gap() -> None:
+def test_first_bulletin_after_gateway_restart_resynchronizes_the_cache() -> None:
     device, restarted = MessageCache(), MessageCache()
     device.read(MessageCache().write([MANIFESTS[0], plan(1)]))
     device.read(restarted.write([MANIFESTS[1], plan(2)]))

@@ -44,9 +44,7 @@ def feed_all(assembler: Assembler, frames: list[bytes]) -> bytes | None:
 
 @settings(max_examples=40)
 @given(size=st.integers(1, 9000), chunk=st.integers(2000, 4000), data=st.data())
-def test_chunks_in_any_order_after_the_first_and_any_number_of_times_give_the_message(
-    size: int, chunk: int, data: st.DataObject
-) -> None:
+def test_message_is_reassembled_from_reordered_and_duplicate_chunks(size: int, chunk: int, data: st.DataObject) -> None:
     sent = message(size)
     frames = split(sent.id, sent.encode(), chunk=chunk)
     extra = data.draw(st.lists(st.sampled_from(frames), max_size=5))
@@ -55,7 +53,7 @@ def test_chunks_in_any_order_after_the_first_and_any_number_of_times_give_the_me
     assert feed_all(assembler, order) == sent.encode()
 
 
-def test_the_header_is_judged_before_memory_is_reserved() -> None:
+def test_header_is_validated_before_memory_is_reserved() -> None:
     sent = message(500_000)
     frames = split(sent.id, sent.encode())
 
@@ -80,14 +78,14 @@ def test_another_message_of_the_same_sender_replaces_the_one_in_progress() -> No
 
 
 @given(st.binary(max_size=300))
-def test_garbage_is_rejected(frame: bytes) -> None:
+def test_malformed_chunk_frame_is_rejected(frame: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
         parse_chunk(frame)
 
 
 @settings(max_examples=60)
 @given(position=st.integers(0, 200), value=st.integers(0, 255))
-def test_a_changed_byte_anywhere_never_yields_another_message(position: int, value: int) -> None:
+def test_modified_chunk_never_reassembles_to_the_original_message(position: int, value: int) -> None:
     sent = message(3000)
     frames = split(sent.id, sent.encode(), chunk=2000)
     changed = bytearray(frames[0])
@@ -118,7 +116,7 @@ def test_a_frame_that_claims_a_huge_message_reserves_nothing(claimed: int) -> No
 
 
 @pytest.mark.parametrize("size", [0, 1, 5_000, 300_000])
-def test_an_inquiry_is_the_header_and_hardly_more(size: int) -> None:
+def test_inquiry_is_a_small_frame_containing_the_signed_header(size: int) -> None:
     sent = message(size)
     first = inquiry(sent.encode())
     assert parse_inquiry(first) == sent.header

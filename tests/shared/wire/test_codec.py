@@ -54,7 +54,7 @@ GOOD = Sample(count=1, ratio=0.5, raw=b"x", color=Color.RED, inner=Inner("i"))
 
 
 @given(samples)
-def test_a_value_survives_the_wire_and_encodes_to_the_same_bytes_again(sample: Sample) -> None:
+def test_value_round_trips_and_re_encodes_to_identical_bytes(sample: Sample) -> None:
     data = encode(sample)
     decoded = decode(Sample, data, limit=10_000)
     assert decoded == sample
@@ -62,7 +62,7 @@ def test_a_value_survives_the_wire_and_encodes_to_the_same_bytes_again(sample: S
 
 
 @given(st.binary(max_size=200))
-def test_garbage_is_rejected_and_never_crashes(data: bytes) -> None:
+def test_arbitrary_bytes_raise_remote_protocol_error(data: bytes) -> None:
     with pytest.raises(RemoteProtocolError):
         decode(Sample, data, limit=10_000)
 
@@ -109,7 +109,7 @@ def test_a_field_of_the_wrong_type_or_size_is_rejected(fields: dict[str, Any], r
     assert caught.value.reason is reason
 
 
-def test_a_newer_peer_may_say_more_and_an_optional_field_may_be_missing() -> None:
+def test_decoding_tolerates_unknown_fields_and_missing_optional_fields() -> None:
     plain = msgpack.unpackb(encode(GOOD))
     plain["hint"] = {"from": "the future"}
     del plain["flag"]
@@ -123,18 +123,18 @@ def test_a_missing_field_is_rejected() -> None:
         decode(Sample, msgpack.packb(plain), limit=10_000)
 
 
-def test_a_body_of_another_kind_is_rejected_with_the_name_of_the_message() -> None:
+def test_non_map_body_is_rejected_with_the_message_type_name() -> None:
     with pytest.raises(RemoteProtocolError, match="Sample: expected a table"):
         decode(Sample, msgpack.packb([1]), limit=10_000)
 
 
-def test_a_message_over_its_limit_is_rejected_unread() -> None:
+def test_oversized_message_is_rejected_before_parsing() -> None:
     with pytest.raises(RemoteProtocolError) as caught:
         unpack(b"\x00" * 11, limit=10)
     assert caught.value.reason is RejectReason.TOO_LARGE
 
 
-def test_a_length_bomb_allocates_nothing() -> None:
+def test_array_with_huge_declared_length_is_rejected() -> None:
     claims_four_billion_items = b"\xdd\xff\xff\xff\xff"
     with pytest.raises(RemoteProtocolError):
         unpack(claims_four_billion_items, limit=100)

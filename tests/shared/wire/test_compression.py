@@ -12,7 +12,7 @@ DATA = bytes(range(256)) * 40 + b"\0" * 5000
 
 
 @given(st.binary(max_size=2000), st.sampled_from([None, 1, 3, 9, 19]))
-def test_round_trip(data: bytes, level: int | None) -> None:
+def test_compression_round_trips_within_the_size_bound(data: bytes, level: int | None) -> None:
     frame = compress(data, level=level)
     assert len(frame) <= max_compressed(len(data))
     assert decompress(frame, size=len(data)) == data
@@ -25,7 +25,7 @@ def rejected(frame: bytes, size: int) -> RejectReason:
 
 
 @pytest.mark.parametrize("data", [DATA, b"", b"x", bytes(200_000)])
-def test_every_cut_frame_is_truncated_and_nothing_else(data: bytes) -> None:
+def test_frame_cut_at_any_offset_is_rejected_as_truncated(data: bytes) -> None:
     frame = compress(data, level=3)
     for length in range(len(frame)):
         assert rejected(frame[:length], len(data)) is RejectReason.TRUNCATED, length
@@ -37,7 +37,7 @@ def test_trailing_bytes_and_second_frames_are_rejected() -> None:
     assert rejected(frame + frame, len(DATA)) is RejectReason.MALFORMED
 
 
-def test_a_frame_for_another_size_is_rejected() -> None:
+def test_frame_with_wrong_or_missing_content_size_is_rejected() -> None:
     frame = compress(DATA, level=3)
     assert rejected(frame, len(DATA) - 1) is RejectReason.DECOMPRESSION
     assert rejected(frame, len(DATA) + 1) is RejectReason.DECOMPRESSION
@@ -45,7 +45,7 @@ def test_a_frame_for_another_size_is_rejected() -> None:
     assert rejected(unsized, len(DATA)) is RejectReason.DECOMPRESSION
 
 
-def test_a_bomb_is_rejected_before_it_grows() -> None:
+def test_decompression_bomb_is_rejected() -> None:
     bomb = compress(bytes(100_000_000), level=19)
     assert len(bomb) < 20_000
     assert rejected(bomb, 1_000_000) is RejectReason.DECOMPRESSION
@@ -56,7 +56,7 @@ def test_a_bomb_is_rejected_before_it_grows() -> None:
     assert rejected(bytes(lying), 1_000_000) is RejectReason.DECOMPRESSION
 
 
-def test_what_is_longer_than_such_content_can_be_is_rejected_unread() -> None:
+def test_frame_above_the_maximum_compressed_size_is_rejected() -> None:
     assert rejected(b"\xff" * 2000, 1000) is RejectReason.TOO_LARGE
 
 
@@ -75,7 +75,7 @@ def test_thousands_of_empty_blocks_are_rejected() -> None:
 
 
 @given(st.integers(0, 60), st.integers(1, 255))
-def test_a_corrupt_frame_gives_a_documented_error_or_other_content(at: int, flip: int) -> None:
+def test_corrupt_frame_is_rejected_or_decompresses_to_the_expected_size(at: int, flip: int) -> None:
     frame = bytearray(compress(DATA, level=3))
     frame[at % len(frame)] ^= flip
     rejection = None

@@ -27,21 +27,21 @@ def test_a_delta_restores_the_exact_bytes(message: bytes, known: bytes) -> None:
     assert decode_delta(encode_delta(message, known), known) == message
 
 
-def test_a_delta_cannot_declare_more_than_a_packet() -> None:
+def test_delta_declaring_more_than_the_packet_limit_is_rejected() -> None:
     with pytest.raises(RemoteProtocolError) as caught:
         decode_delta(encode_delta(FIRST + bytes(limits.MAX_PACKET), b""), b"")
     assert caught.value.reason is RejectReason.TOO_LARGE
 
 
 @given(data=st.data())
-def test_a_corrupt_delta_raises_only_a_rejection(data: st.DataObject) -> None:
+def test_corrupt_delta_raises_only_remote_protocol_error(data: st.DataObject) -> None:
     delta = bytearray(encode_delta(SECOND, FIRST))
     delta[data.draw(st.integers(0, len(delta) - 1))] ^= data.draw(st.integers(0, 255))
     with contextlib.suppress(RemoteProtocolError):
         decode_delta(bytes(delta[: data.draw(st.integers(0, len(delta)))]), FIRST)
 
 
-def test_a_reply_needs_any_earlier_header_of_its_gateway() -> None:
+def test_delta_encoded_reply_requires_an_earlier_gateway_header() -> None:
     receipt = FLEET.receipt(FLEET.update("d-1", PLAN, SIGNED.header.hash).header, signer=GATEWAY, round=1)
     earlier = FLEET.cosign(PLAN, SIGNED.header.hash, GATEWAY).header
     reply = encode_reply(receipt)
@@ -51,7 +51,7 @@ def test_a_reply_needs_any_earlier_header_of_its_gateway() -> None:
         decode_reply(reply, None)
 
 
-def test_a_device_restores_the_receipt_of_any_answer_that_it_has() -> None:
+def test_compact_receipt_decodes_only_with_a_matching_candidate_body() -> None:
     signed = [FLEET.receipt(FLEET.update(d, PLAN, SIGNED.header.hash).header, signer=GATEWAY, round=1) for d in "ab"]
     bodies = [decode_message(Receipt, each)[0] for each in signed]
     earlier = FLEET.cosign(PLAN, SIGNED.header.hash, GATEWAY).header

@@ -5,7 +5,7 @@ from __future__ import annotations
 from fleetfed.shared.wire.devices import MAX_LABELS, truncate_labels
 
 
-def test_labels_are_kept_in_the_order_of_their_names_until_one_does_not_fit() -> None:
+def test_labels_are_truncated_in_name_order_at_the_size_limit() -> None:
     fitting = {"b": "x" * (MAX_LABELS - 3), "a": "1"}
     assert truncate_labels({"c": "", **fitting}) == fitting
     assert truncate_labels({"c": "", "b": "x" * MAX_LABELS, "a": "1"}) == {"a": "1"}

@@ -33,13 +33,13 @@ def rejection(data: bytes) -> RejectReason:
     return caught.value.reason
 
 
-def test_a_message_is_parsed_as_it_was_signed() -> None:
+def test_signed_message_round_trips_through_the_envelope() -> None:
     raw = MESSAGE.encode()
     assert decode_message(Request, raw) == (BODY, HEADER)
     assert (HEADER.encode(), HEADER.message_size) == (raw[: HEADER.size], len(raw))
 
 
-def test_a_header_cut_off_anywhere_is_truncated() -> None:
+def test_header_cut_at_any_offset_is_rejected_as_truncated() -> None:
     assert {rejection(HEADER.encode()[:size]) for size in range(HEADER.size)} == {RejectReason.TRUNCATED}
 
 
@@ -83,13 +83,13 @@ def test_sizes_are_checked_from_the_fixed_fields_alone(changes: dict[str, Any], 
         pytest.param(MESSAGE.body[::-1], RejectReason.BODY_MISMATCH, id="changed"),
     ],
 )
-def test_another_body_than_the_signed_one_is_rejected(body: bytes, reason: RejectReason) -> None:
+def test_body_that_does_not_match_the_signed_header_is_rejected(body: bytes, reason: RejectReason) -> None:
     with pytest.raises(RemoteProtocolError) as caught:
         check_body(HEADER.fields, body)
     assert caught.value.reason is reason
 
 
-def test_every_kind_has_a_size_limit_and_a_signature_context_that_begins_no_other() -> None:
+def test_every_kind_has_a_size_limit_and_a_prefix_free_signature_context() -> None:
     assert BODY_LIMITS.keys() == set(MessageKind)
     contexts = [signed_bytes(kind, b"") for kind in MessageKind]
     assert sum(one.startswith(other) for one in contexts for other in contexts) == len(contexts)

@@ -7,7 +7,7 @@ from fleetfed.shared.wire.envelope import MAX_HEADER
 from fleetfed.shared.wire.messages import Proposal
 
 
-def test_only_long_messages_get_time_for_the_slowest_link() -> None:
+def test_transfer_time_allowance_applies_only_to_long_messages() -> None:
     assert limits.transfer_seconds(limits.SHORT_MESSAGE) == 0
     assert limits.transfer_seconds(100 * limits.SLOWEST_LINK) == 100
 

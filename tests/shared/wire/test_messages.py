@@ -22,7 +22,7 @@ def test_a_weight_is_between_1_and_the_cap(examples: int, weight: int) -> None:
     )
 
 
-def test_the_first_override_whose_labels_all_match_applies_even_with_a_zero() -> None:
+def test_first_matching_training_override_applies_including_zero_values() -> None:
     usual = Training(epochs=3, max_steps=50)
     overrides = (TrainingFor(labels={"a": "1", "b": "1"}, max_steps=0), TrainingFor(labels={"a": "1"}, epochs=1))
     plan = changed_plan(PLAN, training=usual, training_for=overrides)
@@ -47,7 +47,7 @@ def test_a_will_is_stale_if_its_connection_was_replaced(changes: dict[str, Any],
     assert not replace(last, **changes).is_stale_will(last)
 
 
-def test_a_presence_is_outdated_once_the_certificate_that_it_names_has_expired() -> None:
+def test_presence_is_outdated_after_its_certificate_expires() -> None:
     presence = Presence(state=MemberState.SLEEPING, session=1, until=100)
     assert (presence.is_outdated(100), presence.is_outdated(101)) == (False, True)
     assert not replace(presence, until=0).is_outdated(101)

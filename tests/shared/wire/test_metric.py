@@ -20,31 +20,31 @@ from fleetfed.shared.wire.metric import Metric, Score
         (Metric.ERROR, math.nan, 2.0, False),
     ],
 )
-def test_a_target_is_reached_from_the_metrics_own_side(
+def test_target_comparison_respects_the_metric_direction(
     metric: Metric, value: float, target: float, reached: bool
 ) -> None:
     assert Score(metric, value).reaches(target) is reached
 
 
-def test_the_validation_set_counts_before_held_out_examples() -> None:
+def test_score_prefers_validation_metric_over_holdout_metric() -> None:
     metrics = {"loss": 1.5, "holdout_error": 3.0, "error": 2.0}
     assert Score.of(metrics) == Score(Metric.ERROR, 2.0)
     assert Score.of({"holdout_error": 3.0}) == Score(Metric.ERROR, 3.0, held_out=True)
     assert Score.of({"accuracy": None}) is None
 
 
-def test_the_loss_is_the_score_only_if_there_is_no_other() -> None:
+def test_score_falls_back_to_loss_only_without_another_metric() -> None:
     assert Score.of({"loss": 1.5, "holdout_loss": 2.0, "accuracy": None}) == Score(Metric.LOSS, 1.5)
     assert Score.of({"loss": 1.5, "holdout_accuracy": 0.5}) == Score(Metric.ACCURACY, 0.5, held_out=True)
 
 
-def test_an_accuracy_has_four_places_and_an_error_four_digits() -> None:
+def test_accuracy_prints_four_decimals_and_error_four_significant_digits() -> None:
     assert str(Score(Metric.ACCURACY, 0.94123)) == "0.9412"
     assert str(Score(Metric.ERROR, 0.00123456)) == "0.001235"
     assert str(Score(Metric.ERROR, 1234.56)) == "1235"
 
 
-def test_a_series_has_scores_of_one_kind() -> None:
+def test_score_series_contains_a_single_metric_kind() -> None:
     rows = [{"error": 3.0}, {"accuracy": 0.5}, {"holdout_accuracy": 0.2}, {}]
     assert [score and score.value for score in Score.series(rows)] == [None, 0.5, None, None]
     assert [score and score.value for score in Score.series(rows[2:])] == [0.2, None]

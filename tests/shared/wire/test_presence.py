@@ -12,7 +12,7 @@ from fleetfed.shared.wire.presence import format_mismatch, read_presence
 
 
 @pytest.mark.parametrize("stated", [{}, {"format": FORMAT + 1, "state": "dreaming", "labels": 7}])
-def test_a_member_of_another_format_is_not_ready(stated: dict[str, object]) -> None:
+def test_presence_with_different_format_version_is_read_as_not_ready(stated: dict[str, object]) -> None:
     presence = read_presence(msgpack.packb({"state": "ready", "session": 1, "software": "fleetfed-device 9"} | stated))
     assert (presence.state, presence.problem) == (MemberState.NOT_READY, "other_format")
     assert f"d-1 ('fleetfed-device 9') has format {stated.get('format', 1)}" in format_mismatch("d-1", presence)

@@ -16,7 +16,7 @@ def test_the_rate_of_a_resumed_transfer_counts_only_new_bytes() -> None:
     assert str(progress) == "500 of 1000 kB (50 %) after 10 s, 80 kbit/s"
 
 
-def test_repeated_bytes_and_a_clock_that_is_set_back_stay_within_bounds() -> None:
+def test_progress_is_clamped_for_repeated_bytes_and_backward_clock_jumps() -> None:
     progress = Progress(1000, done=900, now=7000)
     assert not progress.advance(500, 0)
     assert (progress.percent, progress.elapsed) == (100, 0)

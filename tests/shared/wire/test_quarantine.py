@@ -14,17 +14,17 @@ def plan_without(*devices: str) -> Plan:
     return SignedFleet().plan(eligibility=Eligibility(quarantine=quarantine_digest(encode_quarantine(devices))))[0]
 
 
-def test_the_order_of_the_devices_does_not_matter() -> None:
+def test_quarantine_list_is_independent_of_device_order() -> None:
     assert quarantined_by(plan_without("d-1", "d-2"), encode_quarantine(["d-2", "d-1"])) == {"d-1", "d-2"}
 
 
-def test_a_plan_without_a_list_ignores_whatever_is_retained() -> None:
+def test_plan_without_quarantine_ignores_the_retained_list() -> None:
     assert is_quarantine_of(plan_without(), b"garbage")
     assert quarantined_by(plan_without(), b"garbage") == frozenset()
 
 
 @pytest.mark.parametrize("devices", [[], ["d-2"], ["d-1", "d-2"]])
-def test_another_list_than_the_named_one_is_rejected(devices: list[str]) -> None:
+def test_quarantine_list_that_does_not_match_the_plan_is_rejected(devices: list[str]) -> None:
     with pytest.raises(RemoteProtocolError) as caught:
         quarantined_by(plan_without("d-1"), encode_quarantine(devices))
     assert caught.value.reason is RejectReason.BODY_MISMATCH

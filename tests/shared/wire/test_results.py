@@ -20,7 +20,7 @@ identifiers = st.binary(min_size=16, max_size=16).map(lambda raw: bytes(each % 2
 
 
 @given(st.sets(identifiers, max_size=40), identifiers)
-def test_packed_names_hold_what_was_packed_and_nothing_between_two(packed: set[bytes], other: bytes) -> None:
+def test_packed_ids_round_trip_and_lookup_matches_only_whole_ids(packed: set[bytes], other: bytes) -> None:
     names = pack_ids(packed)
     assert unpack_ids(names) == {short_id(each) for each in packed}
     assert all(contains_id(names, each) for each in packed)
@@ -35,12 +35,12 @@ def test_results_keep_the_latest_rounds_that_fit_one_message() -> None:
     assert latest(large).rounds == (large[-1],)
 
 
-def test_a_usual_message_costs_some_hundred_bytes() -> None:
+def test_typical_results_message_is_under_600_bytes() -> None:
     rounds = [RoundResult(round=number, plan=bytes(8), version=number + 1) for number in range(1000, 1008)]
     assert len(codec.encode(latest(rounds))) < 600
 
 
-def test_devices_get_no_list_of_an_abridged_round() -> None:
+def test_results_for_devices_omit_the_exclusion_list_of_abridged_rounds() -> None:
     listed = RoundResult(round=1, plan=bytes(8), version=2, left_out={"outlier": bytes(8)})
     long = RoundResult(round=2, plan=bytes(8), version=3, left_out={"out_of_range": bytes(8000)}, abridged=True)
     short = Results(rounds=(listed, long)).for_devices()

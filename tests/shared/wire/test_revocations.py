@@ -20,11 +20,11 @@ def test_there_is_no_extension_if_the_serials_do_not_fit_a_header() -> None:
     assert extension_of(Revocations(version=4, serials=serials, for_devices=serials)) == b""
 
 
-def test_the_short_list_is_the_signed_header() -> None:
+def test_short_revocation_list_is_the_signed_header() -> None:
     message = SignedFleet().revocations(4, (5, 7))
     assert short_list(message) == parse_header(message).encode() != message
 
 
-def test_the_notice_holds_the_largest_serial_in_the_size_of_a_hash() -> None:
+def test_revocation_notice_encodes_the_largest_serial_in_32_bytes() -> None:
     header = revoked_header(2**63 - 1, 4)
     assert (len(header), parse_revoked_header(header)) == (32, (2**63 - 1, 4))

@@ -17,18 +17,18 @@ devices = [f"d-{number:04}" for number in range(2000)]
 
 
 @given(st.binary(min_size=32, max_size=32), st.text("abc", min_size=1), st.floats(0, 1), st.floats(0, 1))
-def test_a_larger_fraction_selects_all_of_a_smaller_one(plan: bytes, device: str, a: float, b: float) -> None:
+def test_larger_fraction_selects_a_superset_of_devices(plan: bytes, device: str, a: float, b: float) -> None:
     low, high = sorted((a, b))
     assert not is_selected(Digest(plan), device, low) or is_selected(Digest(plan), device, high)
 
 
-def test_everybody_or_nobody() -> None:
+def test_fraction_one_selects_all_devices_and_zero_selects_none() -> None:
     plan = Digest(os.urandom(32))
     assert all(is_selected(plan, device, 1.0) for device in devices)
     assert not any(is_selected(plan, device, 0.0) for device in devices)
 
 
-def test_the_fraction_is_met_and_every_plan_draws_anew() -> None:
+def test_selection_matches_the_fraction_and_is_independent_per_plan() -> None:
     first, second = ({d for d in devices if is_selected(Digest(bytes([n]) * 32), d, 0.3)} for n in (1, 2))
     for drawn in (first, second):
         assert 500 < len(drawn) < 700  # 600 expected, five standard deviations are 102
@@ -41,7 +41,7 @@ def crowded(number: int, **quorum: int) -> tuple[Plan, Digest]:
 
 
 @pytest.mark.parametrize(("devices", "minimum", "selected"), [(20, 1, 20), (21, 1, 18), (500, 1, 18), (500, 20, 20)])
-def test_a_gateway_selects_as_many_of_its_devices_as_fit(devices: int, minimum: int, selected: int) -> None:
+def test_gateway_selects_devices_up_to_the_cohort_cap(devices: int, minimum: int, selected: int) -> None:
     names, ever = [f"d-{number}" for number in range(devices)], set[str]()
     for number in range(10):
         plan, plan_hash = crowded(number, cohort_cap=20, minimum=minimum)
@@ -52,14 +52,14 @@ def test_a_gateway_selects_as_many_of_its_devices_as_fit(devices: int, minimum: 
     assert len(ever) >= min(devices, 100), "others in each round"
 
 
-def test_a_gateway_leaves_room_for_chance_among_devices_that_it_only_counts() -> None:
+def test_selection_of_unlisted_devices_keeps_a_margin_below_the_cohort_cap() -> None:
     for number in range(10):
         plan, plan_hash = crowded(number, cohort_cap=1000)
         fraction = fraction_with_room(plan, plan_hash, devices=[], others=3000)
         assert 800 < sum(is_selected(plan_hash, f"d-{each}", fraction) for each in range(3000)) <= 1000
 
 
-def test_a_fraction_in_front_of_a_plan_can_only_narrow_it() -> None:
+def test_fraction_prefix_can_only_reduce_the_plan_selection() -> None:
     assert split_fraction(with_fraction(with_fraction(b"plan", 0.5), 0.25)) == (b"plan", 0.25)
     plan = narrow(crowded(0)[0], 0.25)
     assert narrow(plan, 0.5).eligibility.fraction == 0.25

@@ -21,19 +21,19 @@ OF_ONE_TASK = [topic for topic in TOPICS if not tasks.is_fleet_wide(topic) and n
 
 
 @pytest.mark.parametrize("task", ["", "b", "arm-a"])
-def test_every_message_arrives_in_its_own_task_and_no_topic_gets_deeper(task: str) -> None:
+def test_task_messages_round_trip_within_the_topic_level_limit(task: str) -> None:
     for topic in OF_ONE_TASK:
         sent = tasks.to_wire(task, topic, b"\0message")
         assert tasks.from_wire(*sent) == (task, topic, b"\0message")
         assert len(sent[0].split("/")) <= LEVELS
 
 
-def test_nothing_of_the_default_task_changes() -> None:
+def test_default_task_leaves_topics_and_payloads_unchanged() -> None:
     assert [tasks.to_wire("", topic, b"x") for topic in TOPICS] == [(topic, b"x") for topic in TOPICS]
     assert tasks.bundle({"": b"x"}) == b"x"
 
 
-def test_a_bundle_keeps_its_parts_and_a_corrupt_one_is_rejected() -> None:
+def test_task_bundle_round_trips_and_truncated_bundle_is_rejected() -> None:
     parts = {"": b"one", "camera": None}
     assert tasks.unbundle(tasks.bundle(parts)) == parts
     with pytest.raises(RemoteProtocolError):

@@ -23,7 +23,7 @@ uses = [(verb, kind) for verb, rule in VERBS.items() for kind in rule.kinds]
 
 
 @given(fleet=ids, site=ids, member=ids, use=st.sampled_from(uses))
-def test_a_member_topic_parses_to_what_built_it(
+def test_member_topic_round_trips_through_parse(
     fleet: str, site: str, member: str, use: tuple[Verb, MemberKind]
 ) -> None:
     verb, kind = use
@@ -36,17 +36,17 @@ def test_a_member_topic_parses_to_what_built_it(
 
 
 @given(fleet=ids, site=ids, digest=st.binary(min_size=16, max_size=32), index=st.integers(0, 8191))
-def test_a_blob_topic_parses_to_what_built_it(fleet: str, site: str, digest: bytes, index: int) -> None:
+def test_blob_topic_round_trips_through_parse(fleet: str, site: str, digest: bytes, index: int) -> None:
     assert parse(SiteTopics(fleet, site).blob(digest, index)) == BlobTopic(fleet, site, digest[:16], index)
 
 
 @pytest.mark.parametrize("what", Broadcast)
-def test_a_broadcast_topic_parses_to_what_built_it(what: Broadcast) -> None:
+def test_broadcast_topic_round_trips_through_parse(what: Broadcast) -> None:
     assert parse(SiteTopics("f", "s").broadcast(what)) == BroadcastTopic("f", "s", what)
 
 
 @given(st.text(max_size=80))
-def test_any_other_topic_is_malformed(topic: str) -> None:
+def test_arbitrary_topic_is_rejected_as_malformed(topic: str) -> None:
     with pytest.raises(RemoteProtocolError) as caught:
         parse(topic)
     assert caught.value.reason is RejectReason.MALFORMED
@@ -67,7 +67,7 @@ def test_any_other_topic_is_malformed(topic: str) -> None:
         "ff2/f/s/b/plan",
     ],
 )
-def test_a_near_miss_is_malformed(topic: str) -> None:
+def test_almost_valid_topic_is_rejected(topic: str) -> None:
     with pytest.raises(RemoteProtocolError):
         parse(topic)
 
@@ -80,7 +80,7 @@ def test_an_id_that_could_escape_its_topic_is_rejected(bad: str) -> None:
         SiteTopics("f", "s").up(MemberKind.DEVICE, bad, Verb.UPDATE)
 
 
-def test_a_verb_in_the_wrong_direction_or_kind_is_our_own_fault() -> None:
+def test_verb_with_wrong_direction_or_member_kind_raises_local_error() -> None:
     topics = SiteTopics("f", "s")
     with pytest.raises(LocalProtocolError):
         topics.down(MemberKind.DEVICE, "x", Verb.UPDATE)

@@ -23,12 +23,12 @@ def decoded(extension: bytes, kind: MessageKind = MessageKind.UPDATE) -> UpdateE
 
 @pytest.mark.parametrize("usage", [None, Usage(1, 2, 3, 4)])
 @pytest.mark.parametrize("boxes", [0, 2])
-def test_boxes_and_usage_are_told_apart_by_the_length(boxes: int, usage: Usage | None) -> None:
+def test_update_extension_round_trips_with_optional_boxes_and_usage(boxes: int, usage: Usage | None) -> None:
     extension = replace(PLAIN, boxes=tuple(bytes([n]) * BOX_SIZE for n in range(boxes)), usage=usage)
     assert decoded(extension.encode()) == extension
 
 
-def test_usage_beyond_its_field_is_capped() -> None:
+def test_usage_above_the_field_maximum_is_capped() -> None:
     assert decoded(replace(PLAIN, usage=Usage(sent=1 << 40)).encode()).usage == Usage(sent=MAX_USAGE)
 
 
@@ -41,7 +41,7 @@ def test_usage_beyond_its_field_is_capped() -> None:
         pytest.param(PLAIN.encode(), MessageKind.DECLINE, id="another kind"),
     ],
 )
-def test_any_other_extension_is_malformed(extension: bytes, kind: MessageKind) -> None:
+def test_invalid_update_extension_is_rejected_as_malformed(extension: bytes, kind: MessageKind) -> None:
     with pytest.raises(RemoteProtocolError) as caught:
         decoded(extension, kind)
     assert caught.value.reason is RejectReason.MALFORMED

@@ -22,7 +22,7 @@ def imported(enrollment: EnrollmentHarness) -> None:
     assert run_command(["import", "--keys", str(enrollment.keyring.directory), "--dir", str(enrollment.directory)]) == 0
 
 
-def test_the_coordinator_signs_it_as_current_and_devices_count(enrollment: EnrollmentHarness) -> None:
+def test_coordinator_accepts_enroller_metadata_and_bumps_its_version(enrollment: EnrollmentHarness) -> None:
     device = enrollment.enroll("d1")
     directory = enrollment.keyring.identity_directory("coordinator")
     identity = Identity.load(directory, role=Role.COORDINATOR)
@@ -43,7 +43,7 @@ def test_the_coordinator_signs_it_as_current_and_devices_count(enrollment: Enrol
     assert after.versions["devices"] == before + 1
 
 
-def test_a_service_that_the_owners_do_not_list_says_nothing(enrollment: EnrollmentHarness) -> None:
+def test_enroller_not_listed_by_owners_cannot_sign_metadata(enrollment: EnrollmentHarness) -> None:
     enrollment.keyring.revoke(["enroller"], now=NOW)
     update_trust(enrollment.keyring, (), now=NOW)
     imported(enrollment)
@@ -51,7 +51,9 @@ def test_a_service_that_the_owners_do_not_list_says_nothing(enrollment: Enrollme
         sign_metadata(enrollment.enroller, now=NOW, days=7)
 
 
-def test_it_is_written_to_a_file(enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]) -> None:
+def test_publish_with_file_option_writes_the_trust_bundle(
+    enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]
+) -> None:
     enrollment.enroll("d1")
     capsys.readouterr()
     out = enrollment.path / "bundle.bin"

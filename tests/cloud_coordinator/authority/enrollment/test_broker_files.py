@@ -114,7 +114,7 @@ async def test_a_revoked_device_cannot_connect_any_more(enrollment: EnrollmentHa
             await client.close()
 
 
-async def test_the_services_authority_makes_no_gateway_for_a_listener_of_the_cloud(
+async def test_cloud_listener_rejects_enrolled_device_but_accepts_gateway(
     enrollment: EnrollmentHarness,
 ) -> None:
     enrollment.keyring.issue([NewMember(id="broker", role=MemberRole.BROKER, hosts=("localhost",))], now=NOW)
@@ -132,7 +132,7 @@ async def test_the_services_authority_makes_no_gateway_for_a_listener_of_the_clo
 
 
 @pytest.mark.parametrize("listed", LISTED)
-def test_patterns_admit_enrolled_devices_below_the_prefix_and_no_revoked_one(
+def test_acl_patterns_allow_enrolled_devices_and_deny_revoked_ones(
     enrollment: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch, listed: bool
 ) -> None:
     monkeypatch.setattr(render, "MAX_EXACT_DEVICES", 1)
@@ -155,7 +155,7 @@ def test_patterns_admit_enrolled_devices_below_the_prefix_and_no_revoked_one(
     ] == ["d-1", "d-2", "d-3"]
 
 
-def test_all_files_of_a_broker_change_at_once(tmp_path: Path) -> None:
+def test_broker_files_are_replaced_atomically(tmp_path: Path) -> None:
     for number in range(4):
         replace_all(tmp_path, {"acl": b"%d" % number, "crl.pem": b"%d" % number})
         assert {path.read_bytes() for path in (tmp_path / "current").iterdir()} == {b"%d" % number}
@@ -163,7 +163,7 @@ def test_all_files_of_a_broker_change_at_once(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir() if not path.name.startswith("v-")) == ["current"]
 
 
-def test_a_broker_reloads_although_something_old_cannot_be_deleted(enrollment: EnrollmentHarness) -> None:
+def test_broker_reloads_even_if_old_files_cannot_be_deleted(enrollment: EnrollmentHarness) -> None:
     settings = BrokerFiles(out=enrollment.path / "files", reload=("touch", str(enrollment.path / "reloaded")))
     settings.out.mkdir()
     (settings.out / f"v-{0:016}").touch()
@@ -171,11 +171,11 @@ def test_a_broker_reloads_although_something_old_cannot_be_deleted(enrollment: E
     assert (enrollment.path / "reloaded").exists()
 
 
-def test_the_inventory_survives_the_way_to_the_service(enrollment: EnrollmentHarness) -> None:
+def test_imported_inventory_matches_the_keyring(enrollment: EnrollmentHarness) -> None:
     assert load_inventory(enrollment.settings.authority / "inventory.toml") == inventory_of(enrollment.keyring)
 
 
-def test_an_id_that_the_authority_gave_to_somebody_else_is_noticed(enrollment: EnrollmentHarness) -> None:
+def test_id_both_enrolled_and_issued_raises_config_error(enrollment: EnrollmentHarness) -> None:
     enrollment.enroll("d1", device="d-07")
     enrollment.keyring.issue([NewMember(id="d-07", role=MemberRole.DEVICE, site="north")], now=NOW)
     assert run_command(["import", "--keys", str(enrollment.keyring.directory), "--dir", str(enrollment.directory)]) == 0
@@ -183,7 +183,7 @@ def test_an_id_that_the_authority_gave_to_somebody_else_is_noticed(enrollment: E
         write(enrollment, listed=False)
 
 
-def test_a_list_of_the_authority_that_grows_old_is_said_and_the_reload_is_run(
+def test_reload_runs_and_aging_crl_or_failed_reload_is_logged(
     enrollment: EnrollmentHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     mark = enrollment.path / "reloaded"

@@ -12,14 +12,14 @@ from fleetfed.shared.errors import ConfigError
 REQUIRED = 'identity = "identity"\nstate = "state"\nauthority = "authority"\n'
 
 
-def test_paths_begin_at_the_directory_of_the_service(tmp_path: Path) -> None:
+def test_relative_paths_resolve_against_the_service_directory(tmp_path: Path) -> None:
     (tmp_path / "enroll.toml").write_text(REQUIRED + '[broker]\nout = "files"\n')
     settings = load(tmp_path)
     assert settings.broker is not None
     assert (settings.state, settings.broker.out) == (tmp_path / "state", tmp_path / "files")
 
 
-def test_a_directory_without_a_service_names_the_command_that_creates_one(tmp_path: Path) -> None:
+def test_missing_config_error_suggests_the_init_command(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="fleetfed-enroll init"):
         load(tmp_path)
 
@@ -32,7 +32,7 @@ def test_a_directory_without_a_service_names_the_command_that_creates_one(tmp_pa
         ('[broker]\nout = "files"\ntopic_prefix = "lab/#"', "topic_prefix"),
     ],
 )
-def test_an_invalid_setting_is_named(tmp_path: Path, text: str, setting: str) -> None:
+def test_invalid_setting_error_names_the_setting(tmp_path: Path, text: str, setting: str) -> None:
     (tmp_path / "enroll.toml").write_text(REQUIRED + text)
     with pytest.raises(ConfigError, match=rf"\b{setting}\b"):
         load(tmp_path)

@@ -117,7 +117,9 @@ class Enrollment:
 
 @pytest.mark.slow
 @pytest.mark.smoke
-async def test_a_device_enrolls_takes_part_and_is_shut_out(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_enrolled_device_joins_rounds_until_it_is_revoked(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     rounds = {"quorum_fraction": 0.5, "quorum_minimum": 1, "start_when": 3}
     async with prepared(tmp_path, devices=3, cohort=2, rounds=rounds) as fleet:
         service = Enrollment(fleet)

@@ -41,7 +41,7 @@ def secret(text: str) -> bytes:
 # --- What is granted -------------------------------------------------------------------------------------------------
 
 
-def test_a_token_makes_a_device_that_everybody_believes(enrollment: EnrollmentHarness) -> None:
+def test_valid_token_yields_a_verifiable_device_certificate(enrollment: EnrollmentHarness) -> None:
     identity = enrollment.enroll("d1")
     certificate = enrollment.verifier().certificate(identity.encoded_certificate, now=NOW)
     own = enrollment.enroller.identity.certificate
@@ -53,7 +53,7 @@ def test_a_token_makes_a_device_that_everybody_believes(enrollment: EnrollmentHa
     assert not (enrollment.path / "d1" / enroll.PENDING).exists()
 
 
-def test_serials_of_both_authorities_never_meet(enrollment: EnrollmentHarness) -> None:
+def test_enroller_and_keyring_serials_do_not_overlap(enrollment: EnrollmentHarness) -> None:
     serials = [enrollment.enroll(f"d{n}").certificate.serial for n in range(3)]
     assert serials == [serials[0], serials[0] + 1, serials[0] + 2]
     assert max(member.serial for member in enrollment.keyring.members) < SERIALS <= serials[0]
@@ -69,14 +69,14 @@ def test_the_tls_certificate_is_for_the_devices_own_key(enrollment: EnrollmentHa
     assert (tls / "key.pem").stat().st_mode & 0o777 == 0o600
 
 
-def test_a_request_for_a_p256_key_is_as_good(enrollment: EnrollmentHarness) -> None:
+def test_csr_with_p256_key_is_accepted(enrollment: EnrollmentHarness) -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     request = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(key, hashes.SHA256())
     der = request.public_bytes(serialization.Encoding.DER)
     enrollment.enroller.answer(sealed(SigningKey.generate(), secret(enrollment.token()), tls_request=der), now=NOW)
 
 
-def test_an_answer_that_was_lost_comes_again_byte_for_byte(enrollment: EnrollmentHarness) -> None:
+def test_repeated_request_gets_identical_response_after_restart(enrollment: EnrollmentHarness) -> None:
     token = enrollment.token()
     request = enrollment.request("d1", token)
     first = enrollment.enroller.answer(request, now=NOW)
@@ -88,7 +88,7 @@ def test_an_answer_that_was_lost_comes_again_byte_for_byte(enrollment: Enrollmen
     assert enroll.accept_answer(enrollment.path / "d1", first).certificate.owner == "ward-3"
 
 
-def test_a_crash_before_the_commit_leaves_nothing_and_the_token_is_still_good(
+def test_crash_before_commit_stores_nothing_and_keeps_token_valid(
     enrollment: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     request = enrollment.request("d1", enrollment.token())
@@ -106,7 +106,7 @@ def test_a_crash_before_the_commit_leaves_nothing_and_the_token_is_still_good(
     assert len(enrollment.logged()) == 1
 
 
-def test_two_processes_share_one_register(enrollment: EnrollmentHarness) -> None:
+def test_two_enrollers_on_one_store_see_the_same_devices(enrollment: EnrollmentHarness) -> None:
     other = Enroller(enrollment.settings)
     try:
         token = other.create_token(owner="ward-3", site="north", lifetime=DAY, now=NOW).text
@@ -119,7 +119,7 @@ def test_two_processes_share_one_register(enrollment: EnrollmentHarness) -> None
         other.close()
 
 
-def test_the_audit_log_says_who_let_a_device_in_and_who_put_it_out(
+def test_audit_log_records_the_operator_of_enrollment_and_revocation(
     enrollment: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SUDO_USER", "alice")
@@ -156,18 +156,18 @@ def test_a_token_is_spent_by_its_first_use(enrollment: EnrollmentHarness) -> Non
     assert enrollment.rejection(enrollment.request("d2", token)) is RejectReason.SPENT_TOKEN
 
 
-def test_a_token_that_nobody_gave_out(enrollment: EnrollmentHarness) -> None:
+def test_unknown_token_is_rejected(enrollment: EnrollmentHarness) -> None:
     assert enrollment.rejection(sealed(SigningKey.generate(), bytes(16))) is RejectReason.BAD_TOKEN
     assert enrollment.rejection(sealed(SigningKey.generate(), b"")) is RejectReason.BAD_TOKEN
 
 
-def test_a_token_too_late(enrollment: EnrollmentHarness) -> None:
+def test_expired_token_is_rejected(enrollment: EnrollmentHarness) -> None:
     request = enrollment.request("d1", enrollment.token(lifetime=1000))
     assert enrollment.rejection(request, now=NOW + 1000) is RejectReason.EXPIRED
     enrollment.enroller.answer(request, now=NOW + 999)
 
 
-def test_a_token_that_was_rolled_back(enrollment: EnrollmentHarness) -> None:
+def test_revoked_token_is_rejected(enrollment: EnrollmentHarness) -> None:
     made = enrollment.enroller.create_token(owner="ward-3", site="north", lifetime=DAY, now=NOW)
     enrollment.enroller.revoke_token(made.token.label, now=NOW)
     assert enrollment.rejection(enrollment.request("d1", made.text)) is RejectReason.BAD_TOKEN
@@ -175,7 +175,7 @@ def test_a_token_that_was_rolled_back(enrollment: EnrollmentHarness) -> None:
         enrollment.enroller.revoke_token(made.token.label, now=NOW)
 
 
-def test_a_token_of_another_owner(enrollment: EnrollmentHarness) -> None:
+def test_token_of_another_owner_is_rejected(enrollment: EnrollmentHarness) -> None:
     token = secret(enrollment.token(owner="ward-4"))
     assert enrollment.rejection(sealed(SigningKey.generate(), token, owner="ward-3")) is RejectReason.WRONG_OWNER
 
@@ -190,7 +190,9 @@ def test_only_hashes_of_tokens_are_kept(enrollment: EnrollmentHarness) -> None:
     "desired_state",
     [{"site": "_"}, {"owner": ""}, {"owner": "Ward 3"}, {"site": "no/where"}, {"device": "g-north"}, {"device": "d/1"}],
 )
-def test_tokens_that_cannot_be(enrollment: EnrollmentHarness, desired_state: dict[str, Any]) -> None:
+def test_invalid_token_parameters_raise_config_error(
+    enrollment: EnrollmentHarness, desired_state: dict[str, Any]
+) -> None:
     with pytest.raises(ConfigError):
         enrollment.token(**desired_state)
 
@@ -198,20 +200,20 @@ def test_tokens_that_cannot_be(enrollment: EnrollmentHarness, desired_state: dic
 # --- Keys ------------------------------------------------------------------------------------------------------------
 
 
-def test_a_request_signed_by_another_key_than_the_one_it_is_for(enrollment: EnrollmentHarness) -> None:
+def test_request_signed_with_the_wrong_key_is_rejected(enrollment: EnrollmentHarness) -> None:
     request = bytearray(sealed(SigningKey.generate(), secret(enrollment.token())))
     request[4:36] = SigningKey.generate().public
     assert enrollment.rejection(bytes(request)) is RejectReason.BAD_SIGNATURE
 
 
-def test_a_tls_request_that_its_own_key_did_not_sign(enrollment: EnrollmentHarness) -> None:
+def test_csr_with_invalid_signature_is_rejected(enrollment: EnrollmentHarness) -> None:
     der = bytearray(csr.request(bytes(32), "d"))
     der[-1] ^= 1
     request = sealed(SigningKey.generate(), secret(enrollment.token()), tls_request=bytes(der))
     assert enrollment.rejection(request) is RejectReason.BAD_SIGNATURE
 
 
-def test_a_tls_request_that_is_none_or_for_a_weak_key(enrollment: EnrollmentHarness) -> None:
+def test_malformed_or_weak_key_csr_is_rejected(enrollment: EnrollmentHarness) -> None:
     weak = rsa.generate_private_key(65537, 1024)
     built = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([])).sign(weak, hashes.SHA256())
     for der in (b"\x30\x00", built.public_bytes(serialization.Encoding.DER)):
@@ -219,26 +221,26 @@ def test_a_tls_request_that_is_none_or_for_a_weak_key(enrollment: EnrollmentHarn
         assert enrollment.rejection(request) is RejectReason.MALFORMED
 
 
-def test_the_same_key_under_a_second_token_is_a_clone(enrollment: EnrollmentHarness) -> None:
+def test_key_reused_with_second_token_is_rejected_as_clone(enrollment: EnrollmentHarness) -> None:
     key = SigningKey.generate()
     enrollment.enroller.answer(sealed(key, secret(enrollment.token())), now=NOW)
     assert enrollment.rejection(sealed(key, secret(enrollment.token()), hardware="SN-2")) is RejectReason.CLONED_KEY
 
 
-def test_a_key_stays_known_after_its_device_was_revoked(enrollment: EnrollmentHarness) -> None:
+def test_key_of_revoked_device_cannot_enroll_again(enrollment: EnrollmentHarness) -> None:
     identity = enrollment.enroll("d1")
     enrollment.enroller.revoke([identity.certificate.id], now=NOW)
     assert enrollment.rejection(sealed(identity.key, secret(enrollment.token()))) is RejectReason.CLONED_KEY
 
 
-def test_the_same_tls_key_in_two_devices_is_a_clone(enrollment: EnrollmentHarness) -> None:
+def test_tls_key_reused_by_second_device_is_rejected_as_clone(enrollment: EnrollmentHarness) -> None:
     der = csr.request(bytes(32), "d")
     enrollment.enroller.answer(sealed(SigningKey.generate(), secret(enrollment.token()), tls_request=der), now=NOW)
     again = sealed(SigningKey.generate(), secret(enrollment.token()), tls_request=der, hardware="SN-2")
     assert enrollment.rejection(again) is RejectReason.CLONED_KEY
 
 
-def test_one_piece_of_hardware_has_one_device_and_a_new_one_begins_as_spent(enrollment: EnrollmentHarness) -> None:
+def test_hardware_reenrolls_only_after_revocation_with_budget_spent(enrollment: EnrollmentHarness) -> None:
     first = enrollment.enroll("d1")
     second = sealed(SigningKey.generate(), secret(enrollment.token()), hardware="SN-d1")
     assert enrollment.rejection(second) is RejectReason.CLONED_KEY
@@ -249,14 +251,14 @@ def test_one_piece_of_hardware_has_one_device_and_a_new_one_begins_as_spent(enro
     assert answer.id != first.certificate.id
 
 
-def test_an_operator_who_knows_better_says_what_is_spent(enrollment: EnrollmentHarness) -> None:
+def test_token_overrides_the_spent_privacy_budget(enrollment: EnrollmentHarness) -> None:
     enrollment.enroller.revoke([enrollment.enroll("d1").certificate.id], now=NOW)
     request = sealed(SigningKey.generate(), secret(enrollment.token(spent=40)), hardware="SN-d1")
     assert ANSWER.open(enrollment.enroller.answer(request, now=NOW)).body.spent == 40
     assert enrollment.enroll("d3", spent=7).spent == 7
 
 
-def test_an_id_is_given_out_once(enrollment: EnrollmentHarness) -> None:
+def test_device_id_is_never_reused(enrollment: EnrollmentHarness) -> None:
     one, two = enrollment.token(device="d-07"), enrollment.token(device="d-07")
     enrollment.enroll("d1", token=one)
     assert enrollment.rejection(enrollment.request("d2", two)) is RejectReason.CLONED_KEY
@@ -267,11 +269,11 @@ def test_an_id_is_given_out_once(enrollment: EnrollmentHarness) -> None:
 # --- Sizes and fleets ------------------------------------------------------------------------------------------------
 
 
-def test_a_request_that_is_too_large(enrollment: EnrollmentHarness) -> None:
+def test_oversized_request_is_rejected(enrollment: EnrollmentHarness) -> None:
     assert enrollment.rejection(REQUEST.magic + bytes(MAX_REQUEST)) is RejectReason.TOO_LARGE
 
 
-def test_a_request_of_another_fleet(enrollment: EnrollmentHarness) -> None:
+def test_request_for_another_fleet_is_rejected(enrollment: EnrollmentHarness) -> None:
     request = sealed(SigningKey.generate(), secret(enrollment.token()), fleet="other")
     assert enrollment.rejection(request) is RejectReason.WRONG_FLEET
 
@@ -279,7 +281,7 @@ def test_a_request_of_another_fleet(enrollment: EnrollmentHarness) -> None:
 # --- Renewal ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_renewal_needs_no_token_and_changes_nothing_but_the_end(enrollment: EnrollmentHarness) -> None:
+def test_renewal_without_token_changes_only_validity_and_serial(enrollment: EnrollmentHarness) -> None:
     before = enrollment.enroll("d1", url="https://localhost")
     later = NOW + 16 * DAY
     after = enrollment.renew("d1", now=later)
@@ -293,7 +295,7 @@ def test_a_renewal_needs_no_token_and_changes_nothing_but_the_end(enrollment: En
         verifier.certificate(each.encoded_certificate, now=later)
 
 
-def test_a_renewal_whose_answer_was_lost_is_not_issued_twice(enrollment: EnrollmentHarness) -> None:
+def test_repeated_renewal_request_issues_only_one_certificate(enrollment: EnrollmentHarness) -> None:
     enrollment.enroll("d1", url="https://localhost")
     later = NOW + 16 * DAY
     request = enroll.renewal_request(enrollment.path / "d1", now=later)
@@ -310,7 +312,7 @@ def serial_in(data: bytes) -> int:
     return certificates.verify(sealed_.body.certificate, sealed_.key).serial
 
 
-def test_a_certificate_of_the_services_earlier_identity_is_renewed_at_once(enrollment: EnrollmentHarness) -> None:
+def test_certificate_from_previous_enroller_is_renewed_immediately(enrollment: EnrollmentHarness) -> None:
     before = enrollment.enroll("d1", url="https://localhost").certificate
     successor = NewMember(id="enroller-2", role=MemberRole.ENROLLER, hosts=("localhost",))
     enrollment.keyring.issue([successor], now=NOW)
@@ -324,18 +326,18 @@ def test_a_certificate_of_the_services_earlier_identity_is_renewed_at_once(enrol
     assert enrollment.renew("d1", now=NOW + 2 * DAY).certificate == after
 
 
-def test_a_revoked_device_renews_nothing(enrollment: EnrollmentHarness) -> None:
+def test_renewal_by_revoked_device_is_rejected(enrollment: EnrollmentHarness) -> None:
     identity = enrollment.enroll("d1", url="https://localhost")
     enrollment.enroller.revoke([identity.certificate.id], now=NOW)
     request = enroll.renewal_request(enrollment.path / "d1", now=NOW + 16 * DAY)
     assert enrollment.rejection(request, now=NOW + 16 * DAY) is RejectReason.REVOKED
 
 
-def test_a_key_that_was_never_enrolled_renews_nothing(enrollment: EnrollmentHarness) -> None:
+def test_renewal_with_unenrolled_key_is_rejected(enrollment: EnrollmentHarness) -> None:
     assert enrollment.rejection(sealed(SigningKey.generate(), b"", purpose=Purpose.RENEW)) is RejectReason.NOT_ENROLLED
 
 
-def test_who_sleeps_for_too_long_enrolls_anew(enrollment: EnrollmentHarness) -> None:
+def test_renewal_after_the_grace_period_is_rejected(enrollment: EnrollmentHarness) -> None:
     enrollment.enroll("d1", url="https://localhost")
     last = NOW + 90 * DAY
     request = enroll.renewal_request(enrollment.path / "d1", now=last)
@@ -351,7 +353,7 @@ def test_who_sleeps_for_too_long_enrolls_anew(enrollment: EnrollmentHarness) -> 
         ({"fleet": "other"}, RejectReason.WRONG_FLEET),
     ],
 )
-def test_a_renewal_that_would_change_something(
+def test_renewal_with_changed_identity_fields_is_rejected(
     enrollment: EnrollmentHarness, changes: dict[str, object], reason: RejectReason
 ) -> None:
     identity = enrollment.enroll("d1")
@@ -364,7 +366,7 @@ def test_a_renewal_that_would_change_something(
 # --- Revocation ------------------------------------------------------------------------------------------------------
 
 
-def test_all_certificates_of_a_revoked_device_are_on_the_list(enrollment: EnrollmentHarness) -> None:
+def test_revoking_a_device_revokes_all_its_certificates(enrollment: EnrollmentHarness) -> None:
     first = enrollment.enroll("d1", url="https://localhost").certificate
     second = enrollment.renew("d1", now=NOW + 16 * DAY).certificate
     other = enrollment.enroll("d2").certificate
@@ -381,7 +383,7 @@ def test_all_certificates_of_a_revoked_device_are_on_the_list(enrollment: Enroll
     assert own_message(message or b"", Revocations)[0].serials == (first.serial, second.serial, other.serial)
 
 
-def test_a_list_keeps_what_others_revoked_and_goes_above_their_version(enrollment: EnrollmentHarness) -> None:
+def test_revocation_list_merges_other_lists_with_a_higher_version(enrollment: EnrollmentHarness) -> None:
     theirs = Revocations(version=7, serials=(3, 9), for_devices=(3,))
     identity = enrollment.enroll("d1")
     _, message = enrollment.enroller.revoke([identity.certificate.id], now=NOW, others=(theirs,))
@@ -394,7 +396,7 @@ def test_a_list_keeps_what_others_revoked_and_goes_above_their_version(enrollmen
     assert again == message
 
 
-def test_a_gateway_cannot_be_revoked_here(enrollment: EnrollmentHarness) -> None:
+def test_enroller_cannot_revoke_a_gateway(enrollment: EnrollmentHarness) -> None:
     with pytest.raises(ConfigError, match="not enrolled here"):
         enrollment.enroller.revoke(["g-north"], now=NOW)
     with pytest.raises(ConfigError, match="not enrolled here"):
@@ -405,9 +407,7 @@ def test_a_gateway_cannot_be_revoked_here(enrollment: EnrollmentHarness) -> None
 
 
 @pytest.mark.parametrize("role", [role for role in Role if role is not Role.DEVICE])
-def test_no_verifier_believes_another_role_that_the_service_certified(
-    enrollment: EnrollmentHarness, role: Role
-) -> None:
+def test_verifiers_reject_non_device_certificate_from_enroller(enrollment: EnrollmentHarness, role: Role) -> None:
     key = SigningKey.generate()
     certificate = Certificate(
         serial=SERIALS * enrollment.enroller.identity.certificate.serial + 99,
@@ -427,7 +427,7 @@ def test_no_verifier_believes_another_role_that_the_service_certified(
         assert caught.value.reason is RejectReason.BAD_CERTIFICATE
 
 
-def test_who_was_not_told_of_the_service_believes_none_of_its_devices(enrollment: EnrollmentHarness) -> None:
+def test_verifier_without_enroller_key_rejects_enrolled_devices(enrollment: EnrollmentHarness) -> None:
     coordinator = Identity.load(enrollment.keyring.identity_directory("coordinator"))
     encoded = enrollment.enroll("d1").encoded_certificate
     with pytest.raises(RemoteProtocolError) as caught:
@@ -436,7 +436,7 @@ def test_who_was_not_told_of_the_service_believes_none_of_its_devices(enrollment
     enrollment.verifier().certificate(encoded, now=NOW)
 
 
-def test_randomness_makes_the_token(enrollment: EnrollmentHarness) -> None:
+def test_generated_tokens_are_unique(enrollment: EnrollmentHarness) -> None:
     seen = {enrollment.token() for _ in range(20)}
     assert len(seen) == 20
     assert os.urandom(16) not in {secret(each) for each in seen}

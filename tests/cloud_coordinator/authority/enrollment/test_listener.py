@@ -27,7 +27,7 @@ async def silent_connections(port: int, addresses: list[str]) -> AsyncIterator[l
             writer.close()
 
 
-async def test_a_handshake_that_never_begins_is_cut_off(enrollment: EnrollmentHarness) -> None:
+async def test_connection_without_handshake_is_closed_after_timeout(enrollment: EnrollmentHarness) -> None:
     async with (
         serving(enrollment, seconds=0.1) as (service, _),
         silent_connections(port_of(service), ["127.0.0.1"]) as (reader,),
@@ -37,7 +37,7 @@ async def test_a_handshake_that_never_begins_is_cut_off(enrollment: EnrollmentHa
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has all of 127.0.0.0/8")
 @pytest.mark.parametrize(("addresses", "kept"), [(1, 32), (10, 127), (200, 127)])
-async def test_a_device_enrolls_while_strangers_hold_many_slow_connections(
+async def test_device_enrolls_during_a_flood_of_idle_connections(
     enrollment: EnrollmentHarness, addresses: int, kept: int
 ) -> None:
     strangers = [f"127.0.1.{1 + number % addresses}" for number in range(200)]
@@ -61,5 +61,5 @@ async def test_a_device_enrolls_while_strangers_hold_many_slow_connections(
         ("2001:db8:0:1::1", "2001:db8:0:1::/64"),
     ],
 )
-def test_the_addresses_of_one_household_share_a_limit(address: str, name: str) -> None:
+def test_addresses_of_one_network_share_a_rate_limit_key(address: str, name: str) -> None:
     assert household(address) == name

@@ -96,7 +96,7 @@ def _at(enrollment: EnrollmentHarness, now: int) -> Any:
     return lambda data, *, purpose=None, **_: answer(data, now=now, purpose=purpose)
 
 
-async def test_a_rejection_comes_back_with_its_reason_and_the_request_is_kept(
+async def test_rejected_enrollment_prints_reason_and_keeps_pending_request(
     enrollment: EnrollmentHarness, capsys: pytest.CaptureFixture[str]
 ) -> None:
     token = enrollment.token()
@@ -122,7 +122,7 @@ async def test_a_rejection_comes_back_with_its_reason_and_the_request_is_kept(
     assert not (directory / "fleet.toml").exists()
 
 
-async def test_an_answer_lost_on_the_way_is_fetched_again(enrollment: EnrollmentHarness) -> None:
+async def test_resent_request_returns_the_same_response(enrollment: EnrollmentHarness) -> None:
     async with serving(enrollment) as (_, url):
         request = enrollment.request("d1", enrollment.token(), url=url)
         first = await asyncio.to_thread(send, url, Purpose.ENROLL, request, ca=enrollment.ca)
@@ -131,7 +131,7 @@ async def test_an_answer_lost_on_the_way_is_fetched_again(enrollment: Enrollment
     assert len(enrollment.logged()) == 1
 
 
-async def test_a_service_of_another_authority_is_told_nothing(enrollment: EnrollmentHarness, tmp_path: Path) -> None:
+async def test_request_is_not_sent_to_an_unverified_server(enrollment: EnrollmentHarness, tmp_path: Path) -> None:
     other = EnrollmentHarness(tmp_path / "other")
     try:
         async with serving(enrollment) as (_, url):
@@ -144,7 +144,7 @@ async def test_a_service_of_another_authority_is_told_nothing(enrollment: Enroll
         other.enroller.close()
 
 
-async def test_an_enrollment_does_not_pass_as_a_renewal(enrollment: EnrollmentHarness) -> None:
+async def test_enrollment_request_at_renewal_endpoint_is_rejected(enrollment: EnrollmentHarness) -> None:
     async with serving(enrollment) as (_, url):
         request = enrollment.request("d1", enrollment.token())
         with pytest.raises(RemoteProtocolError) as caught:
@@ -174,7 +174,7 @@ POST = b"POST /v1/enroll HTTP/1.1\r\nHost: localhost\r\n"
     ],
     ids=lambda value: repr(value)[-50:],
 )
-async def test_what_nobody_should_send(
+async def test_invalid_http_request_gets_error_status_and_changes_nothing(
     enrollment: EnrollmentHarness, data: bytes, status: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     before = enrollment.snapshot()
@@ -185,13 +185,13 @@ async def test_what_nobody_should_send(
 
 
 @pytest.mark.parametrize("data", [b"", b"POST /v1/en", POST + b"Content-Length: 10\r\n\r\nabc"])
-async def test_a_request_that_never_ends_is_cut_off(enrollment: EnrollmentHarness, data: bytes) -> None:
+async def test_incomplete_request_is_closed_after_timeout(enrollment: EnrollmentHarness, data: bytes) -> None:
     async with serving(enrollment, seconds=1.0) as (service, _):
         with contextlib.suppress(ConnectionError):
             assert await raw(enrollment, port_of(service), data) == b""
 
 
-async def test_one_address_asks_only_so_often(enrollment: EnrollmentHarness) -> None:
+async def test_requests_are_rate_limited_per_address(enrollment: EnrollmentHarness) -> None:
     async with serving(enrollment, per_minute=2) as (service, url):
         port = port_of(service)
         assert [(await get(enrollment, port, "/v1/revocations"))[0] for _ in range(3)] == [404, 404, 429]
@@ -201,7 +201,7 @@ async def test_one_address_asks_only_so_often(enrollment: EnrollmentHarness) -> 
     assert enrollment.enroller.rejected[RejectReason.OVERLOADED] == 2
 
 
-async def test_a_full_disk_is_said_and_nothing_is_lost(
+async def test_full_disk_returns_503_and_service_recovers(
     enrollment: EnrollmentHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object, **__: object) -> bytes:
@@ -216,7 +216,7 @@ async def test_a_full_disk_is_said_and_nothing_is_lost(
         assert await asyncio.to_thread(send, url, Purpose.ENROLL, request, ca=enrollment.ca)
 
 
-async def test_anybody_reads_the_revocation_list(enrollment: EnrollmentHarness) -> None:
+async def test_revocation_list_is_served_without_authentication(enrollment: EnrollmentHarness) -> None:
     identity = enrollment.enroll("d1")
     async with serving(enrollment) as (service, _):
         assert (await get(enrollment, port_of(service), "/v1/revocations"))[0] == 404

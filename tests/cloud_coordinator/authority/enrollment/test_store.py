@@ -29,7 +29,7 @@ def test_records_survive_a_restart(tmp_path: Path) -> None:
         assert store.certificates("d-1") == store.certificates() == [CERTIFICATE]
 
 
-def test_a_corrupt_register_is_named_with_its_remedy(tmp_path: Path) -> None:
+def test_corrupt_database_error_names_the_file_and_remedy(tmp_path: Path) -> None:
     path = tmp_path / "enroll.sqlite"
     EnrollmentStore(path).close()
     path.write_bytes(path.read_bytes()[:4096].ljust(path.stat().st_size, b"A"))
@@ -37,7 +37,7 @@ def test_a_corrupt_register_is_named_with_its_remedy(tmp_path: Path) -> None:
         EnrollmentStore(path)
 
 
-def test_a_register_of_a_later_version_is_rejected(tmp_path: Path) -> None:
+def test_database_with_newer_schema_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "enroll.sqlite"
     EnrollmentStore(path).close()
     with closing(sqlite3.connect(path)) as newer, newer:

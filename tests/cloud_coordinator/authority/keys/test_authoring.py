@@ -30,19 +30,19 @@ def test_each_role_of_a_root_has_its_own_keys_and_threshold() -> None:
 @pytest.mark.parametrize(
     ("path", "roles"), [(files.DIRECTORY, [tuf.DEVICES]), (files.POLICY, []), (files.AUTHORITIES, [])]
 )
-def test_no_online_service_may_sign_a_file_of_the_owners(path: str, roles: list[str]) -> None:
+def test_owner_files_are_not_delegated_to_online_roles(path: str, roles: list[str]) -> None:
     delegations = authoring.targets(1, NOW, {}, rounds=[key("c")], devices=[key("e")]).signed.delegations
     assert delegations is not None
     assert [name for name, _ in delegations.get_roles_for_target(path)] == roles
 
 
-def test_without_an_enrollment_service_nobody_may_list_devices() -> None:
+def test_device_directory_is_not_delegated_without_an_enroller() -> None:
     delegations = authoring.targets(1, NOW, {}, rounds=[key("c")], devices=[]).signed.delegations
     assert delegations is not None
     assert not list(delegations.get_roles_for_target(files.DIRECTORY))
 
 
-def test_each_part_pins_the_version_and_the_bytes_of_the_part_below() -> None:
+def test_metadata_chain_pins_versions_and_hashes() -> None:
     targets, directory = authoring.devices(3, NOW, Directory(revocations=9))
     snapshot = authoring.snapshot(5, NOW, {tuf.DEVICES_META: targets.to_bytes()})
     timestamp = authoring.timestamp(8, NOW, snapshot.to_bytes(), issued=NOW - 1)

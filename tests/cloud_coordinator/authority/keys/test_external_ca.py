@@ -35,7 +35,7 @@ def add_ca(path: Path, crl: bytes) -> int:
 @pytest.mark.parametrize(
     "engine", [EmbeddedBroker, pytest.param(MosquittoProcess, marks=pytest.mark.needs("mosquitto"))]
 )
-async def test_a_broker_accepts_the_companys_certificate_until_it_is_revoked(tmp_path: Path, engine: type) -> None:
+async def test_broker_accepts_external_ca_certificate_until_revoked(tmp_path: Path, engine: type) -> None:
     now, acme, key = unix_ms(), company(tmp_path, "acme"), new_key()
     keyring = Keyring.create(tmp_path / "keys", "demo", now=now)
     keyring.issue([NewMember(id="broker", role=MemberRole.BROKER, hosts=("127.0.0.1",))], now=now)
@@ -76,7 +76,7 @@ async def test_a_broker_accepts_the_companys_certificate_until_it_is_revoked(tmp
     assert not await accepted()
 
 
-def test_a_list_that_brokers_would_reject_changes_nothing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_external_crl_is_rejected_without_changes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     now, acme = unix_ms(), company(tmp_path, "acme")
     keyring = Keyring.create(tmp_path / "keys", "demo", now=now)
     before = keyring.crl_file().read_bytes()

@@ -22,7 +22,7 @@ def keyring(tmp_path: Path) -> Keyring:
     return Keyring.create(tmp_path / "keys", "demo", now=unix_ms())
 
 
-def test_the_access_list_follows_the_register(keyring: Keyring) -> None:
+def test_inventory_reflects_issued_and_revoked_members(keyring: Keyring) -> None:
     keyring.issue(
         [
             NewMember(id="c", role=MemberRole.COORDINATOR),
@@ -70,7 +70,7 @@ def test_a_broker_cannot_serve_two_coordinators(keyring: Keyring) -> None:
     assert (inventory.sites, inventory.denied) == ({"_": "c-2"}, ("c-1",))
 
 
-def test_access_list_keeps_plans_from_limited_roles_and_models_from_a_key_publisher(keyring: Keyring) -> None:
+def test_acl_denies_plans_to_limited_roles_and_models_to_key_publisher(keyring: Keyring) -> None:
     people = [
         NewMember(id="fleet", role=MemberRole.OPERATOR),
         NewMember(id="site", role=MemberRole.OPERATOR, site="north"),

@@ -40,7 +40,7 @@ def tls_files(keyring: Keyring, member: str) -> TlsFiles:
     return TlsFiles(directory / "ca.pem", directory / "cert.pem", directory / "key.pem")
 
 
-def test_an_issued_identity_loads_and_its_signatures_are_believed(keyring: Keyring) -> None:
+def test_issued_identity_loads_and_its_certificate_verifies(keyring: Keyring) -> None:
     keyring.issue([device("d-01"), NewMember(id="op", role=MemberRole.OPERATOR, owner="ward-3")], now=unix_ms())
     make_trust(keyring, now=unix_ms())
     one = Identity.load(keyring.identity_directory("d-01"), role=Role.DEVICE)
@@ -112,7 +112,7 @@ def handshake(keyring: Keyring, member: str) -> str:
     return seen[0]
 
 
-def test_revocation_lists_grow_and_never_go_back(keyring: Keyring) -> None:
+def test_each_revocation_extends_the_list_and_bumps_its_version(keyring: Keyring) -> None:
     keyring.issue([device(f"d-{n}") for n in range(3)], now=unix_ms())
     make_trust(keyring, now=unix_ms())
     verifier = Identity.load(keyring.identity_directory("d-2")).verifier()
@@ -127,7 +127,7 @@ def test_revocation_lists_grow_and_never_go_back(keyring: Keyring) -> None:
     assert versions == [(1, (1,)), (2, (1, 2))]
 
 
-def test_a_crash_between_register_and_lists_is_made_good(keyring: Keyring) -> None:
+def test_revocation_list_lost_in_a_crash_is_regenerated(keyring: Keyring) -> None:
     keyring.issue([device("d-0"), device("d-1")], now=unix_ms())
     keyring.revoke(["d-0"], now=unix_ms())
     (keyring.directory / "revocations.bin").unlink()
@@ -160,7 +160,7 @@ def test_a_revoked_id_may_be_issued_again_once_its_directory_is_gone(keyring: Ke
         (device("g-1"), "already has an identity"),
     ],
 )
-def test_what_cannot_be_granted_leaves_no_trace(keyring: Keyring, desired_state: NewMember, words: str) -> None:
+def test_batch_with_invalid_member_issues_nothing(keyring: Keyring, desired_state: NewMember, words: str) -> None:
     keyring.issue([NewMember(id="g-1", role=MemberRole.GATEWAY, site="taken")], now=unix_ms())
     before = sorted(path for path in keyring.directory.rglob("*"))
     with pytest.raises(ConfigError, match=words):
@@ -176,7 +176,7 @@ def test_keys_are_never_overwritten(keyring: Keyring) -> None:
     assert (keyring.directory / "authority.key").read_bytes() == before
 
 
-def test_damage_is_named(keyring: Keyring, tmp_path: Path) -> None:
+def test_missing_or_corrupt_keyring_raises_error_with_remedy(keyring: Keyring, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="keys init"):
         Keyring.load(tmp_path / "elsewhere")
     path = keyring.directory / "members.json"
@@ -189,13 +189,13 @@ def test_damage_is_named(keyring: Keyring, tmp_path: Path) -> None:
         Keyring.load(keyring.directory)
 
 
-def test_the_register_survives_a_reload(keyring: Keyring) -> None:
+def test_issued_members_persist_across_reload(keyring: Keyring) -> None:
     issued = keyring.issue([device("d-1"), device("d-2")], now=unix_ms())
     again = Keyring.load(keyring.directory)
     assert [asdict(member) for member in again.members] == [asdict(member) for member in issued]
 
 
-def test_what_an_enrollment_service_revoked_stays_on_the_authoritys_list(tmp_path: Path) -> None:
+def test_authority_list_keeps_enroller_revocations(tmp_path: Path) -> None:
     keyring = Keyring.create(tmp_path / "keys", "demo", now=unix_ms())
     keyring.issue([NewMember(id="d-1", role=MemberRole.DEVICE, site="north")], now=unix_ms())
     theirs = 5 << 32 | 7
@@ -209,7 +209,7 @@ def test_what_an_enrollment_service_revoked_stays_on_the_authoritys_list(tmp_pat
     assert listed(keyring).version > 11
 
 
-def test_an_enroller_has_a_server_certificate_and_its_key_is_pinned_in_what_is_issued_later(tmp_path: Path) -> None:
+def test_enroller_requires_a_host_and_is_an_authority_until_revoked(tmp_path: Path) -> None:
     keyring = Keyring.create(tmp_path / "keys", "demo", now=unix_ms())
     with pytest.raises(ConfigError, match="--host"):
         keyring.issue([NewMember(id="enroller", role=MemberRole.ENROLLER)], now=unix_ms())
@@ -225,7 +225,7 @@ def test_an_enroller_has_a_server_certificate_and_its_key_is_pinned_in_what_is_i
     assert len(keyring.authorities()) == 1
 
 
-def test_the_short_list_has_every_entry_that_is_not_known_to_be_a_devices(tmp_path: Path) -> None:
+def test_short_revocation_list_omits_only_known_device_serials(tmp_path: Path) -> None:
     keyring = Keyring.create(tmp_path / "keys", "demo", now=unix_ms())
     roles = {"d-1": MemberRole.DEVICE, "g-1": MemberRole.GATEWAY}
     keyring.issue([NewMember(id=name, role=role, site="north") for name, role in roles.items()], now=unix_ms())
@@ -243,7 +243,7 @@ def listed(keyring: Keyring) -> Revocations:
     return verifier.open(message, Revocations, kind=MessageKind.REVOCATIONS, now=unix_ms())[0]
 
 
-def test_a_keyring_sees_what_another_process_has_issued(keyring: Keyring) -> None:
+def test_keyring_sees_members_issued_by_another_process(keyring: Keyring) -> None:
     keyring.issue([device("d-1")], now=unix_ms())
     Keyring.load(keyring.directory).issue([device("d-2")], now=unix_ms())
     keyring.issue([device("d-3")], now=unix_ms())

@@ -24,7 +24,7 @@ LIST = "id,role,site\nd-1,device,north\nd-2,device,north\n"
         "# the north ward\n" + LIST[:-1],
     ],
 )
-def test_lists_of_spreadsheets_are_read(tmp_path: Path, text: str) -> None:
+def test_spreadsheet_csv_is_parsed_in_utf8_and_utf16(tmp_path: Path, text: str) -> None:
     path = tmp_path / "fleet.csv"
     for encoding in ("utf-8", "utf-16"):
         path.write_text(text.removeprefix("\ufeff") if encoding == "utf-16" else text, encoding=encoding, newline="")
@@ -35,7 +35,7 @@ def test_lists_of_spreadsheets_are_read(tmp_path: Path, text: str) -> None:
         ]
 
 
-def test_days_and_hosts(tmp_path: Path) -> None:
+def test_days_and_hosts_columns_are_parsed_with_defaults(tmp_path: Path) -> None:
     path = tmp_path / "fleet.csv"
     path.write_text("id,role,days,hosts\nb-1,broker,30.0,a.example b.example\nb-2,broker,,c.example\n")
     members = read_members(path, {"days": 7})
@@ -62,7 +62,7 @@ def test_days_and_hosts(tmp_path: Path) -> None:
         ("PK\x03\x04\x14", "save it as CSV"),
     ],
 )
-def test_a_list_that_is_not_clear_is_rejected_with_its_line(tmp_path: Path, text: str, says: str) -> None:
+def test_invalid_member_list_error_names_the_file_and_line(tmp_path: Path, text: str, says: str) -> None:
     path = tmp_path / "fleet.csv"
     path.write_text(text)
     with pytest.raises(ConfigError, match=says) as caught:

@@ -23,7 +23,7 @@ from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.trust import MAX_BUNDLE, Directory, TrustBundle
 
 
-def test_the_coordinator_signs_again_at_half_life_and_no_sooner(keyring: Keyring, tmp_path: Path) -> None:
+def test_coordinator_renews_metadata_at_half_its_lifetime(keyring: Keyring, tmp_path: Path) -> None:
     coordinator = online(keyring, tmp_path)
     coordinator.start(now=NOW)
     first = coordinator.bundle
@@ -36,7 +36,7 @@ def test_the_coordinator_signs_again_at_half_life_and_no_sooner(keyring: Keyring
     assert device.take(coordinator.bundle, now=NOW + DAY // 2)
 
 
-def test_what_a_clock_that_was_ahead_signed_is_signed_again(keyring: Keyring, tmp_path: Path) -> None:
+def test_metadata_signed_with_a_future_clock_is_signed_again(keyring: Keyring, tmp_path: Path) -> None:
     trust, member = online(keyring, tmp_path), keeper(keyring, tmp_path)
     trust.start(now=NOW + 40 * DAY)
     assert member.take(trust.bundle, now=NOW)
@@ -49,7 +49,7 @@ def test_what_a_clock_that_was_ahead_signed_is_signed_again(keyring: Keyring, tm
     assert not anew.is_due(NOW)
 
 
-def test_a_coordinator_that_lost_its_state_is_still_believed(keyring: Keyring, tmp_path: Path) -> None:
+def test_device_accepts_metadata_after_coordinator_state_loss(keyring: Keyring, tmp_path: Path) -> None:
     coordinator, device = online(keyring, tmp_path), keeper(keyring, tmp_path)
     for step in range(5):
         coordinator.offer(owners(keyring).bundle(), now=NOW + step)
@@ -60,13 +60,13 @@ def test_a_coordinator_that_lost_its_state_is_still_believed(keyring: Keyring, t
     assert device.take(anew.bundle, now=NOW + DAY // 4)
 
 
-def test_a_coordinator_without_the_keys_says_which_are_missing(keyring: Keyring, tmp_path: Path) -> None:
+def test_missing_online_key_error_names_the_key_file(keyring: Keyring, tmp_path: Path) -> None:
     (keyring.identity_directory("coordinator") / "trust" / "timestamp.key").unlink()
     with pytest.raises(ConfigError, match=r"timestamp\.key"):
         online(keyring, tmp_path).start(now=NOW)
 
 
-def test_expired_targets_cannot_be_called_current(keyring: Keyring, tmp_path: Path) -> None:
+def test_renewal_with_expired_targets_fails_as_stale(keyring: Keyring, tmp_path: Path) -> None:
     coordinator = online(keyring, tmp_path)
     coordinator.start(now=NOW)
     with pytest.raises(RemoteProtocolError) as error:
@@ -75,7 +75,7 @@ def test_expired_targets_cannot_be_called_current(keyring: Keyring, tmp_path: Pa
     assert coordinator.store.status(NOW + 80 * DAY)["warnings"] != []
 
 
-def test_what_owners_did_not_sign_is_not_published(keyring: Keyring, tmp_path: Path) -> None:
+def test_bundle_not_signed_by_owners_is_rejected(keyring: Keyring, tmp_path: Path) -> None:
     coordinator = online(keyring, tmp_path)
     coordinator.start(now=NOW)
     before = coordinator.bundle
@@ -92,7 +92,7 @@ def test_what_owners_did_not_sign_is_not_published(keyring: Keyring, tmp_path: P
         assert coordinator.bundle == before
 
 
-def test_the_enrollment_services_word_joins_without_the_owners(keyring: Keyring, tmp_path: Path) -> None:
+def test_enroller_metadata_is_merged_without_owner_signatures(keyring: Keyring, tmp_path: Path) -> None:
     issued = keyring.issue([NewMember(id="enroll", role=MemberRole.ENROLLER, hosts=("localhost",))], now=NOW)
     assert update_trust(keyring, issued, now=NOW) == []
     coordinator = online(keyring, tmp_path)
@@ -113,9 +113,7 @@ def test_the_enrollment_services_word_joins_without_the_owners(keyring: Keyring,
     assert coordinator.store.trust.directory == device.trust.directory
 
 
-def test_the_enrollment_services_word_joins_beside_newer_targets_than_it_knows(
-    keyring: Keyring, tmp_path: Path
-) -> None:
+def test_enroller_metadata_with_old_targets_keeps_the_newer_targets(keyring: Keyring, tmp_path: Path) -> None:
     issued = keyring.issue([NewMember(id="enroll", role=MemberRole.ENROLLER, hosts=("localhost",))], now=NOW)
     update_trust(keyring, issued, now=NOW)
     known = codec.decode(TrustBundle, owners(keyring).bundle(), limit=MAX_BUNDLE)

@@ -34,7 +34,7 @@ def test_keys_of_every_role_can_be_replaced(keyring: Keyring, tmp_path: Path, ro
     assert device.trust.versions["root"] == 2
 
 
-def test_root_and_targets_may_need_signatures_of_old_and_new_keys(keyring: Keyring, tmp_path: Path) -> None:
+def test_targets_key_rotation_requires_root_signatures(keyring: Keyring, tmp_path: Path) -> None:
     vault = move_away(keyring, tmp_path)
     mine = owners(keyring)
     assert mine.stage_root(now=NOW, rotate="targets", remove=["targets-2"]) == ["targets-2.2"]
@@ -44,7 +44,7 @@ def test_root_and_targets_may_need_signatures_of_old_and_new_keys(keyring: Keyri
     assert owners(keyring).root.signed.version == 2
 
 
-def test_a_corrupt_directory_says_so(keyring: Keyring) -> None:
+def test_corrupt_or_missing_trust_directory_error_suggests_restore(keyring: Keyring) -> None:
     trust = keyring.directory / "trust"
     (trust / "targets.json").write_bytes(b"{")
     with pytest.raises(StorageError, match="backup"):
@@ -71,7 +71,7 @@ def test_an_unknown_role_or_key_stages_nothing(
     assert (mine.staged(tuf.Root), mine.offline_keys) == (None, before)
 
 
-def test_a_root_that_would_void_the_targets_waits_for_new_ones(keyring: Keyring) -> None:
+def test_root_that_invalidates_targets_waits_for_targets_signatures(keyring: Keyring) -> None:
     mine = owners(keyring)
     mine.stage_root(now=NOW, rotate="targets")
     assert [(each.role, each.needs) for each in mine.sign()] == [("targets", 2)]
@@ -81,7 +81,7 @@ def test_a_root_that_would_void_the_targets_waits_for_new_ones(keyring: Keyring)
 @pytest.mark.parametrize(
     ("lost", "words"), [("roots/1.json", "a version is missing"), ("targets.json", "targets.json")]
 )
-def test_a_lost_file_is_named(keyring: Keyring, lost: str, words: str) -> None:
+def test_missing_trust_file_raises_storage_error(keyring: Keyring, lost: str, words: str) -> None:
     mine = owners(keyring)
     mine.stage_root(now=NOW)
     assert mine.sign() == []

@@ -68,14 +68,14 @@ def parsed(files: TlsFiles) -> x509.Certificate:
     return x509.load_pem_x509_certificate(files.cert.read_bytes())
 
 
-def test_members_are_known_by_their_common_name(pki: Pki, tmp_path: Path) -> None:
+def test_handshake_identifies_members_by_common_name(pki: Pki, tmp_path: Path) -> None:
     server = pki.issue("broker", MemberRole.BROKER, tmp_path / "broker", hosts=["broker.example"], now=NOW, days=90)
     for name, role in (("d-07", MemberRole.DEVICE), ("g-north", MemberRole.GATEWAY), ("alice", MemberRole.OPERATOR)):
         client = pki.issue(name, role, tmp_path / name, now=NOW, days=90)
         assert handshake(pki, server, client) == name
 
 
-def test_cloud_listener_rejects_devices_even_with_a_chain_of_their_own(pki: Pki, tmp_path: Path) -> None:
+def test_cloud_listener_rejects_devices_even_with_full_chain(pki: Pki, tmp_path: Path) -> None:
     server = pki.issue("broker", MemberRole.BROKER, tmp_path / "broker", hosts=["broker.example"], now=NOW, days=90)
     gateway = pki.issue("g-north", MemberRole.GATEWAY, tmp_path / "g", now=NOW, days=90)
     device = pki.issue("d-07", MemberRole.DEVICE, tmp_path / "d", now=NOW, days=90)
@@ -87,7 +87,7 @@ def test_cloud_listener_rejects_devices_even_with_a_chain_of_their_own(pki: Pki,
         handshake(pki, server, device, listener=BrokerPort.CLOUD)
 
 
-def test_server_is_known_by_the_hosts_it_was_issued_for(pki: Pki, tmp_path: Path) -> None:
+def test_server_certificate_is_valid_only_for_its_hosts(pki: Pki, tmp_path: Path) -> None:
     server = pki.issue(
         "broker", MemberRole.BROKER, tmp_path / "broker", hosts=["broker.example", "10.0.0.5", "::1"], now=NOW, days=90
     )
@@ -98,19 +98,19 @@ def test_server_is_known_by_the_hosts_it_was_issued_for(pki: Pki, tmp_path: Path
         handshake(pki, server, client, host="10.0.0.6")
 
 
-def test_client_cannot_play_broker(pki: Pki, tmp_path: Path) -> None:
+def test_client_certificate_is_rejected_for_server_auth(pki: Pki, tmp_path: Path) -> None:
     client = pki.issue("broker", MemberRole.GATEWAY, tmp_path / "g", now=NOW, days=90)
     with pytest.raises(ssl.SSLCertVerificationError):
         handshake(pki, client, pki.issue("d-07", MemberRole.DEVICE, tmp_path / "d", now=NOW, days=90), host="broker")
 
 
-def test_server_cannot_play_client(pki: Pki, tmp_path: Path) -> None:
+def test_server_certificate_is_rejected_for_client_auth(pki: Pki, tmp_path: Path) -> None:
     server = pki.issue("broker", MemberRole.BROKER, tmp_path / "broker", hosts=["broker.example"], now=NOW, days=90)
     with pytest.raises(ssl.SSLError):
         handshake(pki, server, server)
 
 
-def test_revoked_is_rejected_and_its_successor_is_not(pki: Pki, tmp_path: Path) -> None:
+def test_revoked_certificate_is_rejected_and_reissued_one_accepted(pki: Pki, tmp_path: Path) -> None:
     server = pki.issue("broker", MemberRole.BROKER, tmp_path / "broker", hosts=["broker.example"], now=NOW, days=90)
     old = pki.issue("d-07", MemberRole.DEVICE, tmp_path / "old", now=NOW, days=90)
     other = pki.issue("d-08", MemberRole.DEVICE, tmp_path / "other", now=NOW, days=90)
@@ -139,7 +139,7 @@ def test_ledger_survives_reopening_and_a_torn_line(pki: Pki, tmp_path: Path) -> 
     assert [each.name for each in Pki.open(pki.directory).ledger.values()] == ["d-07", "g-1", "d-08"]
 
 
-def test_corrupt_ledger_is_not_passed_over(pki: Pki, tmp_path: Path) -> None:
+def test_corrupt_ledger_raises_storage_error_with_line_number(pki: Pki, tmp_path: Path) -> None:
     pki.issue("d-07", MemberRole.DEVICE, tmp_path / "1", now=NOW, days=90)
     path = pki.directory / "ledger.jsonl"
     path.write_bytes(b"{}\n" + path.read_bytes())
@@ -154,7 +154,7 @@ def test_authorities_are_not_overwritten(pki: Pki) -> None:
     assert {path.name: path.read_bytes() for path in pki.directory.iterdir()} == before
 
 
-def test_keys_are_for_their_owner_alone(pki: Pki, tmp_path: Path) -> None:
+def test_keys_and_ledger_have_owner_only_permissions(pki: Pki, tmp_path: Path) -> None:
     pki.issue("d-07", MemberRole.DEVICE, tmp_path / "d", now=NOW, days=90)
     keys = [*pki.directory.glob("*.key"), tmp_path / "d" / "key.pem"]
     assert len(keys) == 3
@@ -163,7 +163,7 @@ def test_keys_are_for_their_owner_alone(pki: Pki, tmp_path: Path) -> None:
     assert stat.S_IMODE(pki.directory.stat().st_mode) == 0o700
 
 
-def test_certificate_says_what_it_should(pki: Pki, tmp_path: Path) -> None:
+def test_certificate_has_expected_subject_validity_and_key_type(pki: Pki, tmp_path: Path) -> None:
     certificate = parsed(pki.issue("d-07", MemberRole.DEVICE, tmp_path / "d", now=NOW, days=30))
     subject = {each.oid: each.value for each in certificate.subject}
     assert subject[NameOID.COMMON_NAME] == "d-07"
@@ -179,13 +179,13 @@ def test_certificate_says_what_it_should(pki: Pki, tmp_path: Path) -> None:
     assert isinstance(key.curve, ec.SECP256R1)
 
 
-def test_nothing_outlives_its_authority(tmp_path: Path) -> None:
+def test_certificate_validity_is_capped_at_ca_expiry(tmp_path: Path) -> None:
     pki = Pki.create(tmp_path / "ca", "demo", now=NOW, days=10)
     certificate = parsed(pki.issue("d-07", MemberRole.DEVICE, tmp_path / "d", now=NOW, days=90))
     assert certificate.not_valid_after_utc <= TIME + timedelta(days=10)
 
 
-def test_expired_leaves_the_list(pki: Pki, tmp_path: Path) -> None:
+def test_expired_certificate_is_dropped_from_the_crl(pki: Pki, tmp_path: Path) -> None:
     pki.issue("d-07", MemberRole.DEVICE, tmp_path / "d", now=NOW, days=1)
     pki.revoke("d-07", now=NOW)
     for later, count in ((NOW, 1), (NOW + 3 * DAY, 0)):
@@ -197,13 +197,13 @@ def test_expired_leaves_the_list(pki: Pki, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "D-1", "a/b", "a.b", "x" * 49])
-def test_name_that_is_no_id_is_rejected(pki: Pki, tmp_path: Path, name: str) -> None:
+def test_invalid_member_id_is_rejected(pki: Pki, tmp_path: Path, name: str) -> None:
     with pytest.raises(LocalProtocolError):
         pki.issue(name, MemberRole.DEVICE, tmp_path / "d", now=NOW, days=90)
     assert not (tmp_path / "d").exists()
 
 
-def test_what_is_not_there_is_told(pki: Pki, tmp_path: Path) -> None:
+def test_missing_ca_member_or_hosts_and_corrupt_key_raise_errors(pki: Pki, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="infra"):
         Pki.open(tmp_path / "nowhere")
     with pytest.raises(LocalProtocolError, match="d-99"):

@@ -21,7 +21,7 @@ def test_a_new_fleet_allows_plain_rounds_only_on_request() -> None:
     assert set(first_policy(allow_plain=True).modes) == set(Mode)
 
 
-def test_a_pinned_model_shuts_out_other_architectures_until_they_are_allowed(tmp_path: Path) -> None:
+def test_pinned_model_excludes_other_architectures_until_allowed(tmp_path: Path) -> None:
     first, retrained, wider = (
         write_model(tmp_path / name, seed, width=width)
         for name, seed, width in (("a", 1, 12), ("b", 2, 12), ("c", 1, 13))
@@ -36,7 +36,7 @@ def test_a_pinned_model_shuts_out_other_architectures_until_they_are_allowed(tmp
     assert with_model(policy, first) == policy
 
 
-def test_a_model_needs_its_own_card(tmp_path: Path) -> None:
+def test_mismatched_invalid_or_missing_model_card_is_rejected(tmp_path: Path) -> None:
     model, other = write_model(tmp_path), write_model(tmp_path, name="other", width=13)
     other.with_suffix(".card").replace(model.with_suffix(".card"))
     with pytest.raises(ConfigError, match="its card expects"):
@@ -71,6 +71,6 @@ def test_the_privacy_floor_is_set_and_removed() -> None:
     assert with_settings(private, ["privacy=none"]) == before
 
 
-def test_an_assignment_needs_a_value() -> None:
+def test_assignment_without_a_value_is_rejected() -> None:
     with pytest.raises(ConfigError, match="same_work: expected NAME=VALUE"):
         with_settings(Policy(version=3), ["minimum_cohort=9", "same_work"])

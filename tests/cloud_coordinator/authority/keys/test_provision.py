@@ -16,7 +16,7 @@ from fleetfed.shared.wire.envelope import key_id
 from fleetfed.shared.wire.messages import Mode
 
 
-def test_a_member_begins_with_the_owners_word_and_waits_for_the_coordinators(keyring: Keyring, tmp_path: Path) -> None:
+def test_provisioned_trust_is_stale_until_coordinator_signs_it(keyring: Keyring, tmp_path: Path) -> None:
     device = keeper(keyring, tmp_path)
     assert device.trust is not None
     assert device.trust.policy.modes == (Mode.SECURE,)
@@ -31,7 +31,7 @@ def test_a_member_begins_with_the_owners_word_and_waits_for_the_coordinators(key
     assert again.bundle == coordinator.bundle
 
 
-def test_key_files_are_for_their_owner_alone(keyring: Keyring) -> None:
+def test_key_files_have_owner_only_permissions(keyring: Keyring) -> None:
     found = owners(keyring)
     assert [path.stem for path in found.offline_keys] == [f"{r}-{n}" for r in ("root", "targets") for n in (1, 2, 3)]
     trust = keyring.identity_directory("coordinator") / "trust"
@@ -41,7 +41,7 @@ def test_key_files_are_for_their_owner_alone(keyring: Keyring) -> None:
     assert not list((keyring.identity_directory("d-01") / "trust").glob("*.key"))
 
 
-def test_a_coordinator_that_is_revoked_is_listed_no_more(keyring: Keyring, tmp_path: Path) -> None:
+def test_revoked_coordinator_is_removed_from_trust_metadata(keyring: Keyring, tmp_path: Path) -> None:
     issued = keyring.issue([NewMember(id="second", role=MemberRole.COORDINATOR)], now=NOW)
     update_trust(keyring, issued, now=NOW)
     old, new = (Identity.load(keyring.identity_directory(name)) for name in ("coordinator", "second"))

@@ -49,7 +49,7 @@ def test_a_policy_takes_effect_once_enough_owners_signed(keyring: Keyring, tmp_p
     assert device.trust.policy.minimum_cohort == 20
 
 
-def test_a_request_that_shows_another_policy_than_it_asks_to_sign(keyring: Keyring, tmp_path: Path) -> None:
+def test_signing_request_with_tampered_policy_is_rejected(keyring: Keyring, tmp_path: Path) -> None:
     vault = move_away(keyring, tmp_path)
     mine = owners(keyring)
     mine.stage_targets(now=NOW, policy=UNRESTRICTED)
@@ -62,7 +62,7 @@ def test_a_request_that_shows_another_policy_than_it_asks_to_sign(keyring: Keyri
         signing.sign_file(request, [SigningKey.load(vault["targets-1"])])
 
 
-def test_a_key_without_a_say_signs_nothing(keyring: Keyring, tmp_path: Path) -> None:
+def test_unauthorized_key_cannot_sign_a_request(keyring: Keyring, tmp_path: Path) -> None:
     vault = move_away(keyring, tmp_path)
     mine = owners(keyring)
     mine.stage_targets(now=NOW)
@@ -72,7 +72,7 @@ def test_a_key_without_a_say_signs_nothing(keyring: Keyring, tmp_path: Path) -> 
         signing.sign_file(request, [SigningKey.load(vault["root-1"])])
 
 
-def test_what_comes_back_must_be_what_was_sent(keyring: Keyring, tmp_path: Path) -> None:
+def test_signed_request_is_rejected_if_staged_metadata_changed(keyring: Keyring, tmp_path: Path) -> None:
     vault = move_away(keyring, tmp_path)
     mine = owners(keyring)
     mine.stage_targets(now=NOW)
@@ -84,7 +84,7 @@ def test_what_comes_back_must_be_what_was_sent(keyring: Keyring, tmp_path: Path)
         signing.take_back(owners(keyring), request)
 
 
-def test_a_root_is_signed_elsewhere_by_root_keys_alone(keyring: Keyring, tmp_path: Path) -> None:
+def test_exported_root_can_be_signed_only_by_root_keys(keyring: Keyring, tmp_path: Path) -> None:
     vault, mine, request = move_away(keyring, tmp_path), owners(keyring), tmp_path / "request.json"
     mine.stage_root(now=NOW)
     assert [(each.role, each.needs) for each in signing.export(mine, request)] == [("root", 2)]
@@ -108,7 +108,7 @@ def test_a_root_is_signed_elsewhere_by_root_keys_alone(keyring: Keyring, tmp_pat
         pytest.param(" " * (4 * MAX_BUNDLE + 1), "is larger than", id="too large"),
     ],
 )
-def test_a_file_that_is_no_request_is_not_signed(tmp_path: Path, text: str | None, words: str) -> None:
+def test_invalid_signing_request_file_is_rejected(tmp_path: Path, text: str | None, words: str) -> None:
     request = tmp_path / "request.json"
     if text is not None:
         request.write_text(text)

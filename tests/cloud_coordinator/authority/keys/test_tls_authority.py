@@ -35,7 +35,7 @@ def request_for(key: Any) -> bytes:
     return request.public_bytes(serialization.Encoding.DER)
 
 
-def test_an_authority_for_devices_is_limited_by_its_own_certificate(tmp_path: Path) -> None:
+def test_device_ca_certificate_has_name_usage_and_path_constraints(tmp_path: Path) -> None:
     extensions = x509.load_pem_x509_certificate(create(tmp_path, devices=True).pem).extensions
     constraints = extensions.get_extension_for_class(x509.NameConstraints)
     assert constraints.critical
@@ -66,7 +66,7 @@ def test_the_key_of_another_authority_is_rejected(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("generate", [new_key, ed25519.Ed25519PrivateKey.generate], ids=["P-256", "Ed25519"])
-def test_a_request_counts_only_with_the_signature_of_its_key(generate: Callable[[], Any]) -> None:
+def test_csr_is_accepted_only_with_a_valid_signature(generate: Callable[[], Any]) -> None:
     key = generate()
     request = request_for(key)
     public, der = read_request(request)
@@ -76,7 +76,7 @@ def test_a_request_counts_only_with_the_signature_of_its_key(generate: Callable[
     assert caught.value.reason is RejectReason.BAD_SIGNATURE
 
 
-def test_garbage_and_other_curves_are_malformed_requests() -> None:
+def test_garbage_or_unsupported_curve_csr_is_rejected_as_malformed() -> None:
     for request in (b"garbage", request_for(ec.generate_private_key(ec.SECP384R1()))):
         with pytest.raises(RemoteProtocolError) as caught:
             read_request(request)

@@ -30,33 +30,31 @@ def published(keyring: Keyring, tmp_path: Path) -> TrustStatus:
 
 
 @pytest.mark.parametrize(("role", "days"), [("root", ROOT_DAYS), ("targets", TARGETS_DAYS)])
-def test_a_renewal_is_asked_for_in_time_and_no_sooner(keyring: Keyring, role: str, days: int) -> None:
+def test_renewal_warning_starts_exactly_at_the_warning_threshold(keyring: Keyring, role: str, days: int) -> None:
     due = NOW + days * DAY - WARN_BEFORE[role]
     assert role not in warnings_of(keyring, now=due - 1)
     assert warnings_of(keyring, now=due)[role] == f"fleetfed keys renew {role}"
 
 
-def test_a_coordinator_that_stopped_signing_is_noticed(keyring: Keyring, tmp_path: Path) -> None:
+def test_expired_timestamp_warns_to_check_the_coordinator(keyring: Keyring, tmp_path: Path) -> None:
     live = published(keyring, tmp_path)
     assert warnings_of(keyring, live) == {}
     assert warnings_of(keyring, live, now=NOW + DAY) == {"timestamp": "check that the coordinator is running"}
 
 
-def test_what_the_coordinator_lacks_must_be_published(keyring: Keyring, tmp_path: Path) -> None:
+def test_unpublished_targets_warning_suggests_keys_publish(keyring: Keyring, tmp_path: Path) -> None:
     live, mine = published(keyring, tmp_path), owners(keyring)
     mine.stage_targets(now=NOW, days=1)
     mine.sign()
     assert warnings_of(keyring, live) == {"targets": "fleetfed keys renew targets; fleetfed keys publish"}
 
 
-def test_a_coordinator_without_metadata_lacks_all_of_it(keyring: Keyring) -> None:
+def test_coordinator_without_metadata_warns_for_root_and_targets(keyring: Keyring) -> None:
     unpublished = TrustStatus(versions={}, expiries={}, policy=0, expires=0, stale=True, warnings=())
     assert warnings_of(keyring, unpublished) == {"root": "fleetfed keys publish", "targets": "fleetfed keys publish"}
 
 
-def test_a_coordinator_that_the_owners_have_not_listed_is_named_with_the_missing_keys(
-    keyring: Keyring, tmp_path: Path
-) -> None:
+def test_unlisted_coordinator_warning_names_the_missing_signatures(keyring: Keyring, tmp_path: Path) -> None:
     move_away(keyring, tmp_path)
     update_trust(keyring, keyring.issue([NewMember(id="second", role=MemberRole.COORDINATOR)], now=NOW), now=NOW)
     found = warnings_of(keyring)
@@ -65,7 +63,7 @@ def test_a_coordinator_that_the_owners_have_not_listed_is_named_with_the_missing
     assert found["coordinator"].startswith("not listed in targets")
 
 
-def test_the_end_of_a_coordinators_certificate_is_announced(keyring: Keyring) -> None:
+def test_coordinator_certificate_warns_60_days_before_expiry(keyring: Keyring) -> None:
     (certificate,) = keyring.online(MemberRole.COORDINATOR)
     assert "coordinator" not in warnings_of(keyring, now=certificate.not_after - 61 * DAY)
     assert "issue a new identity" in warnings_of(keyring, now=certificate.not_after - 59 * DAY)["coordinator"]

@@ -51,7 +51,7 @@ def names(found: DevicePage) -> list[str]:
     return [row.id for row in found.devices]
 
 
-def test_devices_in_trouble_come_first_and_say_what_it_is() -> None:
+def test_unhealthy_devices_are_listed_first_with_notes() -> None:
     found = ask()
     assert names(found)[-2:] == ["a-well", "z-far"]
     assert {row.id: list(row.notes) for row in found.devices if row.notes} == {
@@ -65,7 +65,7 @@ def test_devices_in_trouble_come_first_and_say_what_it_is() -> None:
     assert (found.matched, found.next) == (9, "")
 
 
-def test_an_identity_that_was_shared_long_ago_is_no_trouble() -> None:
+def test_shared_identity_note_expires_after_an_hour() -> None:
     (row,) = [row for row in ask(now=3_600_010).devices if row.id == "d-shared"]
     assert not row.notes
 
@@ -82,11 +82,11 @@ def test_an_identity_that_was_shared_long_ago_is_no_trouble() -> None:
         ({"labels": {"class": "pi5", "line": "3"}}, []),
     ],
 )
-def test_filters(query: dict[str, Any], expected: list[str]) -> None:
+def test_filters_select_only_matching_devices(query: dict[str, Any], expected: list[str]) -> None:
     assert names(ask(**query)) == expected
 
 
-def test_pages_hold_every_device_once() -> None:
+def test_pagination_returns_every_device_once() -> None:
     found, after = [], ""
     while True:
         page = ask(limit=3, after=after)
@@ -97,11 +97,11 @@ def test_pages_hold_every_device_once() -> None:
     assert found == names(ask())
 
 
-def test_devices_of_a_gateway_that_is_away_are_said_to_be_old() -> None:
+def test_devices_of_an_offline_gateway_get_an_offline_note() -> None:
     found = ask(away=frozenset({"g-south"}), site="south")
     assert found.devices[0].notes == ("its gateway is offline",)
 
 
-def test_a_page_after_nothing_is_rejected() -> None:
+def test_invalid_page_cursor_is_rejected() -> None:
     with pytest.raises(CommandError):
         ask(after="d-07")

@@ -16,7 +16,7 @@ from fleetfed.shared.wire.messages import Command, Revocations
 from tests.cloud_coordinator.coordinator.retained import state
 
 
-async def test_a_command_of_a_newer_version_is_rejected_by_name(world: World) -> None:
+async def test_unknown_command_error_names_it_and_suggests_upgrade(world: World) -> None:
     answer = await world.ask("round.foresee", number=7)
     assert (answer.error, answer.detail) == (
         "unknown_command",
@@ -36,7 +36,7 @@ async def test_a_command_of_a_newer_version_is_rejected_by_name(world: World) ->
         ({"target": 95}, "accuracy cannot exceed 1. Write 0.95 for 95 %"),
     ],
 )
-async def test_wrong_arguments_are_rejected_by_name(world: World, arguments: dict[str, Any], words: str) -> None:
+async def test_invalid_argument_error_names_the_argument(world: World, arguments: dict[str, Any], words: str) -> None:
     before = facts(world)
     answer = await world.ask(Command.ROUND_START, **arguments)
     assert answer.error == "invalid"
@@ -44,7 +44,7 @@ async def test_wrong_arguments_are_rejected_by_name(world: World, arguments: dic
     assert facts(world) == before
 
 
-async def test_every_command_that_changes_something_is_in_the_audit_log_and_its_rejection_too(world: World) -> None:
+async def test_audit_log_records_accepted_and_rejected_mutating_commands(world: World) -> None:
     authority = world.fleet.signer("authority", Role.AUTHORITY, "_")
     await world.ask(Command.ROUND_STATUS)
     await world.ask(Command.MODEL_SHOW, version=99)

@@ -11,7 +11,7 @@ from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.topics import Verb
 
 
-async def test_the_fleet_is_listed_and_shown(world: World, north: ScriptedGateway) -> None:
+async def test_fleet_list_and_show_report_gateways_and_devices(world: World, north: ScriptedGateway) -> None:
     listed = (await world.ask(Command.FLEET_LIST)).result
     assert (listed["devices"], listed["gateways"][0]["id"]) == (3, "north")
     gateway = (await world.ask(Command.FLEET_SHOW, id="north")).result
@@ -36,7 +36,7 @@ async def test_devices_are_listed_and_filtered(world: World, north: ScriptedGate
     assert (await world.ask(Command.FLEET_SHOW, id="a")).result["labels"] == {"class": "pi5"}
 
 
-async def test_more_gateways_than_one_answer_holds_are_listed_page_by_page(
+async def test_gateway_list_is_paginated_above_the_row_limit(
     world: World, north: ScriptedGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(report, "MAX_ROWS", 1)

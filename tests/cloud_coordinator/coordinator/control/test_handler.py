@@ -13,7 +13,7 @@ from fleetfed.shared.wire.topics import MemberKind, Verb
 from tests.cloud_coordinator.coordinator.retained import state
 
 
-async def test_a_command_is_carried_out_once(world: World, north: ScriptedGateway) -> None:
+async def test_replayed_command_is_executed_only_once(world: World, north: ScriptedGateway) -> None:
     signer = world.fleet.signer("op", Role.OPERATOR, "_")
     body = Request(command=Command.ROUND_START, arguments={"rounds": 2})
     message = signer.sign(MessageKind.REQUEST, body, now=world.clock.now, lifetime=60_000)
@@ -30,7 +30,7 @@ async def test_a_command_is_carried_out_once(world: World, north: ScriptedGatewa
     assert north.name == "north"
 
 
-async def test_a_copy_of_a_rejected_command_is_rejected_too(world: World, north: ScriptedGateway) -> None:
+async def test_replay_of_a_rejected_command_is_rejected_again(world: World, north: ScriptedGateway) -> None:
     del north
     signer = world.fleet.signer("op", Role.OPERATOR, "_")
     message = signer.sign(MessageKind.REQUEST, Request(command=Command.ROUND_ABORT), now=world.clock.now, lifetime=9000)
@@ -42,7 +42,7 @@ async def test_a_copy_of_a_rejected_command_is_rejected_too(world: World, north:
     assert state(world) is State.COLLECTING
 
 
-async def test_a_late_copy_gets_the_stored_response_and_no_advice_to_ask_again(world: World) -> None:
+async def test_replay_after_expiry_gets_the_stored_response(world: World) -> None:
     signer = world.fleet.signer("op", Role.OPERATOR, "_")
     message = signer.sign(MessageKind.REQUEST, Request(command=Command.ROUND_START), now=world.clock.now, lifetime=5)
     first = await world.ask_again(message)
@@ -50,7 +50,7 @@ async def test_a_late_copy_gets_the_stored_response_and_no_advice_to_ask_again(w
     assert await world.ask_again(message) == first
 
 
-async def test_an_old_or_eternal_command_is_rejected(world: World) -> None:
+async def test_expired_or_non_expiring_mutating_command_is_rejected(world: World) -> None:
     assert (await world.ask(Command.ROUND_START, lifetime=0)).error == "no_expiry"
     assert (await world.ask(Command.ROUND_STATUS, lifetime=0)).error == ""
     signer = world.fleet.signer("op", Role.OPERATOR, "_")
@@ -62,7 +62,7 @@ async def test_an_old_or_eternal_command_is_rejected(world: World) -> None:
     assert state(world) is State.IDLE
 
 
-async def test_only_operators_command(world: World) -> None:
+async def test_command_from_a_gateway_is_rejected_as_wrong_role(world: World) -> None:
     signer = world.fleet.signer("north", Role.GATEWAY, "north")
     message = signer.sign(
         MessageKind.REQUEST, Request(command=Command.ROUND_START), now=world.clock.now, lifetime=60_000

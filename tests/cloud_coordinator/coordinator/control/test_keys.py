@@ -15,7 +15,7 @@ from fleetfed.shared.wire.topics import Broadcast, Verb
 from tests.cloud_coordinator.coordinator.retained import state
 
 
-async def test_a_revocation_list_is_published_and_survives(world: World) -> None:
+async def test_revocation_list_is_published_and_survives_restart(world: World) -> None:
     authority = world.fleet.signer("authority", Role.AUTHORITY, "_")
 
     def signed(version: int) -> bytes:
@@ -33,9 +33,7 @@ async def test_a_revocation_list_is_published_and_survives(world: World) -> None
     assert world.coordinator.context.verifier.revocations.version == 5
 
 
-async def test_rounds_for_all_devices_go_on_without_one_that_is_revoked_also_after_a_restart(
-    world: World, north: ScriptedGateway
-) -> None:
+async def test_full_fleet_rounds_continue_after_revocation_and_restart(world: World, north: ScriptedGateway) -> None:
     await world.hear("north", Verb.DEVICE_COUNT, north.device_count(now=world.clock.now, ready=2))
     await world.ask(Command.ROUND_START)
     status = (await world.ask(Command.ROUND_STATUS)).result
@@ -67,7 +65,7 @@ async def test_rounds_for_all_devices_go_on_without_one_that_is_revoked_also_aft
     assert (status["waiting_for"], status["awaited"]) == ("", "north, at most 14 min 59 s more")
 
 
-async def test_an_enrollers_list_adds_its_own_devices_and_nothing_else(world: World) -> None:
+async def test_enroller_can_revoke_only_its_own_devices(world: World) -> None:
     authority = world.fleet.signer("authority", Role.AUTHORITY, "_")
     service = world.fleet.signer("enroller", Role.ENROLLER, "_")
     own = service.certificate.serial * SERIALS + 1

@@ -63,7 +63,7 @@ async def test_a_model_is_published_from_a_file(world: World, tmp_path: Path) ->
     assert world.manifest().version == 2
 
 
-async def test_a_file_like_the_one_before_travels_as_a_patch(world: World, tmp_path: Path) -> None:
+async def test_model_similar_to_previous_version_is_published_as_a_patch(world: World, tmp_path: Path) -> None:
     file = write_model(tmp_path / "wide", name="wide", width=400)
     assert (await world.publish(file)).result["patch_bytes"] == 0
     table = ModelCard.decode(file.with_suffix(".card").read_bytes()).table
@@ -83,7 +83,7 @@ async def test_a_file_like_the_one_before_travels_as_a_patch(world: World, tmp_p
     assert download(world) == other.read_bytes()
 
 
-async def test_an_export_that_only_infers_is_patched_when_it_is_published_again(world: World, tmp_path: Path) -> None:
+async def test_republished_inference_only_export_is_sent_as_a_patch(world: World, tmp_path: Path) -> None:
     ready, file = zoo.load("digits"), tmp_path / "export.tflite"
     data, table, patches = bytearray(ready.data), ready.card.table, []
     for by in (1.0, 1.001):
@@ -99,7 +99,7 @@ async def test_an_export_that_only_infers_is_patched_when_it_is_published_again(
     assert world.manifest().full_version == 2
 
 
-async def test_the_patch_beside_a_file_is_used_where_it_makes_that_file(world: World, tmp_path: Path) -> None:
+async def test_sidecar_patch_is_used_only_if_it_reproduces_the_model(world: World, tmp_path: Path) -> None:
     file = write_model(tmp_path / "wide", name="wide", width=400)
     await world.publish(file)
     table = ModelCard.decode(file.with_suffix(".card").read_bytes()).table
@@ -132,7 +132,7 @@ async def test_versions_are_listed_and_shown(world: World, north: ScriptedGatewa
     assert (await world.ask(Command.MODEL_SHOW, version=7)).error == "no_such_version"
 
 
-async def test_a_rollback_over_another_architecture_brings_its_card_back(world: World, tmp_path: Path) -> None:
+async def test_rollback_across_architectures_restores_the_model_card(world: World, tmp_path: Path) -> None:
     for seed, name in enumerate(("second", "third", "fourth")):
         await world.publish(write_model(tmp_path / "other", seed, name=name))
     # A start collects what nothing refers to any more.
@@ -142,7 +142,7 @@ async def test_a_rollback_over_another_architecture_brings_its_card_back(world: 
     assert ModelCard.decode(fetch(world, world.manifest().card)) == small_model()[1]
 
 
-async def test_a_full_disk_rejects_a_model_and_stops_nothing(tmp_path: Path) -> None:
+async def test_publish_on_full_disk_fails_and_can_be_retried(tmp_path: Path) -> None:
     class Full(BlobStore):
         full = False
 
@@ -161,7 +161,7 @@ async def test_a_full_disk_rejects_a_model_and_stops_nothing(tmp_path: Path) -> 
     await world.close()
 
 
-async def test_a_model_from_elsewhere_needs_the_owners_word(world: World, tmp_path: Path) -> None:
+async def test_externally_trained_model_requires_owner_approval(world: World, tmp_path: Path) -> None:
     other = write_model(tmp_path / "other", seed=2)
     named = hashlib.sha256(other.read_bytes()).digest()
     world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=1, largest_step=0.01)
@@ -184,7 +184,7 @@ async def test_a_model_from_elsewhere_needs_the_owners_word(world: World, tmp_pa
     assert [each.file is None for each in map(world.store.version, (1, 2)) if each] == [True, False]
 
 
-async def test_a_detour_over_another_architecture_does_not_lead_to_any_weights(world: World, tmp_path: Path) -> None:
+async def test_switching_architecture_cannot_bypass_the_step_limit(world: World, tmp_path: Path) -> None:
     allowed, planted = (write_model(tmp_path / str(seed), name="other", seed=seed) for seed in (2, 3))
     world.coordinator.context.verifier.policy = with_model(Policy(), allowed)
     assert (await world.publish(planted)).error == "large_step"

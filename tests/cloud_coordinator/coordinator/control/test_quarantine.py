@@ -9,7 +9,7 @@ from fleetfed.shared.wire.messages import Command, Status
 from fleetfed.shared.wire.topics import Broadcast
 
 
-async def test_a_quarantine_that_costs_its_whole_site_says_so_everywhere_and_before_a_round(world: World) -> None:
+async def test_quarantine_that_drops_site_below_minimum_cohort_is_reported(world: World) -> None:
     north = ScriptedGateway(world.fleet, "north", [f"n{number}" for number in range(5)])
     south = ScriptedGateway(world.fleet, "south", [f"s{number}" for number in range(5)])
     await world.join(north, south)
@@ -35,11 +35,11 @@ async def test_a_quarantine_that_costs_its_whole_site_says_so_everywhere_and_bef
     assert told() == []
 
 
-async def test_an_operator_is_told_that_an_id_is_unknown(world: World) -> None:
+async def test_quarantine_of_unknown_id_reports_it_as_unknown(world: World) -> None:
     assert not (await world.ask(Command.FLEET_QUARANTINE, id="mistyped")).result["known"]
 
 
-async def test_an_operator_sets_aside_and_lets_back_in(world: World, north: ScriptedGateway) -> None:
+async def test_operator_can_quarantine_and_unquarantine_a_device(world: World, north: ScriptedGateway) -> None:
     assert (await world.ask(Command.FLEET_QUARANTINE, id="c")).result["quarantined"]
     assert world.coordinator.quarantine.devices["c"].by == "op"
     assert (await world.ask(Command.FLEET_QUARANTINE, id="c")).error == "already_quarantined"

@@ -12,7 +12,7 @@ from tests.cloud_coordinator.coordinator.releasing import named, started
 from tests.cloud_coordinator.coordinator.training.test_guard import ScriptedEvaluator, judged_by, rounds
 
 
-async def test_an_operator_decides(tmp_path: Path) -> None:
+async def test_operator_can_promote_roll_back_and_hold_releases(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=100)
     judged_by(world, ScriptedEvaluator(0.9, 0.91, 0.92))
     await rounds(world, north, 3)

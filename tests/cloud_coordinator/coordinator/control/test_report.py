@@ -12,7 +12,7 @@ from fleetfed.shared.wire.messages import Command
 from tests.cloud_coordinator.coordinator.retained import state
 
 
-async def test_no_round_opens_for_fewer_devices_than_a_version_needs(world: World, north: ScriptedGateway) -> None:
+async def test_round_does_not_open_below_quorum_minimum(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START, quorum_minimum=9)
     status = (await world.ask(Command.ROUND_STATUS)).result
     assert (status["state"], status["round"]) == ("waiting", 0)
@@ -22,12 +22,12 @@ async def test_no_round_opens_for_fewer_devices_than_a_version_needs(world: Worl
     assert state(world) is State.COLLECTING
 
 
-async def test_the_status_says_that_no_gateway_is_there(world: World) -> None:
+async def test_status_reports_that_no_gateway_is_ready(world: World) -> None:
     await world.ask(Command.ROUND_START)
     assert (await world.ask(Command.ROUND_STATUS)).result["waiting_for"] == "a gateway: none is ready"
 
 
-def test_a_row_names_the_eight_most_frequent_reasons_and_counts_the_rest_together() -> None:
+def test_history_row_keeps_top_eight_reasons_and_groups_the_rest() -> None:
     declined = {f"reason_{count}": count for count in range(1, 11)} | {"other": 100}
     record = RoundRecord(
         number=1,

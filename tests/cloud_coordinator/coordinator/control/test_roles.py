@@ -59,12 +59,14 @@ ALLOWED: dict[str, tuple[set[str], dict[str, Any]]] = {
 """The roles that may give each command, and arguments that it decodes."""
 
 
-def test_every_command_has_an_entry() -> None:
+def test_permission_and_operation_tables_cover_every_command() -> None:
     assert {*ALLOWED} == {*Command} == {*OPERATIONS}
 
 
 @pytest.mark.parametrize("role", ROLES)
-async def test_each_role_is_allowed_or_rejected(world: World, north: ScriptedGateway, role: str) -> None:
+async def test_commands_are_authorized_by_role_and_denials_are_audited(
+    world: World, north: ScriptedGateway, role: str
+) -> None:
     world.fleet.signer("op", *ROLES[role])
     for command, (roles, arguments) in ALLOWED.items():
         OPERATIONS[command].from_arguments(arguments)
@@ -82,7 +84,7 @@ async def test_each_role_is_allowed_or_rejected(world: World, north: ScriptedGat
 
 @pytest.mark.parametrize("command", ["fleet.quarantine", "fleet.unquarantine"])
 @pytest.mark.parametrize(("device", "words"), [("a", "a is at site north"), ("z", "no gateway lists z")])
-async def test_a_site_operator_cannot_reach_other_devices(
+async def test_site_operator_cannot_manage_devices_of_other_sites(
     world: World, north: ScriptedGateway, command: str, device: str, words: str
 ) -> None:
     world.fleet.signer("op", Role.OPERATOR, "south")
@@ -102,7 +104,7 @@ async def test_a_site_operator_cannot_undo_a_withdrawal(world: World, north: Scr
     assert not (await world.ask("fleet.unquarantine", id="a")).result["quarantined"]
 
 
-async def test_a_copy_of_a_rejected_command_fails_after_the_device_is_listed(world: World) -> None:
+async def test_replay_of_denied_command_fails_after_device_is_listed(world: World) -> None:
     body = Request(command="fleet.quarantine", arguments={"id": "a"})
     signer = world.fleet.signer("op", Role.OPERATOR, "north")
     message = signer.sign(MessageKind.REQUEST, body, now=world.clock.now, lifetime=60_000)
@@ -113,6 +115,6 @@ async def test_a_copy_of_a_rejected_command_fails_after_the_device_is_listed(wor
 
 
 @pytest.mark.parametrize("name", ["coordinator.db", "../state/audit.jsonl"])
-async def test_audit_list_serves_no_other_file(world: World, name: str) -> None:
+async def test_audit_list_serves_only_audit_files(world: World, name: str) -> None:
     assert (await world.ask("audit.list")).result == {"files": ["audit.head", "audit.jsonl"]}
     assert (await world.ask("audit.list", file=name)).error == "no_such_file"

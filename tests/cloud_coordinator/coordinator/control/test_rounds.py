@@ -16,7 +16,7 @@ from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.retained import state
 
 
-async def test_nothing_runs_before_somebody_starts_it(world: World, north: ScriptedGateway) -> None:
+async def test_coordinator_is_idle_until_round_start(world: World, north: ScriptedGateway) -> None:
     assert state(world) is State.IDLE
     answer = await world.ask(Command.ROUND_START, rounds=1)
     assert answer.error == ""
@@ -26,7 +26,7 @@ async def test_nothing_runs_before_somebody_starts_it(world: World, north: Scrip
     assert state(world) is State.FINISHED
 
 
-async def test_a_start_changes_settings_for_its_own_rounds(world: World, north: ScriptedGateway) -> None:
+async def test_start_arguments_override_config_and_survive_restart(world: World, north: ScriptedGateway) -> None:
     arguments: dict[str, Any] = {"fraction": 0.5, "training": {"epochs": 4}, "deadline": 5.0, "expires": 6.0}
     assert (await world.ask(Command.ROUND_START, **arguments)).error == ""
     plan, _, _ = world.plan()
@@ -63,7 +63,7 @@ async def test_abort_ends_the_round_without_a_version(world: World, north: Scrip
     assert north.name == "north"
 
 
-async def test_commands_out_of_place_say_what_to_do(world: World, north: ScriptedGateway) -> None:
+async def test_commands_in_the_wrong_state_return_specific_errors(world: World, north: ScriptedGateway) -> None:
     assert (await world.ask(Command.ROUND_PAUSE)).error == "not_running"
     assert (await world.ask(Command.ROUND_RESUME)).error == "not_paused"
     assert (await world.ask(Command.ROUND_ABORT)).error == "no_round"
@@ -75,7 +75,7 @@ async def test_commands_out_of_place_say_what_to_do(world: World, north: Scripte
     assert north.name == "north"
 
 
-async def test_rounds_that_are_over_are_listed_from_any_round_back(world: World, north: ScriptedGateway) -> None:
+async def test_round_list_pages_finished_rounds_latest_first(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START, rounds=4)
     for _ in range(3):
         await world.run_round(north)
@@ -90,7 +90,7 @@ async def test_rounds_that_are_over_are_listed_from_any_round_back(world: World,
     assert (await world.ask(Command.ROUND_LIST, limit=1)).result["rounds"][0]["version"] == 4
 
 
-async def test_a_start_below_the_policy_is_rejected_to_the_operator(world: World, north: ScriptedGateway) -> None:
+async def test_start_that_violates_the_policy_is_rejected(world: World, north: ScriptedGateway) -> None:
     world.coordinator.context.verifier.policy = replace(
         UNRESTRICTED, version=7, modes=(Mode.SECURE,), minimum_cohort=20
     )
@@ -108,9 +108,7 @@ async def test_a_start_below_the_policy_is_rejected_to_the_operator(world: World
     assert north.name == "north"
 
 
-async def test_a_policy_that_is_raised_while_rounds_run_pauses_them_and_says_why(
-    world: World, north: ScriptedGateway
-) -> None:
+async def test_stricter_policy_pauses_running_rounds_with_a_reason(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START)
     world.coordinator.context.verifier.policy = replace(UNRESTRICTED, version=8, modes=(Mode.SECURE,))
     await world.run_round(north)
@@ -128,7 +126,7 @@ async def test_a_policy_that_is_raised_while_rounds_run_pauses_them_and_says_why
     assert (await world.ask(Command.ROUND_STATUS)).result["waiting_for"] == ""
 
 
-async def test_a_cohort_for_which_no_lane_is_wide_enough_is_rejected(world: World, north: ScriptedGateway) -> None:
+async def test_minimum_cohort_above_cohort_cap_is_rejected(world: World, north: ScriptedGateway) -> None:
     answer = await world.ask(Command.ROUND_START, mode="secure", minimum_cohort=6, cohort_cap=5)
     assert answer.error == "invalid"
     assert "Raise cohort_cap" in answer.detail
@@ -136,7 +134,7 @@ async def test_a_cohort_for_which_no_lane_is_wide_enough_is_rejected(world: Worl
     assert north.name == "north"
 
 
-async def test_rounds_that_every_device_declines_say_why_and_then_pause(
+async def test_rounds_declined_by_all_devices_report_reason_then_pause(
     world: World, north: ScriptedGateway, caplog: pytest.LogCaptureFixture
 ) -> None:
     await world.ask(Command.ROUND_START, rounds=1, labels={"class": "pi5"})

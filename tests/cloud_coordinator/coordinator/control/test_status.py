@@ -10,7 +10,7 @@ from fleetfed_testing.scripted_gateway import ScriptedGateway
 from fleetfed.shared.wire.messages import Command
 
 
-async def test_the_status_says_how_rounds_went(world: World, north: ScriptedGateway) -> None:
+async def test_status_reports_round_history_across_restart(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START, rounds=1)
     await world.run_round(north)
     status = (await world.ask(Command.ROUND_STATUS)).result
@@ -25,7 +25,7 @@ async def test_the_status_says_how_rounds_went(world: World, north: ScriptedGate
     assert (await world.ask(Command.ROUND_STATUS)).result["history"] == [row]
 
 
-async def test_the_status_tells_of_a_masked_round(world: World) -> None:
+async def test_status_reports_mode_and_counts_of_a_secure_round(world: World) -> None:
     gateway = ScriptedGateway(world.fleet, "north", [f"d{i}" for i in range(6)])
     await world.join(gateway)
     settings: dict[str, Any] = {"mode": "secure", "minimum_cohort": 3, "rounds": 1}

@@ -39,7 +39,7 @@ def test_an_upload_replaces_only_that_of_the_same_operator(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("size", "offset", "words"), [(limits.MAX_BLOB + 1, 0, "the limit is"), (4, 2, "extends past")]
 )
-def test_a_part_that_does_not_fit_writes_nothing(tmp_path: Path, size: int, offset: int, words: str) -> None:
+def test_out_of_bounds_part_is_rejected_and_writes_nothing(tmp_path: Path, size: int, offset: int, words: str) -> None:
     with pytest.raises(CommandError, match=words):
         Uploads(tmp_path, "alice").write(UploadPart(name=ModelFile.MODEL, size=size, offset=offset, data=b"abc"))
     assert not any(tmp_path.iterdir())

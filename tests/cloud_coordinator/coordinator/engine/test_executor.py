@@ -14,7 +14,7 @@ def fail(*_: object, **__: object) -> None:
     raise OSError("the disk failed")
 
 
-async def test_a_failed_instruction_undoes_those_before_it(
+async def test_failed_instruction_rolls_back_the_preceding_ones(
     world: World, north: ScriptedGateway, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await world.ask(Command.ROUND_START)

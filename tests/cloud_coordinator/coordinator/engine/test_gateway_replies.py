@@ -49,7 +49,7 @@ async def test_a_repeated_message_of_a_finished_round_gets_its_first_answer(roun
     await round_.rejected(round_.north, Verb.PROPOSE, late, RejectReason.LATE)
 
 
-async def test_a_gateway_that_comes_back_is_reminded_of_its_commit_until_it_has_revealed(round_: Open) -> None:
+async def test_reconnecting_gateway_is_resent_its_commit_until_it_reveals(round_: Open) -> None:
     world, north = round_.world, round_.north
     await round_.propose(north)
     await world.hear("north", Verb.STATE, north.presence(session=2))

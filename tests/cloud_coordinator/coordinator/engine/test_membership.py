@@ -8,7 +8,7 @@ from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.plain_round import Open, _revoke
 
 
-async def test_a_gateway_whose_certificate_has_ended_is_not_there_whatever_the_broker_kept(round_: Open) -> None:
+async def test_retained_presence_with_expired_certificate_is_ignored(round_: Open) -> None:
     world = round_.world
     for until, there in ((world.clock.now, True), (world.clock.now - 1, False)):
         said = Presence(state=MemberState.READY, session=7, until=until)
@@ -33,7 +33,7 @@ async def test_a_revoked_gateway_is_neither_waited_for_nor_counted(round_: Open)
         await world.hear("north", Verb.DEVICE_COUNT, retained[1])
 
 
-async def test_a_stale_will_does_not_make_a_gateway_lost(round_: Open) -> None:
+async def test_stale_last_will_does_not_mark_a_gateway_lost(round_: Open) -> None:
     from fleetfed.shared.wire.messages import MemberState
 
     await round_.world.hear("north", Verb.STATE, round_.north.presence(session=2))

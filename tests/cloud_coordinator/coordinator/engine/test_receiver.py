@@ -55,7 +55,7 @@ async def test_a_proposal_with_a_forged_signature_is_rejected(round_: Open) -> N
     await round_.rejected(round_.north, Verb.PROPOSE, message, RejectReason.BAD_SIGNATURE, forged=True)
 
 
-async def test_a_proposal_with_another_body_is_rejected(round_: Open) -> None:
+async def test_proposal_with_a_tampered_body_is_rejected(round_: Open) -> None:
     message = round_.proposal(round_.north)
     changed = SignedMessage(message.header, message.body[:-1] + bytes([message.body[-1] ^ 1]))
     await round_.rejected(round_.north, Verb.PROPOSE, changed, RejectReason.BODY_MISMATCH)
@@ -75,7 +75,7 @@ async def test_a_reveal_of_another_commit_is_rejected(round_: Open) -> None:
     await round_.rejected(round_.north, Verb.REVEAL, message, RejectReason.NOT_PROPOSED)
 
 
-async def test_a_reveal_of_another_count_is_rejected(round_: Open) -> None:
+async def test_reveal_with_the_wrong_member_count_is_rejected(round_: Open) -> None:
     await round_.propose(round_.north)
     await round_.rejected(round_.north, Verb.REVEAL, round_.reveal(round_.north, count=2), RejectReason.OUT_OF_RANGE)
 
@@ -90,7 +90,7 @@ async def test_a_reveal_too_large_for_its_plan_is_rejected_by_its_header(round_:
 
 
 @pytest.mark.parametrize("verb", [Verb.PROPOSE, Verb.REVEAL])
-async def test_a_compressed_body_reserves_no_more_than_its_plan_needs(round_: Open, verb: Verb) -> None:
+async def test_oversized_compressed_body_is_rejected_without_reserving_memory(round_: Open, verb: Verb) -> None:
     """A header may promise half a gigabyte as sent that is ten bytes once decompressed."""
     await round_.propose(round_.north)
     kind = MessageKind.PROPOSE if verb is Verb.PROPOSE else MessageKind.REVEAL
@@ -105,7 +105,7 @@ async def test_a_compressed_body_reserves_no_more_than_its_plan_needs(round_: Op
 
 @pytest.mark.parametrize("payload", [b"", b"x", random.Random(1).randbytes(40), b"FFC1" + bytes(60)])
 @pytest.mark.parametrize("verb", [Verb.PROPOSE, Verb.REVEAL, Verb.DEVICE_COUNT, Verb.STATE, Verb.NEED])
-async def test_noise_changes_nothing(round_: Open, verb: Verb, payload: bytes) -> None:
+async def test_garbage_payload_leaves_coordinator_state_unchanged(round_: Open, verb: Verb, payload: bytes) -> None:
     if verb is Verb.STATE and not payload:
         return
     before = facts(round_.world)
@@ -121,13 +121,13 @@ async def test_a_device_count_of_another_site_or_gateway_is_rejected(round_: Ope
     assert world.coordinator.context.rejected.snapshot() == {"wrong_sender": 1, "wrong_site": 1}
 
 
-async def test_a_round_that_no_database_can_hold_is_rejected(round_: Open) -> None:
+async def test_round_number_beyond_int64_is_rejected(round_: Open) -> None:
     for number in (2**63, 2**64 - 1):
         other = round_.north.propose(replace(round_.plan, round=number), round_.hash, [])
         await round_.rejected(round_.north, Verb.PROPOSE, other, RejectReason.WRONG_ROUND)
 
 
-async def test_counts_that_would_not_fit_are_rejected_and_sums_of_large_ones_cut(round_: Open) -> None:
+async def test_out_of_range_counts_are_rejected_and_large_totals_capped(round_: Open) -> None:
     for claim in (2**64 - 1, -1):
         impossible = round_.proposal(round_.north, declined={"busy": claim})
         await round_.rejected(round_.north, Verb.PROPOSE, impossible, RejectReason.OUT_OF_RANGE)
@@ -140,7 +140,7 @@ async def test_counts_that_would_not_fit_are_rejected_and_sums_of_large_ones_cut
     assert round_.world.store.rounds(limit=2)[-1].report["declined"] == {"busy": limits.MAX_TALLY}
 
 
-async def test_gateways_that_count_too_many_devices_do_not_stop_the_status(round_: Open) -> None:
+async def test_huge_device_counts_do_not_break_the_status(round_: Open) -> None:
     for gateway in (round_.north, round_.south):
         impossible = gateway.device_count(ready=2**63, answered=2**63, round=1)
         await round_.world.hear(gateway.name, Verb.DEVICE_COUNT, impossible)
@@ -151,13 +151,13 @@ async def test_gateways_that_count_too_many_devices_do_not_stop_the_status(round
     assert round_.world.coordinator.status.current().accepted == limits.MAX_TALLY
 
 
-async def test_a_proposal_that_decompresses_to_more_than_its_cohort_can_need_is_rejected(round_: Open) -> None:
+async def test_proposal_decompression_bomb_is_rejected(round_: Open) -> None:
     bomb = round_.north.signer.sign(MessageKind.PROPOSE, bytes(10_000_000), now=round_.plan.opened, round=1)
     assert len(bomb.body) < 10_000
     await round_.rejected(round_.north, Verb.PROPOSE, bomb, RejectReason.TOO_LARGE)
 
 
-async def test_a_gateway_that_floods_the_coordinator_is_rejected_and_the_round_goes_on_without_it(round_: Open) -> None:
+async def test_flooding_gateway_is_rejected_and_the_round_continues(round_: Open) -> None:
     world, south = round_.world, codec.encode(Presence(state=MemberState.READY, session=7))
     for _ in range(3 * BURST):
         await world.hear("south", Verb.STATE, south)
@@ -199,7 +199,9 @@ async def test_a_gateway_that_stops_after_its_proposal_is_still_awaited(round_: 
     assert world.coordinator.fleet.state("north") is MemberState.DISCONNECTED
 
 
-async def test_messages_that_wait_for_the_workers_are_bounded(round_: Open, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_proposal_is_rejected_as_overloaded_if_worker_queue_is_full(
+    round_: Open, monkeypatch: pytest.MonkeyPatch
+) -> None:
     world = round_.world
     monkeypatch.setattr(receiver, "_BUDGET", 100)
     async with world.busy_workers():
@@ -209,7 +211,7 @@ async def test_messages_that_wait_for_the_workers_are_bounded(round_: Open, monk
     assert (await round_.propose(round_.south)).members
 
 
-async def test_a_stop_abandons_the_proposals_that_wait(round_: Open) -> None:
+async def test_stop_discards_queued_proposals(round_: Open) -> None:
     world = round_.world
     before = facts(world)
     async with world.busy_workers():
@@ -220,7 +222,7 @@ async def test_a_stop_abandons_the_proposals_that_wait(round_: Open) -> None:
 
 
 @pytest.mark.parametrize("latest", [1, 3000])
-async def test_long_device_lists_wait_behind_other_packets_and_the_latest_counts(round_: Open, latest: int) -> None:
+async def test_long_device_lists_are_deferred_and_the_latest_is_applied(round_: Open, latest: int) -> None:
     world = round_.world
     for topic, gateway, devices in (("north", "north", 2000), ("north", "north", latest), ("south", "north", 2000)):
         listed = ScriptedGateway(world.fleet, gateway, [f"d{i}" for i in range(devices)]).listed(now=world.clock.now)

@@ -23,7 +23,7 @@ members = st.lists(
 
 
 @given(st.lists(members, max_size=3), st.integers(2, 6), st.integers(1, 3))
-def test_whatever_is_committed_keeps_the_rules_of_secure_mode(
+def test_every_commit_satisfies_the_secure_aggregation_rules(
     proposals: list[list[tuple[int, str, str, int]]], minimum: int, owners: int
 ) -> None:
     rules = SiteRules(minimum_cohort=minimum, minimum_owners=owners)

@@ -15,7 +15,7 @@ def after(*counts: tuple[int, int, int]) -> DeviceRequirement:
     return requirement
 
 
-def test_a_killed_device_is_asked_for_until_it_had_time_to_come_back() -> None:
+def test_lost_device_is_required_until_the_reconnect_period_ends() -> None:
     requirement = after((0, 10, 10), (1_000, 10, 9))
     assert requirement.needed(10) == 10
     assert requirement.next_deadline() == 1_000 + RECONNECT
@@ -27,13 +27,13 @@ def test_a_killed_device_is_asked_for_until_it_had_time_to_come_back() -> None:
     assert requirement.needed(10) == 10
 
 
-def test_a_fleet_that_comes_together_is_waited_for() -> None:
+def test_devices_not_yet_seen_are_still_required() -> None:
     requirement = after((0, 1, 1), (RECONNECT, 3, 2), (3 * RECONNECT, 3, 2))
     # Seven were never heard of, and one is away.
     assert requirement.needed(10) == 9
 
 
-def test_a_device_that_is_forgotten_does_not_hold_up_rounds_forever() -> None:
+def test_removed_device_is_not_required_after_the_reconnect_period() -> None:
     """It cleared its presence, or its gateway lost it."""
     requirement = after((0, 8, 8), (1_000, 7, 7))
     assert requirement.needed(8) == 8
@@ -41,19 +41,19 @@ def test_a_device_that_is_forgotten_does_not_hold_up_rounds_forever() -> None:
     assert requirement.needed(8) == 7
 
 
-def test_a_revoked_device_is_left_out_once_and_at_once() -> None:
+def test_revoked_device_lowers_the_threshold_immediately_and_once() -> None:
     requirement = after((0, 8, 8), (1_000, 7, 7))
     assert requirement.needed(8, revoked=1) == 7
     requirement.update(known=7, present=7, now=1_000 + RECONNECT)
     assert requirement.needed(8, revoked=1) == 7
 
 
-def test_part_of_a_large_fleet_is_not_made_smaller_by_those_who_are_away() -> None:
+def test_offline_devices_lower_the_threshold_only_if_too_few_remain() -> None:
     assert after((0, 100, 70), (RECONNECT, 100, 70)).needed(20) == 20
     assert after((0, 100, 15), (RECONNECT, 100, 15)).needed(20) == 15
 
 
-def test_devices_that_leave_one_after_another_do_not_hold_up_rounds_forever() -> None:
+def test_steady_device_departures_do_not_block_rounds() -> None:
     requirement = DeviceRequirement()
     opened = 0
     for second in range(0, 300, 5):
@@ -68,6 +68,8 @@ def test_devices_that_leave_one_after_another_do_not_hold_up_rounds_forever() ->
     st.integers(1, 50),
     st.integers(0, 50),
 )
-def test_never_more_than_wanted_and_never_nobody(counts: list[tuple[int, int, int]], wanted: int, revoked: int) -> None:
+def test_threshold_stays_between_one_and_the_configured_count(
+    counts: list[tuple[int, int, int]], wanted: int, revoked: int
+) -> None:
     requirement = after(*((now, max(known, present), present) for now, known, present in counts))
     assert 1 <= requirement.needed(wanted, revoked=revoked) <= wanted

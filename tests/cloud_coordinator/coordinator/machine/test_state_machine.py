@@ -143,14 +143,14 @@ def waiting_for_ten() -> Driver:
 
 
 @pytest.mark.parametrize("first", ["list", "device_count"])
-def test_who_was_revoked_is_no_longer_asked_for(first: str) -> None:
+def test_revoked_device_lowers_the_start_threshold(first: str) -> None:
     driver = waiting_for_ten()
     news: list[object] = [events.CertificatesRevoked(1), fleet("a", devices=9)]
     driver.feed(*(news if first == "list" else reversed(news)))
     assert driver.state() is State.COLLECTING
 
 
-def test_several_certificates_of_one_device_are_one_device() -> None:
+def test_several_revoked_certificates_of_one_device_count_once() -> None:
     driver = waiting_for_ten()
     driver.feed(events.CertificatesRevoked(3), fleet("a", devices=8, known=9))
     assert driver.state() is State.WAITING
@@ -158,14 +158,14 @@ def test_several_certificates_of_one_device_are_one_device() -> None:
     assert driver.state() is State.COLLECTING
 
 
-def test_a_number_below_the_fleets_stays_as_it_is_when_others_are_revoked() -> None:
+def test_start_threshold_below_fleet_size_ignores_revocations() -> None:
     driver = Driver(machine(start_when=5))
     driver.feed(events.CertificatesRevoked(4), fleet("a", devices=4, known=96))
     driver.tick(10_000)
     assert driver.state() is State.WAITING
 
 
-def test_rounds_wait_for_resting_devices_however_long_that_takes() -> None:
+def test_round_waits_indefinitely_for_resting_devices() -> None:
     driver = Driver(machine(start_when=5))
     resting = replace(fleet("a", devices=4, known=9), resting=4)
     driver.feed(resting)
@@ -175,20 +175,20 @@ def test_rounds_wait_for_resting_devices_however_long_that_takes() -> None:
     assert driver.state() is State.COLLECTING
 
 
-def test_a_gateway_that_knows_few_devices_yet_opens_no_round_with_those() -> None:
+def test_round_does_not_open_while_few_devices_are_known() -> None:
     driver = waiting_for_ten()
     driver.feed(events.CertificatesRevoked(1), fleet("a", devices=2))
     assert driver.state() is State.WAITING
     assert driver.machine.needed == 9
 
 
-def test_rounds_that_are_started_again_do_not_ask_for_who_was_revoked() -> None:
+def test_restarted_run_does_not_wait_for_revoked_devices() -> None:
     driver = waiting_for_ten()
     driver.feed(events.CertificatesRevoked(1), events.StartRequested(RoundConfig(start_when=10)), fleet("a", devices=9))
     assert driver.state() is State.COLLECTING
 
 
-def test_another_number_of_devices_is_taken_as_it_stands() -> None:
+def test_new_start_threshold_ignores_earlier_revocations() -> None:
     driver = waiting_for_ten()
     driver.feed(
         events.CertificatesRevoked(1), events.StartRequested(RoundConfig(start_when=11)), fleet("a", devices=10)
@@ -213,7 +213,7 @@ def test_an_empty_proposal_needs_no_reveal() -> None:
     assert events.StartStep(1) in driver.feed(reveal("b", 1))
 
 
-def test_a_gateway_that_was_not_awaited_is_waited_for_once_it_has_a_commit() -> None:
+def test_unexpected_gateway_is_awaited_once_it_has_a_commit() -> None:
     driver = Driver(machine())
     driver.open("a")
     driver.feed(proposal("late", "w"), proposal("a", "x"), reveal("a", 1))
@@ -221,7 +221,7 @@ def test_a_gateway_that_was_not_awaited_is_waited_for_once_it_has_a_commit() -> 
     assert events.StartStep(1) in driver.feed(reveal("late", 1))
 
 
-def test_a_gateway_that_comes_back_in_mid_round_is_waited_for_while_it_is_there() -> None:
+def test_gateway_that_reconnects_mid_round_is_awaited() -> None:
     driver = Driver(machine())
     driver.open("a")
     driver.feed(fleet("a", "back"), proposal("a", "x"), reveal("a", 1))
@@ -230,14 +230,14 @@ def test_a_gateway_that_comes_back_in_mid_round_is_waited_for_while_it_is_there(
     assert events.StartStep(1) in driver.feed(reveal("back", 1))
 
 
-def test_a_gateway_that_came_back_and_went_again_holds_nobody_up() -> None:
+def test_gateway_that_reconnects_and_leaves_again_is_not_awaited() -> None:
     driver = Driver(machine())
     driver.open("a")
     driver.feed(fleet("a", "back"), proposal("a", "x"), reveal("a", 1))
     assert events.StartStep(1) in driver.feed(fleet("a"))
 
 
-def test_a_gateway_that_stops_for_good_is_not_waited_for() -> None:
+def test_stopped_gateway_is_not_awaited() -> None:
     driver = Driver(machine())
     driver.open("a", "b")
     driver.feed(proposal("a", "x"), reveal("a", 1))
@@ -270,13 +270,13 @@ def rounds_until_expiry(driver: Driver, *answer: str, rounds: int = 32) -> list[
     return long
 
 
-def test_a_gateway_that_says_ready_and_is_silent_holds_up_six_of_32_rounds() -> None:
+def test_ready_but_silent_gateway_is_awaited_with_exponential_backoff() -> None:
     driver = Driver(machine())
     driver.open("a", "dead")
     assert rounds_until_expiry(driver, "a") == [1, 2, 4, 8, 16, 32]
 
 
-def test_a_gateway_that_proposes_and_never_reveals_holds_up_six_of_32_rounds() -> None:
+def test_gateway_that_never_reveals_is_awaited_with_exponential_backoff() -> None:
     driver = Driver(machine())
     driver.open("a", "broken")
     long = []
@@ -297,7 +297,7 @@ def test_an_absent_gateway_that_comes_back_is_awaited() -> None:
     assert driver.machine.awaited == {"b"}
 
 
-def test_an_absent_gateway_is_awaited_where_no_version_can_be_made_without_it() -> None:
+def test_absent_gateway_is_awaited_if_needed_for_quorum() -> None:
     driver = Driver(machine(quorum_minimum=2))
     driver.open("a", "b")
     assert rounds_until_expiry(driver, "a", rounds=5) == [1, 2, 3, 4, 5]
@@ -306,7 +306,7 @@ def test_an_absent_gateway_is_awaited_where_no_version_can_be_made_without_it() 
     assert events.StartStep(driver.machine.last_round) in driver.feed(reveal("b", 1))
 
 
-def test_a_coordinator_that_was_cut_off_blames_no_gateway() -> None:
+def test_coordinator_outage_marks_no_gateway_as_absent() -> None:
     driver = Driver(machine())
     driver.open("a", "b")
     rounds_until_expiry(driver, rounds=10)
@@ -315,7 +315,7 @@ def test_a_coordinator_that_was_cut_off_blames_no_gateway() -> None:
     assert driver.machine.awaited == {"b"}
 
 
-def test_a_round_that_no_gateway_answers_does_not_blame_the_devices() -> None:
+def test_unanswered_round_aborts_with_no_gateway_answered_reason() -> None:
     driver = Driver(machine())
     driver.open("a")
     assert driver.machine.round is not None
@@ -323,7 +323,7 @@ def test_a_round_that_no_gateway_answers_does_not_blame_the_devices() -> None:
     assert events.StoreAbort(1, "expired: no gateway answered in time") in done
 
 
-def test_too_few_contributors_abort_the_round_and_the_next_waits_longer_each_time() -> None:
+def test_too_few_contributors_abort_rounds_with_exponential_backoff() -> None:
     driver = Driver(machine(quorum_minimum=2))
     driver.open("a")
     waits = []
@@ -378,7 +378,7 @@ def test_training_is_finished_when_a_goal_is_reached(
 
 
 @pytest.mark.parametrize("newcomer", [False, True])
-def test_a_clock_that_is_put_back_does_not_put_off_the_next_round(newcomer: bool) -> None:
+def test_backward_clock_jump_does_not_delay_the_next_round(newcomer: bool) -> None:
     waiting = machine(interval=60.0)
     waiting.handle(fleet("g1"), 1_000_000_000)
     (opening,) = waiting.handle(TimerFired(), 1_000_000_250)
@@ -391,7 +391,7 @@ def test_a_clock_that_is_put_back_does_not_put_off_the_next_round(newcomer: bool
 
 
 @pytest.mark.parametrize("restarted", [False, True])
-def test_a_round_that_a_wrong_clock_opened_ends_when_the_clock_is_right(restarted: bool) -> None:
+def test_round_opened_with_a_wrong_clock_is_aborted_after_correction(restarted: bool) -> None:
     driver = Driver(machine())
     driver.now = 1_800_000_000_000
     driver.open("a")
@@ -406,7 +406,7 @@ def test_a_round_that_a_wrong_clock_opened_ends_when_the_clock_is_right(restarte
 
 
 @pytest.mark.parametrize("resume", [False, True])
-def test_an_operator_need_not_wait_for_the_next_attempt(resume: bool) -> None:
+def test_start_or_resume_skips_the_retry_backoff(resume: bool) -> None:
     driver = Driver(machine(quorum_minimum=2))
     driver.open("a")
     for _ in range(8):
@@ -422,7 +422,7 @@ def test_an_operator_need_not_wait_for_the_next_attempt(resume: bool) -> None:
     assert driver.state() is State.COLLECTING
 
 
-def test_a_step_that_fails_pauses() -> None:
+def test_failed_step_aborts_the_round_and_pauses_the_run() -> None:
     driver = Driver(machine())
     driver.open("a")
     done = driver.feed(proposal("a", "x"), reveal("a", 1), events.StepFailed("NaN"))
@@ -430,7 +430,7 @@ def test_a_step_that_fails_pauses() -> None:
     assert driver.state() is State.PAUSED
 
 
-def test_what_is_late_is_rejected_and_changes_nothing() -> None:
+def test_late_proposal_or_reveal_is_rejected_without_changes() -> None:
     driver = Driver(machine())
     assert rejections(driver.feed(proposal("a", "x"), reveal("a", 1))) == [RejectReason.LATE] * 2
     driver.open("a")
@@ -440,7 +440,7 @@ def test_what_is_late_is_rejected_and_changes_nothing() -> None:
     assert driver.machine.round.committed == 1
 
 
-def test_without_a_model_nothing_runs() -> None:
+def test_no_round_opens_until_a_model_is_stored() -> None:
     driver = Driver(machine(model=False))
     driver.feed(events.Started(), fleet("a"))
     driver.tick(10_000)
@@ -480,7 +480,7 @@ def test_a_rollback_between_rounds_pauses_and_a_new_model_does_not() -> None:
     assert driver.state() is State.COLLECTING
 
 
-def test_an_event_out_of_place_tells_its_story() -> None:
+def test_illegal_transition_error_names_the_transition() -> None:
     opening = events.OpenRound(number=1, config=RoundConfig(), awaited=frozenset())
     with pytest.raises(IllegalTransitionError, match="waiting -> collecting"):
         machine().handle(events.RoundOpened(opened_round(opening, 0)), 0)
@@ -517,7 +517,7 @@ _places = {"abort": {State.COLLECTING}, "start": _between, "stored": {State.STEP
 
 
 @given(st.data())
-def test_any_story_keeps_the_invariants_and_counts_nobody_twice(data: st.DataObject) -> None:
+def test_any_event_sequence_keeps_invariants_and_commits_devices_once(data: st.DataObject) -> None:
     driver = Driver(machine(quorum_minimum=2, cohort_cap=4))
     driver.feed(events.Started(), fleet("a", "b"))
     for _ in range(data.draw(st.integers(0, 25))):
@@ -543,7 +543,7 @@ def test_any_story_keeps_the_invariants_and_counts_nobody_twice(data: st.DataObj
                 assert len(committed) <= 4
 
 
-def test_a_round_that_cannot_be_opened_is_tried_again_if_that_may_pass() -> None:
+def test_round_opening_is_retried_after_a_transient_failure() -> None:
     driver = Driver(machine())
     state_machine = driver.machine
     state_machine.handle(fleet("a"), driver.now)
@@ -562,7 +562,7 @@ def test_a_round_that_cannot_be_opened_is_tried_again_if_that_may_pass() -> None
     assert state_machine.run.problem == ""
 
 
-def test_a_round_that_nobody_would_obey_pauses_the_rounds() -> None:
+def test_round_that_violates_the_policy_pauses_the_run() -> None:
     driver = Driver(machine())
     driver.machine.handle(fleet("a"), driver.now)
     driver.machine.handle(TimerFired(), driver.now + 1_000)
@@ -573,7 +573,7 @@ def test_a_round_that_nobody_would_obey_pauses_the_rounds() -> None:
     assert driver.machine.run.problem == ""
 
 
-def test_a_failed_reveal_ends_its_gateways_part_and_counts_nothing() -> None:
+def test_failed_reveal_completes_its_gateway_with_no_contributors() -> None:
     driver = Driver(machine(quorum_minimum=3))
     driver.open("a", "b")
     driver.feed(proposal("a", "d1", "d2", "d3"), proposal("b", "d4", "d5"))

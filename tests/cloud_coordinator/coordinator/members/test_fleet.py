@@ -35,7 +35,7 @@ def device_count(site: str) -> DeviceCount:
 
 
 @pytest.mark.parametrize("order", list(itertools.permutations(("presence", "rejected", "other"))))
-def test_a_revoked_gateway_is_not_there_in_whatever_order_its_words_come(order: tuple[str, ...]) -> None:
+def test_revoked_gateway_is_excluded_in_any_message_order(order: tuple[str, ...]) -> None:
     fleet = KnownFleet()
     fleet.update_device_count("g-good", device_count("south"), 2)
     said: dict[str, Callable[[], object]] = {
@@ -50,7 +50,7 @@ def test_a_revoked_gateway_is_not_there_in_whatever_order_its_words_come(order: 
     assert fleet.summary().devices == 3
 
 
-def test_one_that_got_another_certificate_is_back() -> None:
+def test_expelled_gateway_rejoins_with_a_new_certificate() -> None:
     fleet = KnownFleet()
     fleet.expel("g-north")
     fleet.update_presence("g-north", READY)
@@ -60,7 +60,7 @@ def test_one_that_got_another_certificate_is_back() -> None:
     assert fleet.summary().gateways == frozenset()
 
 
-def test_only_so_many_that_nobody_knows_are_remembered() -> None:
+def test_record_of_unknown_expelled_gateways_is_bounded() -> None:
     fleet = KnownFleet()
     for number in range(MAX_GATEWAYS + 10):
         fleet.expel(f"g-{number}")
@@ -91,12 +91,12 @@ def with_devices(*, ready: int, asleep: int = 0, absent: int = 0, unnamed: int =
         (with_devices(ready=400, unnamed=600), 1000),
     ],
 )
-def test_who_is_likely_to_answer_a_plan(fleet: KnownFleet, selected: int) -> None:
+def test_selects_counts_the_devices_likely_to_answer_a_plan(fleet: KnownFleet, selected: int) -> None:
     plan, message = FLEET.plan(1)
     assert fleet.selects(plan, message.header.hash) == selected
 
 
-def test_a_site_with_too_few_selected_devices_for_a_sum_counts_nothing() -> None:
+def test_site_below_minimum_cohort_counts_no_selected_devices() -> None:
     plan, _ = FLEET.plan(1, fraction=0.5, secure=FLEET.secure(minimum_cohort=5))
     fleet = with_devices(ready=10)
     counts = {fleet.selects(plan, digest(bytes([number]))) for number in range(100)}
@@ -108,14 +108,14 @@ def test_a_site_with_too_few_selected_devices_for_a_sum_counts_nothing() -> None
     ("offsets", "doubted"),
     [((OFF, OFF), False), ((OFF, OFF, OFF), True), ((OFF, OFF + 2_000, 0), True), ((OFF, 0, 0), False)],
 )
-def test_most_members_outvote_the_coordinators_clock(offsets: tuple[int, ...], doubted: bool) -> None:
+def test_coordinator_clock_is_flagged_if_most_members_disagree(offsets: tuple[int, ...], doubted: bool) -> None:
     fleet = KnownFleet()
     for number, offset in enumerate(offsets):
         fleet.update_presence(f"g-{number}", replace(READY, clock_offset=offset))
     assert bool(fleet.clock_doubt(1_800_000_000_000)) is doubted
 
 
-def test_a_database_that_is_older_than_the_fleet_is_noticed() -> None:
+def test_database_older_than_the_fleets_model_is_detected() -> None:
     fleet = KnownFleet()
     for number, version in enumerate((10, 10, 99)):
         fleet.update_presence(f"g-{number}", READY)
@@ -125,7 +125,7 @@ def test_a_database_that_is_older_than_the_fleet_is_noticed() -> None:
     assert "have version 10 of the model, but the coordinator's latest is 1" in fleet.newer_database(1)
 
 
-def test_two_gateways_that_take_turns_with_one_identity_are_noticed() -> None:
+def test_two_gateways_sharing_one_identity_are_detected() -> None:
     fleet = KnownFleet()
     for now, session in enumerate((1, 2, 1, 2)):
         fleet.update_presence("g", replace(READY, session=session), now=now)
@@ -134,7 +134,7 @@ def test_two_gateways_that_take_turns_with_one_identity_are_noticed() -> None:
     assert fleet.contested_at("g") == 5
 
 
-def test_problems_are_those_of_the_current_lists() -> None:
+def test_problem_counts_use_only_current_device_lists() -> None:
     fleet = KnownFleet()
     for gateway, problem in (("g-1", "old"), ("g-1", "hot"), ("g-2", "hot"), ("g-3", "revoked"), ("g-4", "")):
         device = DeviceSummary(id="d-1", site="north", state=MemberState.NOT_READY, problem=problem)

@@ -16,32 +16,32 @@ def struck(*rounds: int, device: str = "d-1") -> Quarantine:
     return known
 
 
-def test_so_many_strikes_within_the_window_set_a_device_aside() -> None:
+def test_three_strikes_within_the_window_quarantine_a_device() -> None:
     assert not struck(1, 2).quarantined
     entry = struck(1, 2, 9).quarantined["d-1"]
     assert (entry.since, entry.round, entry.by) == (9000, 9, "")
     assert entry.reason == "an outlier in 3 of the last 10 rounds (scores 4.5, 4.5, 4.5)"
 
 
-def test_strikes_wear_off() -> None:
+def test_strikes_expire_outside_the_window() -> None:
     assert not struck(1, 2, 12).quarantined
     assert Quarantine() == struck(1).add_outliers({}, round=11, now=0, config=CONFIG)
 
 
-def test_a_released_device_starts_with_no_strikes() -> None:
+def test_unquarantined_device_starts_with_no_strikes() -> None:
     known = struck(1, 2, 3).remove("d-1")
     assert known == Quarantine()
     assert not known.add_outliers({"d-1": (9.0, "g-1")}, round=4, now=0, config=CONFIG).quarantined
 
 
-def test_nobody_is_quarantined_by_a_rule_that_is_off() -> None:
+def test_zero_strikes_setting_disables_automatic_quarantine() -> None:
     known = Quarantine()
     for number in range(20):
         known = known.add_outliers({"d-1": (99.0, "g-1")}, round=number, now=0, config=QuarantineConfig(strikes=0))
     assert not known.quarantined
 
 
-def test_an_operator_may_set_a_device_aside_as_long_as_there_is_room() -> None:
+def test_manual_quarantine_adds_a_device_unless_the_list_is_full() -> None:
     known = Quarantine().add("d-9", QuarantinedDevice(reason="smoke", since=5, round=1, by="ann"))
     assert known.quarantined == {"d-9": QuarantinedDevice(reason="smoke", since=5, round=1, by="ann")}
     entry = QuarantinedDevice(reason="x", since=0, round=0)
@@ -49,7 +49,7 @@ def test_an_operator_may_set_a_device_aside_as_long_as_there_is_room() -> None:
     assert full.add("one-more", entry) == full
 
 
-def test_it_survives_the_database() -> None:
+def test_quarantine_state_round_trips_through_the_codec() -> None:
     known = struck(1, 2, 3, device="d-2")
     raw = codec.encode(known)
     assert codec.decode(Quarantine, raw, limit=len(raw)) == known

@@ -42,7 +42,7 @@ def aside(world: World) -> list[dict[str, Any]]:
     ]
 
 
-async def test_an_outlier_again_and_again_is_left_out_of_plans(world: World, north: ScriptedGateway) -> None:
+async def test_repeated_outlier_is_quarantined_and_excluded_from_plans(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START, rounds=4)
     await one_round(world, north, {"b": 9.0})
     assert not world.quarantined()
@@ -69,9 +69,7 @@ async def test_an_update_of_a_quarantined_device_is_not_committed(world: World, 
     assert list(commit.excluded.values()) == ["quarantined"]
 
 
-async def test_who_is_committed_elsewhere_is_no_outlier_whatever_a_gateway_says(
-    world: World, north: ScriptedGateway
-) -> None:
+async def test_outlier_report_for_another_gateways_device_is_ignored(world: World, north: ScriptedGateway) -> None:
     south = ScriptedGateway(world.fleet, "south", ["x", "y"])
     await world.join(south)
     await world.ask(Command.ROUND_START, rounds=4, quarantine={"strikes": 1})

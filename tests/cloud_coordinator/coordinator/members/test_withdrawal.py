@@ -20,7 +20,7 @@ async def train(world: World) -> None:
         await world.run_round(gateway, seed=number)
 
 
-async def test_a_withdrawal_deletes_the_record_and_keeps_the_device_out(world: World, north: ScriptedGateway) -> None:
+async def test_withdrawal_deletes_the_record_and_quarantines_the_device(world: World, north: ScriptedGateway) -> None:
     await train(world)
     result = (await world.ask(Command.FLEET_WITHDRAW, id="c")).result
     assert result == {"device": "c", "contributions": 2, "last_version_without": 2, "kept": True, "uncertain": False}

@@ -33,17 +33,17 @@ def find(fleet: KnownFleet, *quarantined: str, **settings: Any) -> tuple[ShortSi
     return ShortSiteFinder().find(fleet, replace(SECURE, **settings), quarantined=frozenset(quarantined))
 
 
-def test_a_site_with_enough_devices_is_not_named() -> None:
+def test_site_with_enough_devices_is_not_reported() -> None:
     assert find(fleet_of(*NORTH)) == ()
 
 
-def test_one_quarantined_device_costs_a_site_of_five() -> None:
+def test_one_quarantined_device_puts_site_of_five_below_cohort() -> None:
     (short,) = find(fleet_of(*NORTH), "d-3")
     assert (short.site, short.devices, short.needed) == ("north", 4, 5)
     assert (short.reasons, short.quarantined) == ({"quarantined": 1}, ("d-3",))
 
 
-def test_plain_rounds_need_no_cohort() -> None:
+def test_plain_mode_reports_no_site_below_cohort() -> None:
     assert find(fleet_of(*NORTH), "d-3", mode=Mode.PLAIN) == ()
 
 
@@ -56,38 +56,38 @@ def test_plain_rounds_need_no_cohort() -> None:
         ({"labels": {"ward": "4"}}, "labels"),
     ],
 )
-def test_whatever_keeps_one_of_five_devices_away_is_said(changes: dict[str, Any], reason: str) -> None:
+def test_site_below_cohort_reports_why_a_device_is_unavailable(changes: dict[str, Any], reason: str) -> None:
     others = [replace(device, labels={"ward": "3"}) for device in NORTH[1:]]
     (short,) = find(fleet_of(replace(NORTH[0], **{"labels": {"ward": "3"}, **changes}), *others), labels={"ward": "3"})
     assert (short.devices, short.reasons, short.quarantined) == (4, {reason: 1}, ())
 
 
-def test_a_device_that_missed_the_last_rounds_is_not_counted_on() -> None:
+def test_device_that_missed_recent_rounds_counts_as_absent() -> None:
     (short,) = find(fleet_of(*NORTH, absent="d-2"))
     assert short.reasons == {"absent": 1}
 
 
-def test_a_site_without_its_gateway_has_nobody() -> None:
+def test_site_with_lost_gateway_counts_all_devices_as_lost() -> None:
     (short,) = find(fleet_of(*NORTH, state=MemberState.LOST))
     assert (short.devices, short.reasons) == (0, {"lost": 5})
 
 
-def test_a_site_that_simply_has_few_devices_is_named_without_a_reason() -> None:
+def test_undersized_site_is_reported_without_reasons() -> None:
     (short,) = find(fleet_of(*NORTH[:4]))
     assert (short.devices, short.reasons) == (4, {})
 
 
-def test_of_many_that_sleep_enough_are_expected_to_wake() -> None:
+def test_enough_sleeping_devices_keep_a_site_from_being_reported() -> None:
     asleep = [replace(device, id=f"s-{number}", state=MemberState.SLEEPING) for number, device in enumerate(NORTH)]
     assert find(fleet_of(*NORTH[:3], *asleep)) == ()
 
 
-def test_a_fraction_that_selects_too_few_is_said() -> None:
+def test_site_is_reported_if_fraction_selects_too_few_devices() -> None:
     (short,) = find(fleet_of(*NORTH), fraction=0.5)
     assert (short.devices, short.reasons) == (2, {"not_selected": 3})
 
 
-def test_too_few_owners_are_said_once_the_owners_are_known() -> None:
+def test_too_few_owners_are_reported_once_owners_are_known() -> None:
     fleet = fleet_of(*NORTH)
     assert find(fleet, minimum_owners=2) == ()
     fleet.owners = {device.id: "ward-3" for device in NORTH}
@@ -95,18 +95,18 @@ def test_too_few_owners_are_said_once_the_owners_are_known() -> None:
     assert (short.devices, short.owners, short.owners_needed) == (5, 1, 2)
 
 
-def test_nothing_is_said_of_a_gateway_that_lists_only_some_of_its_devices() -> None:
+def test_site_with_truncated_device_list_is_not_reported() -> None:
     assert find(fleet_of(*NORTH[:3], truncated=True)) == ()
 
 
-def test_sites_where_a_release_helps_come_first() -> None:
+def test_sites_with_quarantined_devices_are_listed_first() -> None:
     south = [replace(device, id=f"s-{device.id}", site="south") for device in NORTH]
     small = replace(NORTH[0], id="alone", site="east")
     found = find(fleet_of(small, *NORTH[:4], *south), "s-d-1")
     assert [short.site for short in found] == ["south", "north", "east"]
 
 
-def test_what_changed_since_the_last_look_is_seen() -> None:
+def test_result_follows_quarantine_config_and_fleet_changes() -> None:
     cohorts, fleet, nobody = ShortSiteFinder(), fleet_of(*NORTH), frozenset[str]()
     assert cohorts.find(fleet, SECURE, quarantined=nobody) == ()
     assert cohorts.find(fleet, SECURE, quarantined=frozenset({"d-1"}))

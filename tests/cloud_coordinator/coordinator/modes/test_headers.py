@@ -22,7 +22,7 @@ def reasons(commit: Commit) -> list[str]:
     return sorted(commit.excluded.values())
 
 
-async def test_a_forged_header_is_left_out(round_: Open) -> None:
+async def test_forged_header_is_excluded_from_the_commit(round_: Open) -> None:
     good, *_ = round_.updates(round_.north)
     forged = bytearray(good.message.header.encode())
     forged[FIELDS_SIZE + 4] ^= 1
@@ -31,12 +31,12 @@ async def test_a_forged_header_is_left_out(round_: Open) -> None:
     assert not commit.members
 
 
-async def test_a_device_of_another_authority_is_left_out(round_: Open) -> None:
+async def test_device_of_another_authority_is_excluded_from_the_commit(round_: Open) -> None:
     stranger = ScriptedGateway(SignedFleet(), "north", []).update("x", round_.plan, round_.hash, round_.ring)
     assert reasons(await round_.propose(round_.north, [stranger.message.header.encode()])) == ["bad_certificate"]
 
 
-async def test_an_update_signed_by_a_gateway_is_left_out(round_: Open) -> None:
+async def test_update_signed_by_a_gateway_is_excluded_from_the_commit(round_: Open) -> None:
     good, *_ = round_.updates(round_.north)
     forged = round_.north.signer.sign_raw(
         MessageKind.UPDATE,
@@ -62,18 +62,20 @@ async def test_an_update_signed_by_a_gateway_is_left_out(round_: Open) -> None:
         ({"mode": 9}, "wrong_shape"),
     ],
 )
-async def test_an_update_for_something_else_is_left_out(round_: Open, changes: dict[str, Any], reason: str) -> None:
+async def test_update_that_does_not_match_the_plan_is_excluded(
+    round_: Open, changes: dict[str, Any], reason: str
+) -> None:
     header = round_.update("a", **changes).message.header.encode()
     assert reasons(await round_.propose(round_.north, [header])) == [reason]
 
 
 @pytest.mark.parametrize("header", [b"x", b"FFM1" + bytes(300), random.Random(1).randbytes(500)])
-async def test_a_header_that_is_none_is_left_out(round_: Open, header: bytes) -> None:
+async def test_malformed_header_is_excluded_from_the_commit(round_: Open, header: bytes) -> None:
     commit = await round_.propose(round_.north, [header])
     assert reasons(commit) in (["truncated"], ["malformed"], ["unknown_version"])
 
 
-async def test_a_device_in_two_proposals_counts_for_the_first(round_: Open) -> None:
+async def test_device_in_two_proposals_is_committed_only_in_the_first(round_: Open) -> None:
     shared = round_.update("a", "north").message.header.encode()
     first = await round_.propose(round_.north, [shared])
     second = await round_.propose(round_.south, [shared])
@@ -82,27 +84,27 @@ async def test_a_device_in_two_proposals_counts_for_the_first(round_: Open) -> N
     assert reasons(second) == ["duplicate"]
 
 
-async def test_two_updates_of_one_device_count_for_the_first(round_: Open) -> None:
+async def test_second_update_of_a_device_is_excluded_as_duplicate(round_: Open) -> None:
     headers = [round_.update("a", seed=seed).message.header.encode() for seed in (1, 2)]
     commit = await round_.propose(round_.north, headers)
     assert len(commit.members) == 16
     assert reasons(commit) == ["duplicate"]
 
 
-async def test_more_than_the_cohort_are_left_out(round_: Open) -> None:
+async def test_updates_beyond_the_cohort_cap_are_excluded(round_: Open) -> None:
     headers = [round_.update(f"m{i}").message.header.encode() for i in range(8)]
     commit = await round_.propose(round_.north, headers)
     assert len(commit.members) == 6 * 16
     assert reasons(commit) == ["cohort_full"] * 2
 
 
-async def test_a_later_gateway_has_as_much_room_as_the_first(round_: Open) -> None:
+async def test_cohort_cap_applies_to_each_gateway_separately(round_: Open) -> None:
     for gateway in (round_.north, round_.south):
         headers = [round_.update(f"{gateway.name}-{i}").message.header.encode() for i in range(6)]
         assert len((await round_.propose(gateway, headers)).members) == 6 * 16
 
 
-async def test_a_device_revoked_between_ingest_and_commit_is_left_out(round_: Open) -> None:
+async def test_device_revoked_between_ingest_and_commit_is_excluded(round_: Open) -> None:
     headers = [update.message.header.encode() for update in round_.updates(round_.north)]
     await _revoke(round_, "b")
     commit = await round_.propose(round_.north, headers)
@@ -110,7 +112,7 @@ async def test_a_device_revoked_between_ingest_and_commit_is_left_out(round_: Op
     assert reasons(commit) == ["revoked"]
 
 
-async def test_a_device_revoked_while_its_proposal_is_verified_is_left_out(round_: Open) -> None:
+async def test_device_revoked_during_proposal_verification_is_excluded(round_: Open) -> None:
     async with round_.world.busy_workers():
         await round_.world.deliver("north", Verb.PROPOSE, round_.proposal(round_.north))
         await _revoke(round_, "b")
@@ -128,7 +130,7 @@ async def test_a_proposal_must_be_repeated_if_the_authorities_change_while_it_is
     assert world.receipts("north")[-1].reason is RejectReason.OVERLOADED
 
 
-async def test_two_devices_under_one_message_id_count_for_the_first(round_: Open) -> None:
+async def test_second_device_with_the_same_message_id_is_excluded(round_: Open) -> None:
     for device in ("a", "b"):
         signer = round_.world.fleet.signer(device, Role.DEVICE, "north")
         signer._randomness = lambda size: b"i" * size

@@ -31,7 +31,7 @@ async def test_a_reveal_out_of_range_is_rejected(round_: Open) -> None:
     await round_.rejected(round_.north, Verb.REVEAL, message, RejectReason.OUT_OF_RANGE)
 
 
-async def test_a_reveal_that_is_noise_is_rejected(round_: Open) -> None:
+async def test_reveal_with_a_corrupt_body_is_rejected(round_: Open) -> None:
     await round_.propose(round_.north)
     before = facts(round_.world)
     await round_.world.deliver(

@@ -18,7 +18,7 @@ from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.modes.rounds import DEVICES, secure_settings
 
 
-async def test_the_plan_says_how_updates_are_masked(worlds: Any) -> None:
+async def test_plan_specifies_the_secure_aggregation_parameters(worlds: Any) -> None:
     world = worlds(rounds=secure_settings(minimum_owners=1))
     await world.join(ScriptedGateway(world.fleet, "g", DEVICES))
     plan, _, _ = world.plan()
@@ -48,7 +48,7 @@ async def proposed(world: World, gateway: ScriptedGateway) -> Any:
     return gateway.reveal(plan, ring, commit, commit_hash)
 
 
-async def test_a_reveal_that_is_unmasked_when_its_round_ends_is_late(worlds: Any) -> None:
+async def test_reveal_is_rejected_as_late_if_round_ends_during_unmasking(worlds: Any) -> None:
     world = worlds()
     gateway = ScriptedGateway(world.fleet, "g", DEVICES)
     await world.join(gateway)
@@ -60,7 +60,7 @@ async def test_a_reveal_that_is_unmasked_when_its_round_ends_is_late(worlds: Any
     assert world.store.latest_version().version == 1
 
 
-async def test_a_reveal_that_comes_again_while_it_is_unmasked_is_unmasked_once(worlds: Any) -> None:
+async def test_reveal_repeated_during_unmasking_is_unmasked_once(worlds: Any) -> None:
     world = worlds(rounds=secure_settings(rounds=1))
     gateway = ScriptedGateway(world.fleet, "g", DEVICES)
     await world.join(gateway)

@@ -12,7 +12,7 @@ from fleetfed.shared.secure.box import Recipient, seal
 from fleetfed.shared.wire.envelope import Digest
 
 
-async def test_a_seed_sealed_for_the_gateway_is_not_one_for_the_coordinator(opened: Any) -> None:
+async def test_seed_sealed_for_the_wrong_recipient_is_excluded(opened: Any) -> None:
     round_ = await opened()
 
     def misaddressed(bound: Digest, boxes: tuple[bytes, ...]) -> tuple[bytes, ...]:
@@ -29,7 +29,7 @@ def same_seed(round_: Any) -> Callable[[Digest, tuple[bytes, ...]], tuple[bytes,
     return change
 
 
-async def test_the_later_of_two_updates_with_one_seed_is_left_out(opened: Any) -> None:
+async def test_second_update_with_the_same_seed_is_excluded(opened: Any) -> None:
     round_ = await opened()
     headers = [round_.update(device, change=same_seed(round_)).message.header.encode() for device in NORTH[:2]]
     commit = await round_.propose(round_.north, headers + round_.headers(*NORTH[2:]))
@@ -37,7 +37,7 @@ async def test_the_later_of_two_updates_with_one_seed_is_left_out(opened: Any) -
 
 
 @pytest.mark.parametrize("restart", [False, True])
-async def test_a_seed_counts_once_over_all_gateways_and_restarts(opened: Any, restart: bool) -> None:
+async def test_seed_reuse_is_detected_across_gateways_and_restarts(opened: Any, restart: bool) -> None:
     round_ = await opened()
     for gateway, device in ((round_.north, "n0"), (round_.south, "s0")):
         others = [other for other in gateway.devices if other != device]

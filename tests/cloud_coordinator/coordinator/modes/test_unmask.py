@@ -69,7 +69,7 @@ async def test_garbage_in_the_only_sum_aborts_the_round(worlds: Any) -> None:
 # --- While a thread works ---------------------------------------------------------------------------------------------
 
 
-async def test_threads_give_what_one_thread_gives(worlds: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_threaded_unmasking_matches_single_threaded_result(worlds: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     found = []
     for threads in (False, True):
         if threads:
@@ -83,7 +83,7 @@ async def test_threads_give_what_one_thread_gives(worlds: Any, monkeypatch: pyte
     assert found[0].sha256 == found[1].sha256
 
 
-async def test_a_sum_that_wrapped_makes_no_version_and_the_next_plan_has_room_for_it(worlds: Any) -> None:
+async def test_wrapped_sum_is_rejected_and_next_plan_has_more_capacity(worlds: Any) -> None:
     world = worlds(rounds=secure_settings(start_when=3))
     await world.join(ScriptedGateway(world.fleet, "h", DEVICES[:3]))
     # The other devices connect after the plan was made for three.

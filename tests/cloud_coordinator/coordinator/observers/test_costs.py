@@ -9,7 +9,7 @@ from fleetfed.shared.wire.update import Usage
 HOUR = 3_600_000
 
 
-def test_energy_and_money_follow_from_the_prices() -> None:
+def test_energy_and_money_are_computed_from_usage_and_prices() -> None:
     sums = Usage(10**9, 2 * 10**9, 500 * HOUR, 4 * HOUR)._asdict()
     sums |= {"updates": 1, "unmeasured": 0, "server_processor": 100 * HOUR, "gain": None}
     row = priced(sums, CostConfig(per_gigabyte=1000, per_kwh=100, per_device_hour=10, per_server_hour=0.01))
@@ -17,6 +17,6 @@ def test_energy_and_money_follow_from_the_prices() -> None:
     assert priced(sums, CostConfig()).money is None
 
 
-def test_gain_compares_like_with_like() -> None:
+def test_gain_compares_only_the_same_metric_on_the_same_data() -> None:
     assert gain({"error": 3, "holdout_error": 1}, {"error": 2, "holdout_error": 5}) == 1
     assert gain({"holdout_accuracy": 0.5}, {"accuracy": 0.9}) is None

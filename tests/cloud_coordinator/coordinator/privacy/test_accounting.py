@@ -53,11 +53,11 @@ def cost(*segments: Segment) -> float:
 
 
 @pytest.mark.parametrize(("times", "expected"), [(1, 0.834), (4, 1.77), (16, 3.80), (50, 7.29), (200, 16.9)])
-def test_a_device_pays_for_its_own_participations(times: int, expected: float) -> None:
+def test_epsilon_matches_reference_for_each_participation_count(times: int, expected: float) -> None:
     assert cost(segment(times=times)) == pytest.approx(expected, rel=4e-3)
 
 
-def test_the_noise_that_a_budget_needs() -> None:
+def test_calibrated_noise_multiplier_matches_the_analytic_gaussian() -> None:
     assert calibrate(segment(times=200), 8.0, DELTA) == pytest.approx(9.234, abs=5e-4)
     assert dpa.get_sigma_gaussian(8, DELTA) * math.sqrt(200) == pytest.approx(9.2339, abs=1e-4)
 
@@ -74,7 +74,7 @@ def test_the_noise_that_a_budget_needs() -> None:
         (800, 50, 5, 16, 1.049, 7.29, 8.21, 8.259),
     ],
 )
-def test_skellam_against_the_table_of_lane_widths(
+def test_skellam_epsilon_matches_the_lane_width_table(
     n: int, times: int, z: float, lane: int, inflation: float, gaussian: float, published: float, skellam: float
 ) -> None:
     """The table's own numbers take orders in between, for which the theorem is not stated."""
@@ -92,7 +92,7 @@ def test_skellam_against_the_table_of_lane_widths(
 # --- Against the library ----------------------------------------------------------------------------------------------
 
 
-def test_three_accountants_agree_on_a_gaussian_as_they_should() -> None:
+def test_gaussian_epsilon_matches_pld_and_is_below_rdp() -> None:
     event = dpa.SelfComposedDpEvent(dpa.GaussianDpEvent(5.0), 50)
     exact = pld.PLDAccountant(neighboring_relation=RELATION).compose(event).get_epsilon(DELTA)
     renyi = rdp.RdpAccountant(neighboring_relation=RELATION).compose(event).get_epsilon(DELTA)
@@ -101,7 +101,7 @@ def test_three_accountants_agree_on_a_gaussian_as_they_should() -> None:
     assert cost(segment()) < renyi
 
 
-def test_the_renyi_accountant_ignores_the_relation_and_the_other_does_not() -> None:
+def test_neighboring_relation_affects_pld_but_not_rdp_accountant() -> None:
     """Why the relation is fixed in one place, and accountants are never mixed."""
 
     def of(accountant: Any, relation: Any) -> float:
@@ -114,20 +114,20 @@ def test_the_renyi_accountant_ignores_the_relation_and_the_other_does_not() -> N
     assert of(pld.PLDAccountant, relations.REPLACE_ONE) == pytest.approx(4.887, abs=1e-3)
 
 
-def test_only_one_accountant_knows_what_skellam_noise_needs() -> None:
+def test_only_the_rdp_accountant_supports_zcdp_events() -> None:
     event = dpa.ZCDpEvent(rho=0.01, xi=0.0)
     assert rdp.RdpAccountant(neighboring_relation=RELATION).supports(event)
     assert not pld.PLDAccountant(neighboring_relation=RELATION).supports(event)
     assert not rdp.RdpAccountant(neighboring_relation=RELATION).supports(dpa.PoissonSampledDpEvent(0.1, event))
 
 
-def test_an_event_that_the_library_does_not_know_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsupported_dp_event_raises_config_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(accounting, "_skellam", lambda *_: (dpa.UnsupportedDpEvent(), dpa.UnsupportedDpEvent()))
     with pytest.raises(ConfigError, match="does not support"):
         cost(segment(Mechanism.DEVICES))
 
 
-def test_without_the_library_the_message_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_dp_accounting_error_names_the_privacy_extra(monkeypatch: pytest.MonkeyPatch) -> None:
     def missing(name: str) -> Any:
         raise ImportError(name)
 
@@ -137,7 +137,7 @@ def test_without_the_library_the_message_says_what_to_install(monkeypatch: pytes
     assert epsilon((), DELTA) == 0.0
 
 
-def test_skellam_noise_is_paid_for_at_whole_orders_only(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_skellam_accounting_uses_only_integer_renyi_orders(monkeypatch: pytest.MonkeyPatch) -> None:
     """Agarwal et al. 2021, theorem 3.5, is stated for integers; the library's own orders begin at 1.1."""
     asked: list[Any] = []
     real = rdp.RdpAccountant
@@ -175,7 +175,7 @@ def test_the_theorem_on_skellam_noise_bounds_the_exact_divergence(variance: int,
     mechanism=st.sampled_from(Mechanism),
 )
 @settings(max_examples=60, deadline=None)
-def test_devices_believe_what_the_accountant_says_and_nothing_better(
+def test_device_accepts_accountant_epsilon_and_rejects_a_lower_one(
     z: float, times: int, clip: float, delta: float, mechanism: Mechanism
 ) -> None:
     """They have no accountant; `cost.check_promise` must come to the same numbers."""
@@ -197,7 +197,7 @@ def test_devices_believe_what_the_accountant_says_and_nothing_better(
             worth.check_promise(replace(private, epsilon=said * 0.995 - 1e-5 if said > 1e-2 else 0.0), 1000)
 
 
-def test_devices_add_up_as_the_accountant_does() -> None:
+def test_device_cost_composition_matches_the_accountant() -> None:
     parts = [
         segment(Mechanism.COORDINATOR, z=9.0, times=7, clip=50.0, dimension=1000),
         segment(Mechanism.DEVICES, z=11.0, times=20, clip=80.0, dimension=1000),
@@ -245,7 +245,7 @@ def test_a_discrete_gaussian_is_a_rounded_continuous_one(sigma: int, k: int) -> 
 
 
 @pytest.mark.parametrize(("sigma", "sensitivity", "times"), [(4.0, 4, 1), (8.0, 8, 4), (30.0, 6, 10)])
-def test_what_is_claimed_covers_the_exact_loss_of_discrete_noise(sigma: float, sensitivity: int, times: int) -> None:
+def test_claimed_epsilon_bounds_the_exact_discrete_gaussian_loss(sigma: float, sensitivity: int, times: int) -> None:
     """Against the library's privacy loss distribution of the discrete noise itself, on one coordinate."""
     loss = pld.privacy_loss_distribution.from_discrete_gaussian_mechanism(
         sigma, sensitivity=sensitivity, value_discretization_interval=1e-4, pessimistic_estimate=False
@@ -261,7 +261,7 @@ def test_what_is_claimed_covers_the_exact_loss_of_discrete_noise(sigma: float, s
 
 @given(z=st.floats(0.5, 50), times=st.integers(1, 300), clip=st.floats(20, 1e5), mechanism=st.sampled_from(Mechanism))
 @settings(max_examples=40, deadline=None)
-def test_more_noise_costs_less_and_more_rounds_cost_more(
+def test_epsilon_falls_with_noise_and_rises_with_rounds(
     z: float, times: int, clip: float, mechanism: Mechanism
 ) -> None:
     one = segment(mechanism, z=z, times=times, clip=clip, dimension=1000)
@@ -273,7 +273,7 @@ def test_more_noise_costs_less_and_more_rounds_cost_more(
 
 @given(budget=st.floats(0.5, 20), times=st.integers(1, 100), mechanism=st.sampled_from(Mechanism))
 @settings(max_examples=8, deadline=None)
-def test_calibration_meets_the_budget_from_below(budget: float, times: int, mechanism: Mechanism) -> None:
+def test_calibration_finds_the_least_noise_within_budget(budget: float, times: int, mechanism: Mechanism) -> None:
     one = segment(mechanism, times=times, clip=600.0, dimension=4000)
     z = calibrate(one, budget, DELTA)
     assert cost(replace(one, noise_multiplier=z)) <= budget
@@ -283,7 +283,7 @@ def test_calibration_meets_the_budget_from_below(budget: float, times: int, mech
 # --- The account of a run ---------------------------------------------------------------------------------------------
 
 
-def test_rounds_cost_until_every_device_is_spent() -> None:
+def test_epsilon_stops_growing_at_max_participations() -> None:
     one = segment(times=10)
     account, costs = Account(), []
     for number in range(1, 16):
@@ -295,7 +295,7 @@ def test_rounds_cost_until_every_device_is_spent() -> None:
     assert set(costs[10:]) == {costs[9]} == {cost(one.full())}
 
 
-def test_a_separation_lets_rounds_pass_for_nothing() -> None:
+def test_rounds_within_min_separation_add_no_participation() -> None:
     apart = segment(times=10, min_separation=4)
     account = Account()
     spent = []
@@ -307,7 +307,7 @@ def test_a_separation_lets_rounds_pass_for_nothing() -> None:
     assert account.after(apart, 40).segments[0].participations == 10
 
 
-def test_what_is_promised_at_most_counts_what_other_settings_cost_before() -> None:
+def test_epsilon_upper_bound_includes_cost_of_earlier_settings() -> None:
     first, second = segment(z=5.0, times=50), segment(z=4.0, times=50)
     private = Privacy(
         mechanism=Mechanism.COORDINATOR,
@@ -328,7 +328,7 @@ def test_what_is_promised_at_most_counts_what_other_settings_cost_before() -> No
     assert said.epsilon_at_most > private.epsilon
 
 
-def test_another_key_does_not_inherit_the_separation() -> None:
+def test_new_signing_key_resets_min_separation() -> None:
     """A device that believes the old key no more has forgotten when it last took part, so it may do so at once."""
     old, new = (replace(segment(times=5, min_separation=4), signer=key) for key in (b"old", b"new"))
     account = Account().after(old, 1).after(old, 2).after(new, 3).after(new, 4)
@@ -343,14 +343,14 @@ def test_another_key_does_not_inherit_the_separation() -> None:
     assert account.epsilon(DELTA) == cost(old.full())
 
 
-def test_no_device_is_in_more_rounds_than_there_were() -> None:
+def test_participations_never_exceed_the_round_count() -> None:
     account = Account()
     for number in (1, 100, 200):
         account = account.after(segment(times=10, min_separation=4), number)
     assert account.segments[0].participations == 3
 
 
-def test_changed_settings_close_a_mechanism_and_their_costs_add_up() -> None:
+def test_changed_settings_start_a_new_segment_and_costs_compose() -> None:
     first, second = segment(z=5.0), segment(z=4.0)
     account = Account().after(first, 1).after(first, 2).after(second, 3).after(first, 4)
     assert [each.rounds for each in account.segments] == [2, 1, 1]

@@ -17,7 +17,7 @@ from tests.cloud_coordinator.coordinator.privacy.rounds import world_of
 pytest.importorskip("dp_accounting")
 
 
-async def test_a_round_beyond_the_budget_is_rejected_and_said_to_be(tmp_path: Path) -> None:
+async def test_round_over_budget_pauses_the_run_until_budget_is_raised(tmp_path: Path) -> None:
     privacy = PrivacyConfig(noise_multiplier=5.0, epsilon=1.3, participations=100)
     world, gateway = await world_of(tmp_path, privacy)
     for _ in range(2):
@@ -44,7 +44,7 @@ async def test_a_round_beyond_the_budget_is_rejected_and_said_to_be(tmp_path: Pa
     await world.close()
 
 
-async def test_an_aborted_round_stays_in_the_account(tmp_path: Path) -> None:
+async def test_aborted_round_still_counts_against_the_privacy_budget(tmp_path: Path) -> None:
     world, gateway = await world_of(tmp_path, PrivacyConfig(participations=10))
     await world.ask(Command.ROUND_ABORT)
     await world.ask(Command.ROUND_RESUME)
@@ -57,7 +57,7 @@ async def test_an_aborted_round_stays_in_the_account(tmp_path: Path) -> None:
     await world.close()
 
 
-async def test_the_library_is_imported_beside_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dp_accounting_is_imported_off_the_event_loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It takes seconds, in which nobody would be answered."""
     threads: list[int] = []
     real = accounting.load

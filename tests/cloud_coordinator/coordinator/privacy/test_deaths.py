@@ -68,7 +68,9 @@ async def drive(directory: Path, fuse: Fuse) -> int:
 
 @pytest.mark.slow
 @pytest.mark.smoke
-async def test_whenever_it_dies_a_round_has_one_noise(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_round_noise_is_identical_after_crash_and_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     drawn: dict[tuple[int, bytes], set[bytes]] = {}
     real = noising.add_coordinator_noise
     run = 0

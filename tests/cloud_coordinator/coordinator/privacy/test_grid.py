@@ -72,13 +72,13 @@ def test_settings_make_a_plan_that_devices_accept(mechanism: Mechanism, dimensio
         assert squared_norm(made.values) <= plan.privacy.clip**2
 
 
-def test_a_given_multiplier_is_kept_and_its_cost_is_stated() -> None:
+def test_explicit_noise_multiplier_is_kept_and_its_epsilon_reported() -> None:
     privacy = privacy_of(PrivacyConfig(noise_multiplier=5.0, participations=50), 582_026)
     assert privacy.noise_multiplier == 5.0
     assert privacy.epsilon == pytest.approx(7.286, abs=2e-3)
 
 
-def test_the_noise_covers_the_clip_after_rounding() -> None:
+def test_plan_clip_includes_the_rounding_margin() -> None:
     privacy = privacy_of(PrivacyConfig(resolution=0.75), 10_000)
     assert privacy.clip > 0.75 * 100 * 1.2
 

@@ -28,7 +28,7 @@ def total_of(private: Privacy, values: Any) -> PartialSum:
     return PartialSum(ring, ring.layout.pack(values, private_meta(COUNT)), COUNT)
 
 
-def test_one_sum_has_one_noise_and_another_sum_another() -> None:
+def test_noise_is_deterministic_per_sum_and_differs_between_sums() -> None:
     """A coordinator whose state is put back, and that sums up other devices, must not give away their difference."""
     private, sums = privacy(), np.arange(1000) - 500
 
@@ -43,7 +43,7 @@ def test_one_sum_has_one_noise_and_another_sum_another() -> None:
     assert np.count_nonzero(first != noise_on(other)) > 900
 
 
-def test_an_impossible_sum_is_rejected_without_a_word_of_what_it_holds() -> None:
+def test_out_of_range_sum_is_rejected_without_leaking_its_values() -> None:
     with pytest.raises(RemoteProtocolError, match="allowed range of ±") as caught:
         add_coordinator_noise(total_of(privacy(), np.full(10, 12_345)), privacy(), KEY)
     assert "12345" not in str(caught.value)

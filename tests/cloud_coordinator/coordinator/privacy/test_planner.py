@@ -16,7 +16,7 @@ dpa = pytest.importorskip("dp_accounting")
 FLEET = PlannedFleet(devices=2000, cohort=200, rounds=100, parameters=6090)
 
 
-def test_the_noise_is_what_the_library_says() -> None:
+def test_planned_noise_matches_dp_accounting() -> None:
     found = planner.plan(PrivacyConfig(participations=16), FLEET)
     assert found["noise_multiplier"] == pytest.approx(dpa.get_sigma_gaussian(8.0, 1e-6) * 4, rel=2e-3)
     assert 7.9 < found["epsilon"] <= 8.0
@@ -28,7 +28,7 @@ def test_the_noise_is_what_the_library_says() -> None:
     assert found["warnings"] == []
 
 
-def test_each_mechanism_says_whom_it_protects_against() -> None:
+def test_plan_reports_the_threat_model_of_each_mechanism() -> None:
     for mechanism, extra, knows in (
         (Mechanism.COORDINATOR, {}, "exact sums"),
         (Mechanism.GATEWAYS, {}, "gateway's noise"),
@@ -52,13 +52,13 @@ def test_each_mechanism_says_whom_it_protects_against() -> None:
         assert ("brokers" in found["honest"]) == plain
 
 
-def test_more_budget_less_noise() -> None:
+def test_larger_budget_gives_lower_noise_to_signal_ratio() -> None:
     rows = planner.compare(PrivacyConfig(participations=16), FLEET)
     ratios = [row["noise_to_signal_run"] for row in rows]
     assert ratios == sorted(ratios, reverse=True)
 
 
-def test_it_objects_to_what_a_careful_reader_would() -> None:
+def test_planner_warns_about_weak_privacy_settings() -> None:
     loose = planner.plan(PrivacyConfig(participations=2, delta=1e-3, separation=50, epsilon=20.0), FLEET)
     text = " ".join(loose["warnings"])
     for word in ("delta", "average", "must skip 49 rounds", "too large to be a meaningful guarantee"):

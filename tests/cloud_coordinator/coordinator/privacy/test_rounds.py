@@ -34,7 +34,7 @@ def moved(world: World, version: int) -> np.ndarray:
     return step
 
 
-async def test_a_version_holds_the_noise_and_says_what_it_promises(tmp_path: Path) -> None:
+async def test_dp_version_contains_noise_and_reports_its_epsilon(tmp_path: Path) -> None:
     privacy = PrivacyConfig(noise_multiplier=20.0, participations=10, clip=1.0, epsilon=8.0)
     world, gateway = await world_of(tmp_path, privacy)
     await world.run_round(gateway)
@@ -58,7 +58,7 @@ async def test_a_version_holds_the_noise_and_says_what_it_promises(tmp_path: Pat
     await world.close()
 
 
-async def test_a_step_that_is_repeated_adds_the_same_noise_and_no_two_rounds_do(tmp_path: Path) -> None:
+async def test_noise_key_survives_restart_and_differs_between_rounds(tmp_path: Path) -> None:
     world, gateway = await world_of(tmp_path, PrivacyConfig(noise_multiplier=20.0))
     keys = []
     for _ in range(2):
@@ -75,7 +75,7 @@ async def test_a_step_that_is_repeated_adds_the_same_noise_and_no_two_rounds_do(
     await world.close()
 
 
-async def test_rounds_without_privacy_are_counted_beside_what_is_promised(tmp_path: Path) -> None:
+async def test_privacy_status_counts_rounds_without_dp(tmp_path: Path) -> None:
     """What they showed of a device is covered by no epsilon, so it must not look as if it were."""
     world, gateway = await world_of(tmp_path, PrivacyConfig(participations=10))
     assert (await world.ask(Command.ROUND_STATUS)).result["privacy"]["rounds_without_privacy"] == 0
@@ -90,7 +90,9 @@ async def test_rounds_without_privacy_are_counted_beside_what_is_promised(tmp_pa
     await world.close()
 
 
-async def test_without_the_library_rounds_pause_and_say_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_missing_dp_accounting_pauses_rounds_with_install_hint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def missing(name: str) -> Any:
         raise ImportError(name)
 
@@ -120,7 +122,7 @@ async def test_without_the_library_rounds_pause_and_say_why(tmp_path: Path, monk
         ({"mode": Mode.SECURE, "robust": "trimmed_mean"}, "robust"),
     ],
 )
-def test_settings_that_would_break_the_promise_are_rejected(given: dict[str, Any], says: str) -> None:
+def test_settings_that_break_the_dp_guarantee_are_rejected(given: dict[str, Any], says: str) -> None:
     defaults: dict[str, Any] = {"weighting": Weighting.UNIFORM, "privacy": PrivacyConfig()}
     with pytest.raises(ConfigError, match=says):
         plain_rounds(**(defaults | given))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from fleetfed.cloud_coordinator.coordinator.publishing.lag import Lag
 
 
-def test_the_catch_up_is_named_before_an_outdated_database() -> None:
+def test_catch_up_reason_takes_precedence_over_outdated_database() -> None:
     assert Lag().reason == ""
     assert Lag(outdated="a newer backup").reason == "a newer backup"
     assert Lag(behind="version 7", outdated="a newer backup").reason == "version 7"

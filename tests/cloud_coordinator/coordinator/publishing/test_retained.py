@@ -47,9 +47,7 @@ async def test_obsolete_chunks_are_cleared_and_a_newcomer_always_gets_the_model(
     await world.close()
 
 
-async def test_what_a_rollback_names_again_stays_although_its_clearing_is_confirmed_late(
-    world: World, tmp_path: Path
-) -> None:
+async def test_late_clear_ack_keeps_chunks_republished_by_a_rollback(world: World, tmp_path: Path) -> None:
     await world.publish(write_model(tmp_path / "other", 2, name="second"))
     late: list[Callable[[], None]] = []
 
@@ -69,7 +67,7 @@ async def test_what_a_rollback_names_again_stays_although_its_clearing_is_confir
     download(world)
 
 
-async def test_needed_chunks_are_published_again_once(round_: Open) -> None:
+async def test_repeatedly_requested_chunk_is_republished_once(round_: Open) -> None:
     world = round_.world
     ref = world.manifest().full
     topic = world.topics.blob(ref.digest, 0)

@@ -47,7 +47,7 @@ async def trusting(tmp_path: Path) -> AsyncIterator[Trusting]:
     await made.world.close()
 
 
-async def test_it_publishes_what_members_need_before_anything_that_they_are_to_believe(trusting: Trusting) -> None:
+async def test_trust_metadata_is_published_before_the_manifest(trusting: Trusting) -> None:
     topics = [topic for topic, _, _ in trusting.world.sent.packets]
     trust, model = (trusting.world.topics.broadcast(what) for what in (Broadcast.TRUST, Broadcast.MODEL))
     assert topics.index(trust) < topics.index(model)
@@ -56,7 +56,7 @@ async def test_it_publishes_what_members_need_before_anything_that_they_are_to_b
     assert trusting.member.trust.expires == T0 + DAY
 
 
-async def test_it_signs_again_by_itself_and_after_a_restart(trusting: Trusting) -> None:
+async def test_trust_metadata_is_renewed_when_due_even_after_restart(trusting: Trusting) -> None:
     first = trusting.published
     await trusting.world.pass_time(DAY // 2 + 1000)
     second = trusting.published
@@ -71,7 +71,7 @@ async def test_it_signs_again_by_itself_and_after_a_restart(trusting: Trusting) 
     assert trusting.member.update(trusting.published, now=trusting.world.clock.now)
 
 
-async def test_plans_are_made_under_the_policy_that_was_published_last(trusting: Trusting) -> None:
+async def test_plans_follow_the_latest_published_policy(trusting: Trusting) -> None:
     world = trusting.world
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)
@@ -92,7 +92,7 @@ async def test_plans_are_made_under_the_policy_that_was_published_last(trusting:
     assert "policy" in rejected.detail
 
 
-async def test_what_owners_did_not_sign_changes_nothing(trusting: Trusting) -> None:
+async def test_bundle_not_signed_by_owners_is_rejected_without_changes(trusting: Trusting) -> None:
     before = trusting.published
     trusting.owners.policy = replace(UNRESTRICTED, version=2)
     trusting.owners.next("targets")
@@ -104,7 +104,7 @@ async def test_what_owners_did_not_sign_changes_nothing(trusting: Trusting) -> N
     assert (await trusting.world.ask(Command.KEYS_PUBLISH, bundle=trusting.offer())).error == ""
 
 
-async def test_the_status_says_what_expires(trusting: Trusting) -> None:
+async def test_status_reports_expiring_and_stale_trust_metadata(trusting: Trusting) -> None:
     status = (await trusting.world.ask(Command.ROUND_STATUS)).result["trust"]
     assert (status["stale"], status["warnings"], status["versions"]["root"]) == (False, [], 1)
     await trusting.world.pass_time(80 * DAY)
@@ -115,7 +115,7 @@ async def test_the_status_says_what_expires(trusting: Trusting) -> None:
     assert status["stale"]
 
 
-async def test_a_coordinator_with_a_new_key_says_again_what_the_old_one_said(trusting: Trusting) -> None:
+async def test_retained_messages_are_signed_again_after_key_rotation(trusting: Trusting) -> None:
     world = trusting.world
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)

@@ -64,7 +64,7 @@ async def test_an_evaluation_follows_the_open_round_and_keeps_the_interval(tmp_p
     await world.close()
 
 
-async def test_an_evaluation_that_waits_for_the_fleet_can_be_cancelled(tmp_path: Path) -> None:
+async def test_evaluation_waiting_for_the_fleet_can_be_canceled(tmp_path: Path) -> None:
     world = World(tmp_path, autostart=False)
     assert (await world.ask(Command.ROUND_EVALUATE, fraction=0)).error == "invalid"
     assert (await world.ask(Command.ROUND_EVALUATE)).result["waiting_for"] == "a gateway: none is ready"
@@ -72,7 +72,7 @@ async def test_an_evaluation_that_waits_for_the_fleet_can_be_cancelled(tmp_path:
     await world.close()
 
 
-async def test_an_evaluation_that_cannot_open_leaves_a_warning_and_no_problem(tmp_path: Path) -> None:
+async def test_evaluation_that_cannot_open_warns_and_leaves_state_idle(tmp_path: Path) -> None:
     world, _ = await started(tmp_path)
     await world.ask(Command.ROUND_EVALUATE, fraction=1e-9)
     found = await status(world)
@@ -81,7 +81,7 @@ async def test_an_evaluation_that_cannot_open_leaves_a_warning_and_no_problem(tm
     await world.close()
 
 
-async def test_devices_overrule_the_validation_set(tmp_path: Path) -> None:
+async def test_device_scores_roll_back_a_release_that_passed_validation(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=2)
     judged_by(world, ScriptedEvaluator(0.9, 0.95, 0.95))
     north.answers = {"comparison": Comparison(examples=10, newer=0.7, older=0.9, better=0, worse=1)}
@@ -127,7 +127,7 @@ async def test_a_finished_run_watches_for_drift(tmp_path: Path, retrain: bool) -
     await world.close()
 
 
-async def test_an_evaluation_of_other_devices_is_no_drift(tmp_path: Path) -> None:
+async def test_evaluation_of_other_devices_raises_no_drift_warning(tmp_path: Path) -> None:
     world, north = await started(tmp_path)
     north.answers = {"profile": (0.2, 0.2, 0.2, 0.2, 0.2, *INPUTS)}
     await rounds(world, north, 1, drift={"rounds": 1})

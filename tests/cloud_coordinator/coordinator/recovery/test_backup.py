@@ -69,7 +69,7 @@ async def test_a_backup_of_a_running_coordinator_restores_into_either_database(
 
 
 @pytest.mark.slow
-async def test_a_machine_without_the_log_backs_up_and_keeps_the_databases_copy(
+async def test_backup_and_restore_without_local_audit_log_use_database_copy(
     start: Start, tmp_path: Path, server: PostgreSQL
 ) -> None:
     world, file = start("active", storage=StorageConfig(database=server.new_database())), tmp_path / "fleet.tar"
@@ -87,7 +87,7 @@ async def test_a_machine_without_the_log_backs_up_and_keeps_the_databases_copy(
     assert [each.what for each in read_log(log).entries] == ["log.begin", "fleet.quarantine", "coordinator.restore"]
 
 
-async def test_a_file_that_is_no_intact_backup_of_the_fleet_changes_nothing(start: Start, tmp_path: Path) -> None:
+async def test_corrupt_or_foreign_backup_is_rejected_without_changes(start: Start, tmp_path: Path) -> None:
     world, file = start("own"), tmp_path / "fleet.tar"
     write_backup(world.config, file, now=T0)
     await world.close()

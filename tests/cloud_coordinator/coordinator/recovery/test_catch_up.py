@@ -15,7 +15,7 @@ from fleetfed.shared.wire.topics import Broadcast
 from tests.cloud_coordinator.coordinator.recovery.restored import Start, returns, train
 
 
-async def test_only_the_coordinators_own_signature_raises_its_numbers(start: Start) -> None:
+async def test_catch_up_accepts_only_the_coordinators_own_signature(start: Start) -> None:
     world = start("own")
     await train(world, 0)
     end, manifest = RoundEnd(round=99, plan=bytes(32), outcome=Outcome.ABORTED), replace(world.manifest(), version=99)

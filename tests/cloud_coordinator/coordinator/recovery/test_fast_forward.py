@@ -30,7 +30,7 @@ def private() -> RoundConfig:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("knows_settings", [True, False])
-async def test_lost_rounds_are_charged_in_full(start: Start, knows_settings: bool) -> None:
+async def test_lost_rounds_are_fully_charged_to_the_privacy_budget(start: Start, knows_settings: bool) -> None:
     fleet = start("fleet", rounds=replace(private(), rounds=4))
     await train(fleet, 4)
     restored = start("restored", rounds=private() if knows_settings else None, autostart=False)

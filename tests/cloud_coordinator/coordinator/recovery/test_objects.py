@@ -32,7 +32,7 @@ async def test_a_corrupt_model_file_is_rebuilt_from_the_published_objects(traine
     assert blobs.get(name) == file
 
 
-async def test_without_its_patch_a_version_is_published_in_full(trained: World) -> None:
+async def test_version_with_missing_patch_is_published_in_full(trained: World) -> None:
     before = trained.manifest()
     trained.coordinator.context.blobs.remove(before.patches[-1].blob.digest)
     await trained.restart()
@@ -41,7 +41,7 @@ async def test_without_its_patch_a_version_is_published_in_full(trained: World) 
     assert assemble(after, trained.coordinator.context.blobs).file
 
 
-async def test_a_model_that_is_lost_in_both_forms_stops_the_start(trained: World) -> None:
+async def test_startup_fails_if_the_model_cannot_be_rebuilt(trained: World) -> None:
     name = trained.store.versions(limit=1)[0].file
     assert name is not None
     for each in (name, trained.manifest().full.digest):
@@ -50,7 +50,7 @@ async def test_a_model_that_is_lost_in_both_forms_stops_the_start(trained: World
         await trained.restart()
 
 
-async def test_parts_that_make_another_file_are_rejected(trained: World) -> None:
+async def test_assembled_model_with_wrong_sha256_is_rejected(trained: World) -> None:
     manifest = trained.manifest()
     with pytest.raises(RemoteProtocolError, match="wrong SHA-256"):
         assemble(replace(manifest, sha256=bytes(32)), trained.coordinator.context.blobs)

@@ -32,7 +32,7 @@ async def test_a_restart_keeps_the_interval_since_the_last_training(tmp_path: Pa
     await world.close()
 
 
-async def test_a_run_keeps_its_configuration_and_its_progress(world: World, north: ScriptedGateway) -> None:
+async def test_run_keeps_its_config_and_progress_across_restart(world: World, north: ScriptedGateway) -> None:
     await world.ask(Command.ROUND_START, rounds=2)
     await world.run_round(north)
     plan = world.plan()

@@ -50,7 +50,7 @@ def devices(count: int, held_back: int) -> list[DeviceList]:
     ]
 
 
-def test_a_version_may_be_a_little_worse_than_the_best_release_and_not_than_the_last() -> None:
+def test_release_tolerance_is_relative_to_the_best_release() -> None:
     log = ReleaseLog().add(release(1), score(0.95), now=1).add(release(11), score(0.94), now=2)
     assert not log.is_worse(score(0.9301), 0.02)
     assert log.is_worse(score(0.9299), 0.02)
@@ -60,7 +60,7 @@ def test_a_version_may_be_a_little_worse_than_the_best_release_and_not_than_the_
     assert errors.is_worse(Score(Metric.ERROR, 2.05), 0.02)
 
 
-def test_releases_of_later_versions_repeat_a_model_rollback() -> None:
+def test_later_releases_inherit_the_rollback_marker() -> None:
     log = ReleaseLog().add(release(5, rollback=5), None, now=1)
     for version in range(6, 100):
         log = log.add(release(version), None, now=1)
@@ -79,7 +79,7 @@ def test_a_release_that_devices_hold_back_is_rolled_back() -> None:
     assert not back.is_worse(score(0.9), 0.02), "a withdrawn release is no measure for later ones"
 
 
-def test_only_devices_that_have_seen_a_release_judge_it_and_a_full_disk_does_not() -> None:
+def test_release_verdict_ignores_lost_devices_and_storage_failures() -> None:
     (listed,) = devices(10, held_back=10)
     away = [replace(device, state=MemberState.LOST) for device in listed.devices[:4]]
     full = [replace(device, held_back="model_not_stored") for device in listed.devices[4:]]
@@ -87,7 +87,7 @@ def test_only_devices_that_have_seen_a_release_judge_it_and_a_full_disk_does_not
     assert (verdict.devices, verdict.held_back) == (6, {})
 
 
-def test_a_canary_release_goes_to_all_devices_if_its_own_do_not_hold_it_back() -> None:
+def test_canary_is_promoted_unless_its_devices_hold_it_back() -> None:
     log = ReleaseLog().add(release(1), score(0.9), now=1).add(release(11, fraction=0.5), score(0.95), now=2)
     canary, active = log.named
     assert (canary.version, active.version) == (11, 1)
@@ -100,7 +100,7 @@ def test_a_canary_release_goes_to_all_devices_if_its_own_do_not_hold_it_back() -
 
 
 @given(st.lists(st.sampled_from(["all", "some", "promote", "worse", "withdrawn"]), max_size=70), st.data())
-def test_the_manifest_always_names_what_applications_use(steps: list[str], data: st.DataObject) -> None:
+def test_any_release_sequence_keeps_a_release_for_all_devices(steps: list[str], data: st.DataObject) -> None:
     log = ReleaseLog().add(release(1), None, now=5)
     decided = log.decided
     for version, step in enumerate(steps, 2):
@@ -123,7 +123,7 @@ def test_the_manifest_always_names_what_applications_use(steps: list[str], data:
         assert all(each in log.needed for each in log.named)
 
 
-def test_the_active_release_is_not_forgotten_however_many_canaries_followed() -> None:
+def test_active_release_is_retained_after_many_canaries() -> None:
     log = ReleaseLog().add(release(1), None, now=1).add(release(2), None, now=2)
     for version in range(3, 100):
         log = log.add(release(version, fraction=0.1), None, now=version)
@@ -152,7 +152,7 @@ async def test_rounds_release_good_versions_and_the_last_one(tmp_path: Path) -> 
     await world.close()
 
 
-async def test_devices_judge_a_release_after_its_time(tmp_path: Path) -> None:
+async def test_held_back_release_is_rolled_back_after_observation_period(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=1, seconds=60.0)
     judged_by(world, ScriptedEvaluator(0.9))
     await rounds(world, north, 1)
@@ -166,7 +166,7 @@ async def test_devices_judge_a_release_after_its_time(tmp_path: Path) -> None:
     await world.close()
 
 
-async def test_a_stage_is_not_judged_before_its_devices_have_reported(tmp_path: Path) -> None:
+async def test_canary_is_not_evaluated_before_its_devices_report(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=1, sites=("north",), seconds=60.0)
     judged_by(world, ScriptedEvaluator(0.9))
     await rounds(world, north, 1)
@@ -182,7 +182,7 @@ async def test_a_stage_is_not_judged_before_its_devices_have_reported(tmp_path: 
     await world.close()
 
 
-async def test_a_stage_lasts_its_time_however_fast_rounds_are(tmp_path: Path) -> None:
+async def test_canary_period_is_not_shortened_by_fast_rounds(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=1, sites=("north",), seconds=60.0)
     judged_by(world, ScriptedEvaluator(0.9, 0.91, 0.92))
     await world.ask(Command.ROUND_START, rounds=0)
@@ -199,7 +199,7 @@ async def test_a_stage_lasts_its_time_however_fast_rounds_are(tmp_path: Path) ->
     [(0.8, 5, 15, 1), (0.8, 0, 3, 1), (0.895, 5, 15, 2), (0.8, 9, 11, 2), (0.1, 0, 1, 2)],
     ids=["worse", "three devices", "within the tolerance", "as often better", "one device"],
 )
-def test_summed_scores_roll_back_a_release_that_is_surely_worse(
+def test_summed_scores_roll_back_a_significantly_worse_release(
     newer: float, better: int, worse: int, used: int
 ) -> None:
     log = ReleaseLog().add(release(1), None, now=1).add(release(2), None, now=2)
@@ -209,7 +209,7 @@ def test_summed_scores_roll_back_a_release_that_is_surely_worse(
     assert not judged.to_compare
 
 
-async def test_a_coordinator_on_demand_stays_until_it_has_judged_a_stage(tmp_path: Path) -> None:
+async def test_on_demand_coordinator_stays_busy_until_canary_is_evaluated(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=1, sites=("north",), seconds=60.0)
     judged_by(world, ScriptedEvaluator(0.9))
     await rounds(world, north, 1)
@@ -255,7 +255,7 @@ async def test_a_published_model_without_a_comparable_score_waits_for_an_operato
     await world.close()
 
 
-async def test_a_promoted_model_is_not_measured_by_the_scores_of_the_old_one(tmp_path: Path) -> None:
+async def test_promoted_model_resets_the_release_score_baseline(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=1)
     judged_by(world, ScriptedEvaluator(0.95, 0.2, 0.6))
     await rounds(world, north, 1)

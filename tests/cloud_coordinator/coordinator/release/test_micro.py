@@ -84,7 +84,7 @@ async def test_a_release_that_is_replaced_before_its_export_is_not_published(wor
     assert len(world.sent.on(world.topics.broadcast(Broadcast.MICRO))) == before + 1
 
 
-async def test_a_restart_publishes_the_same_release_and_clears_what_the_broker_had_not(world: World) -> None:
+async def test_restart_republishes_the_release_and_clears_stale_chunks(world: World) -> None:
     release(world, 2)
     await world.settle()
     saved = dict(world.sent.retained)
@@ -105,7 +105,7 @@ async def test_a_restart_publishes_the_same_release_and_clears_what_the_broker_h
     assert not [topic for topic, _, _ in world.sent.packets if "micro" in topic]
 
 
-async def test_a_coordinator_that_is_behind_the_fleet_waits_for_its_catch_up(world: World) -> None:
+async def test_micro_export_is_not_published_until_catch_up_ends(world: World) -> None:
     world.coordinator.lag.behind = "the fleet's version 9"
     release(world, 2)
     await world.settle()

@@ -23,7 +23,7 @@ def traces(directory: Path, secret: bytes) -> list[str]:
 
 
 @pytest.mark.parametrize("outcome", [Outcome.COMMITTED, Outcome.ABORTED])
-async def test_when_a_round_is_over_no_byte_of_its_secret_is_on_the_disk(worlds: Any, outcome: Outcome) -> None:
+async def test_round_secret_is_wiped_from_disk_when_the_round_ends(worlds: Any, outcome: Outcome) -> None:
     world = worlds(fleet=SignedFleet(policy=UNRESTRICTED), rounds=secure_settings(rounds=1))
     gateway = ScriptedGateway(world.fleet, "g", DEVICES)
     await world.join(gateway)
@@ -51,9 +51,7 @@ class _Interrupted(CoordinatorStore):
         return super().wipe()
 
 
-async def test_a_crash_before_the_log_is_emptied_leaves_nothing_after_the_next_start(
-    worlds: Any, tmp_path: Path
-) -> None:
+async def test_round_secret_left_by_a_crash_is_wiped_at_next_start(worlds: Any, tmp_path: Path) -> None:
     world = worlds(fleet=SignedFleet(policy=UNRESTRICTED), store=_Interrupted)
     await world.join(ScriptedGateway(world.fleet, "g", DEVICES))
     secret = world.coordinator.active.updates.secret.encode()

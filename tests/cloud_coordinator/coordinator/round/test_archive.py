@@ -27,7 +27,7 @@ def told(world: World) -> tuple[RoundResult, ...]:
     return world.opened(Results, world.sent.retained[world.topics.broadcast(Broadcast.RESULTS)])[0].rounds
 
 
-async def test_a_committed_round_names_its_version(world: World) -> None:
+async def test_committed_round_result_reports_its_version(world: World) -> None:
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)
     _, first, _ = world.plan()
@@ -38,7 +38,7 @@ async def test_a_committed_round_names_its_version(world: World) -> None:
     assert topics[topics.index(results) + 1] == plan, "the results come before the round's end"
 
 
-async def test_an_aborted_round_says_why(world: World) -> None:
+async def test_aborted_round_result_reports_the_reason(world: World) -> None:
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)
     _, first, _ = world.plan()
@@ -46,7 +46,7 @@ async def test_an_aborted_round_says_why(world: World) -> None:
     assert told(world) == (RoundResult(round=1, plan=short_id(first), reason="a wrong rate"),)
 
 
-async def test_a_gateway_that_did_not_reveal_in_time_is_left_out(world: World) -> None:
+async def test_gateway_that_misses_its_reveal_is_reported_as_late(world: World) -> None:
     north, south = (ScriptedGateway(world.fleet, site, devices) for site, devices in (("north", "ab"), ("south", "cd")))
     await world.join(north, south)
     plan, plan_hash, ring = world.plan()

@@ -31,7 +31,7 @@ async def open_rounds(world: World, devices: list[str], count: int) -> AsyncIter
         await world.pass_time(60_000)
 
 
-async def test_every_draw_selects_enough_devices_for_a_version(tmp_path: Path) -> None:
+async def test_client_selection_always_reaches_quorum_minimum(tmp_path: Path) -> None:
     world = World(tmp_path, rounds=plain_rounds(weight_cap=50, fraction=0.5, quorum_minimum=5))
     devices = [f"d-{number}" for number in range(10)]
     await world.join(ScriptedGateway(world.fleet, "north", devices))
@@ -41,7 +41,7 @@ async def test_every_draw_selects_enough_devices_for_a_version(tmp_path: Path) -
     await world.close()
 
 
-async def test_settings_that_select_too_few_devices_are_explained_before_anybody_trains(tmp_path: Path) -> None:
+async def test_too_small_fraction_is_reported_before_a_round_opens(tmp_path: Path) -> None:
     world = World(tmp_path, autostart=False)
     await world.join(ScriptedGateway(world.fleet, "north", [f"d-{number}" for number in range(10)]))
     waits = (await world.ask(Command.ROUND_START, fraction=0.01, quorum_minimum=5)).result["waiting_for"]
@@ -51,7 +51,7 @@ async def test_settings_that_select_too_few_devices_are_explained_before_anybody
     await world.close()
 
 
-async def test_devices_may_train_for_half_as_long_again_as_usual_ones_need(world: World) -> None:
+async def test_training_time_limit_is_150_percent_of_the_typical_time(world: World) -> None:
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     await world.join(north)
     assert world.plan()[0].train.training.seconds == 0, "nothing is known yet, so there is no limit"

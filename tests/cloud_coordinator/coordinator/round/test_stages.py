@@ -22,7 +22,7 @@ async def world(tmp_path: Path) -> AsyncIterator[World]:
     await world.close()
 
 
-async def test_a_round_makes_a_version(world: World) -> None:
+async def test_completed_round_publishes_a_version_and_opens_the_next(world: World) -> None:
     north = ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
     assert world.coordinator.machine.state is State.WAITING
     await world.join(north)

@@ -25,5 +25,5 @@ def test_a_database_with_a_special_character_in_its_path_stays_in_its_directory(
     assert [*tmp_path.iterdir()] == [directory]
 
 
-def test_the_options_of_a_url_are_not_part_of_its_file() -> None:
+def test_database_file_path_excludes_url_options() -> None:
     assert database_file("sqlite:////srv/fleet.db?timeout=5") == Path("/srv/fleet.db")

@@ -29,7 +29,7 @@ def remote(url: str) -> dict[str, bytes]:
     return {str(path).rpartition("/")[2]: bucket.cat_file(path) for path in bucket.find(prefix)}
 
 
-def test_what_a_lost_disk_had_comes_back_from_the_bucket(url: str, tmp_path: Path) -> None:
+def test_objects_are_fetched_from_the_bucket_after_disk_loss(url: str, tmp_path: Path) -> None:
     names = ObjectStore(tmp_path / "one", url).put(b"model", b"x" * 300_000)
     shutil.rmtree(tmp_path / "one")
     other = ObjectStore(tmp_path / "two", url)
@@ -39,9 +39,7 @@ def test_what_a_lost_disk_had_comes_back_from_the_bucket(url: str, tmp_path: Pat
     assert BlobStore(tmp_path / "two").get(names[0]) == b"model", "it is on the new disk now"
 
 
-def test_an_object_is_in_the_bucket_before_it_is_here(
-    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_upload_leaves_no_local_object(url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     store = ObjectStore(tmp_path / "blobs", url)
     bucket = fsspec.core.url_to_fs(url)[0]
 
@@ -54,7 +52,7 @@ def test_an_object_is_in_the_bucket_before_it_is_here(
     assert not BlobStore(tmp_path / "blobs").has(digest(b"new"))
 
 
-def test_what_was_here_before_there_was_a_bucket_is_sent(url: str, tmp_path: Path) -> None:
+def test_existing_local_objects_are_uploaded_to_a_new_bucket(url: str, tmp_path: Path) -> None:
     BlobStore(tmp_path / "blobs").put(b"old")
     (tmp_path / "blobs" / ".new-0123").write_bytes(b"half")
     store = ObjectStore(tmp_path / "blobs", url)
@@ -63,7 +61,7 @@ def test_what_was_here_before_there_was_a_bucket_is_sent(url: str, tmp_path: Pat
     assert sorted(remote(url).values()) == [b"new", b"old"]
 
 
-def test_collecting_and_removing_reach_the_bucket(url: str, tmp_path: Path) -> None:
+def test_collect_and_remove_delete_objects_from_the_bucket(url: str, tmp_path: Path) -> None:
     store = ObjectStore(tmp_path / "blobs", url)
     keep, drop, _ = store.put(b"keep", b"drop", b"other")
     store.remove(drop)
@@ -74,7 +72,7 @@ def test_collecting_and_removing_reach_the_bucket(url: str, tmp_path: Path) -> N
     store.remove(drop)
 
 
-def test_a_corrupt_object_in_the_bucket_is_not_taken(url: str, tmp_path: Path) -> None:
+def test_corrupt_object_in_the_bucket_is_rejected(url: str, tmp_path: Path) -> None:
     (name,) = ObjectStore(tmp_path / "one", url).put(b"content")
     bucket, prefix = fsspec.core.url_to_fs(url)
     bucket.pipe_file(f"{prefix}/{name.hex()}", b"other")
@@ -84,14 +82,14 @@ def test_a_corrupt_object_in_the_bucket_is_not_taken(url: str, tmp_path: Path) -
         other.get(name)
 
 
-def test_what_is_asked_for_and_nowhere_is_missing(url: str, tmp_path: Path) -> None:
+def test_reading_a_missing_object_raises_storage_error(url: str, tmp_path: Path) -> None:
     store = ObjectStore(tmp_path / "blobs", url)
     assert not store.has(b"x" * 32)
     with pytest.raises(StorageError):
         store.chunk(wrap(b"x", raw_size=1).ref, 0)
 
 
-def test_settings_that_do_not_work_are_named(tmp_path: Path) -> None:
+def test_invalid_blob_url_or_options_raise_config_error(tmp_path: Path) -> None:
     assert type(open_blobs(tmp_path / "blobs", "", None)) is BlobStore
     with pytest.raises(ConfigError, match=r"storage\.blobs"):
         open_blobs(tmp_path / "blobs", "nonsense://bucket", None)
@@ -107,7 +105,7 @@ def test_settings_that_do_not_work_are_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_server_that_speaks_s3(tmp_path: Path) -> None:
+def test_object_store_round_trips_through_an_s3_server(tmp_path: Path) -> None:
     """moto's server, where it and s3fs are installed (pip install s3fs 'moto[server]')."""
     pytest.importorskip("s3fs")
     server = pytest.importorskip("moto.server").ThreadedMotoServer(ip_address="127.0.0.1", port=0, verbose=False)

@@ -61,9 +61,7 @@ async def is_warned(world: World) -> bool:
 
 
 @pytest.mark.parametrize("database", ["empty.db", "older.db"])
-async def test_another_database_deletes_nothing_even_after_it_overtakes_the_owner(
-    trained: World, database: str
-) -> None:
+async def test_non_owner_database_never_deletes_objects(trained: World, database: str) -> None:
     before = stored(trained)
     await switch_to(trained, database)
     trained.open()

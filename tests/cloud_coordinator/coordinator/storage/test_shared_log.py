@@ -32,7 +32,7 @@ def write(state: Path, store: CoordinatorStore, *names: str, identity: Identity 
     return sorted(entry.what for report in reports for entry in report.entries)
 
 
-def test_logs_and_trust_metadata_follow_the_active_machine(tmp_path: Path, store: CoordinatorStore) -> None:
+def test_audit_log_and_trust_metadata_carry_over_on_failover(tmp_path: Path, store: CoordinatorStore) -> None:
     assert write(tmp_path / "a", store, "1", "2") == ["1", "2"]
     assert write(tmp_path / "b", store, "3", identity=NEW) == ["1", "2", "3"]
     log = open_audit_log(tmp_path / "b", NEW, store)
@@ -43,7 +43,7 @@ def test_logs_and_trust_metadata_follow_the_active_machine(tmp_path: Path, store
     assert (tmp_path / "a" / TRUST).read_bytes() == b"new policy"
 
 
-def test_an_entry_of_an_undone_action_yields_to_the_other_machines(tmp_path: Path, store: CoordinatorStore) -> None:
+def test_rolled_back_entry_is_replaced_by_the_other_machines_log(tmp_path: Path, store: CoordinatorStore) -> None:
     write(tmp_path / "a", store, "1")
     with pytest.raises(KeyError), store.transaction():  # noqa: PT012
         write(tmp_path / "a", store, "undone")

@@ -34,7 +34,7 @@ def reopened(store: CoordinatorStore, url: str, blobs: BlobStore) -> Coordinator
     return CoordinatorStore(url, blobs)
 
 
-def test_what_is_stored_comes_back_equal(store: CoordinatorStore, url: str, blobs: BlobStore) -> None:
+def test_records_are_unchanged_after_reopening_the_store(store: CoordinatorStore, url: str, blobs: BlobStore) -> None:
     store.add_version(VERSION)
     store.open_round(ROUND)
     store.add_exchange(EXCHANGE)
@@ -62,7 +62,9 @@ def test_large_partials_are_kept_in_the_blob_store_until_the_round_is_closed(
         store.words(3, "g")
 
 
-def test_a_transaction_is_durable_as_a_whole_or_not_at_all(store: CoordinatorStore, url: str, blobs: BlobStore) -> None:
+def test_interrupted_nested_transaction_is_rolled_back_entirely(
+    store: CoordinatorStore, url: str, blobs: BlobStore
+) -> None:
     def interrupted() -> None:
         with store.transaction():
             store.add_version(VERSION)
@@ -81,7 +83,7 @@ def test_a_transaction_is_durable_as_a_whole_or_not_at_all(store: CoordinatorSto
     again.close()
 
 
-def test_contributions_are_counted_per_device_once_their_round_has_made_a_version(store: CoordinatorStore) -> None:
+def test_device_contributions_count_only_rounds_with_a_version(store: CoordinatorStore) -> None:
     for number, version in ((1, 0), (2, 2), (3, 0), (4, 3), (5, 0)):
         store.open_round(replace(ROUND, number=number))
         before = store.devices()
@@ -95,7 +97,7 @@ def test_contributions_are_counted_per_device_once_their_round_has_made_a_versio
     assert store.device("new5") is None
 
 
-def test_many_contributors_are_counted(store: CoordinatorStore) -> None:
+def test_contributions_of_over_1000_devices_are_all_counted(store: CoordinatorStore) -> None:
     members = [replace(MEMBER, device=f"d{i}") for i in range(1_203)]
     for number in (1, 2):
         store.open_round(replace(ROUND, number=number, version=number + 1))
@@ -104,7 +106,7 @@ def test_many_contributors_are_counted(store: CoordinatorStore) -> None:
     assert len(store.devices()) == 1_203
 
 
-def test_an_exchange_that_was_read_and_rolled_back_is_forgotten(store: CoordinatorStore) -> None:
+def test_rolled_back_exchange_is_not_served_from_cache(store: CoordinatorStore) -> None:
     with suppress(KeyboardInterrupt), store.transaction():
         store.add_exchange(EXCHANGE)
         assert store.exchanges(3) == [EXCHANGE]
@@ -114,7 +116,7 @@ def test_an_exchange_that_was_read_and_rolled_back_is_forgotten(store: Coordinat
     assert store.exchanges(3) == [other]
 
 
-def test_old_exchanges_are_forgotten_one_gateway_at_a_time(store: CoordinatorStore) -> None:
+def test_old_exchanges_are_deleted_per_gateway(store: CoordinatorStore) -> None:
     for number, gateway in ((2, "g"), (2, "h"), (3, "g")):
         store.add_exchange(replace(EXCHANGE, round=number, gateway=gateway))
         store.add_reveal(round=number, gateway=gateway, header=b"r" * 32, words=b"words", receipt=b"")
@@ -124,28 +126,28 @@ def test_old_exchanges_are_forgotten_one_gateway_at_a_time(store: CoordinatorSto
         store.words(2, "g")
 
 
-def test_answers_are_forgotten_once_their_requests_have_expired(store: CoordinatorStore) -> None:
+def test_stored_responses_are_deleted_after_request_expiry(store: CoordinatorStore) -> None:
     store.answer(MessageId(b"1" * 16), operator="o", expires=10, response=b"one", now=1)
     store.answer(MessageId(b"2" * 16), operator="o", expires=30, response=b"two", now=20)
     assert store.response(MessageId(b"1" * 16)) is None
     assert store.response(MessageId(b"2" * 16)) == b"two"
 
 
-def test_another_schema_is_rejected_by_its_number(store: CoordinatorStore, url: str, blobs: BlobStore) -> None:
+def test_schema_mismatch_error_names_both_versions(store: CoordinatorStore, url: str, blobs: BlobStore) -> None:
     store.put_document("schema", b"99")
     with pytest.raises(StorageError, match=f"has schema 99, but this version uses schema {tables.SCHEMA}"):
         reopened(store, url, blobs)
 
 
 @in_a_file
-def test_a_file_that_is_no_database_is_rejected(url: str, tmp_path: Path, blobs: BlobStore) -> None:
+def test_non_database_file_raises_storage_error(url: str, tmp_path: Path, blobs: BlobStore) -> None:
     (tmp_path / "c.db").write_bytes(b"no database" * 100)
     with pytest.raises(StorageError, match="not a database"):
         CoordinatorStore(url, blobs)
 
 
 @on_a_server
-def test_a_second_coordinator_on_the_same_database_is_rejected_until_the_first_has_ended(
+def test_second_store_is_rejected_until_the_first_is_closed(
     store: CoordinatorStore, url: str, blobs: BlobStore
 ) -> None:
     with pytest.raises(StorageError, match="another coordinator is using this database"):
@@ -157,7 +159,7 @@ def test_a_second_coordinator_on_the_same_database_is_rejected_until_the_first_h
 
 
 @on_a_server
-def test_who_lost_the_server_writes_nothing_once_another_has_taken_over(
+def test_disconnected_store_cannot_write_after_takeover(
     store: CoordinatorStore, url: str, blobs: BlobStore, postgresql: PostgreSQL
 ) -> None:
     postgresql.stop("immediate")
@@ -171,12 +173,12 @@ def test_who_lost_the_server_writes_nothing_once_another_has_taken_over(
 
 
 @pytest.mark.parametrize("url", ["nonsense", "oracle9://x/y"])
-def test_an_url_that_is_none_is_rejected(url: str, blobs: BlobStore) -> None:
+def test_invalid_database_url_raises_config_error(url: str, blobs: BlobStore) -> None:
     with pytest.raises(ConfigError, match=r"storage\.database"):
         CoordinatorStore(url, blobs)
 
 
-def test_a_secret_is_kept_for_the_open_round_alone(store: CoordinatorStore) -> None:
+def test_drop_seals_keeps_only_the_open_rounds_secret(store: CoordinatorStore) -> None:
     for number in (1, 2, 3):
         store.add_seal(number, bytes([number]) * 32)
     assert store.drop_seals(but=2) == 2
@@ -186,9 +188,7 @@ def test_a_secret_is_kept_for_the_open_round_alone(store: CoordinatorStore) -> N
 
 
 @in_a_file
-def test_no_byte_of_a_secret_that_was_dropped_is_in_any_file_of_the_database(
-    store: CoordinatorStore, tmp_path: Path
-) -> None:
+def test_dropped_secret_is_wiped_from_all_database_files(store: CoordinatorStore, tmp_path: Path) -> None:
     secret = os.urandom(32)
 
     def traces() -> list[str]:
@@ -204,7 +204,7 @@ def test_no_byte_of_a_secret_that_was_dropped_is_in_any_file_of_the_database(
 
 
 @in_a_file
-def test_a_log_that_another_program_reads_is_not_emptied_and_that_is_said(
+def test_wal_wipe_blocked_by_a_reader_is_logged(
     store: CoordinatorStore, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     store.add_seal(1, b"s" * 32)
@@ -218,7 +218,7 @@ def test_a_log_that_another_program_reads_is_not_emptied_and_that_is_said(
     assert store.wipe()
 
 
-def test_old_rounds_keep_their_line_in_the_history_and_no_message(store: CoordinatorStore) -> None:
+def test_pruning_old_rounds_keeps_history_and_deletes_messages(store: CoordinatorStore) -> None:
     for number in (2, 3):
         store.open_round(replace(ROUND, number=number))
         store.add_exchange(replace(EXCHANGE, round=number))
@@ -228,7 +228,7 @@ def test_old_rounds_keep_their_line_in_the_history_and_no_message(store: Coordin
     assert store.exchanges(3) == [EXCHANGE]
 
 
-def test_costs_are_summed_as_whole_numbers(store: CoordinatorStore) -> None:
+def test_byte_costs_are_summed_as_integers(store: CoordinatorStore) -> None:
     for number in (1, 2, 3):
         store.add_costs(number, {("north", "ann"): {"updates": 2, "sent": 2**40}, ("north", ""): {"sent": 1}}, keep=2)
     store.share_gain(3, 0.25)
@@ -251,7 +251,7 @@ def test_references_take_no_more_memory_with_a_longer_history(store: Coordinator
     assert peak < 60_000
 
 
-def test_a_models_history_counts_its_rounds_since_its_file_without_those_that_a_rollback_undid(
+def test_history_counts_rounds_since_publish_except_rolled_back_ones(
     store: CoordinatorStore,
 ) -> None:
     def add(version: int, origin: Origin, source: int = 0) -> History:

@@ -17,7 +17,7 @@ from fleetfed.shared.wire.messages import BlobRef
 from tests.cloud_coordinator.coordinator.storage.records import EXCHANGE, MEMBER, ROUND
 
 
-def test_what_a_reveal_came_to_comes_back_and_tells_who_contributed(store: CoordinatorStore) -> None:
+def test_stored_reveal_result_determines_the_contributors(store: CoordinatorStore) -> None:
     store.open_round(ROUND)
     names = [bytes([number]) * 16 for number in range(4)]
     members = tuple(
@@ -35,18 +35,18 @@ def test_what_a_reveal_came_to_comes_back_and_tells_who_contributed(store: Coord
     assert store.exchanges(3)[0].contributors == ()
 
 
-def test_outliers_have_answered_but_other_rejected_messages_have_not() -> None:
+def test_answered_count_includes_outliers_but_not_other_rejections() -> None:
     exchange = replace(EXCHANGE, declined={"busy": 2}, excluded={"revoked": 4}, rejected={"outlier": 8, "late": 16})
     assert exchange.answered == 1 + 2 + 4 + 8
 
 
 @pytest.mark.parametrize("column", [Packed(), Encoded(BlobRef)], ids=["packed", "encoded"])
-def test_a_column_that_cannot_be_decoded_is_corrupt_state(column: Packed | Encoded) -> None:
+def test_undecodable_column_raises_corrupt_state_error(column: Packed | Encoded) -> None:
     with pytest.raises(CorruptStateError):
         column.process_result_value(b"\xc1", None)
 
 
-def test_an_incomplete_privacy_statement_is_corrupt() -> None:
+def test_incomplete_privacy_statement_raises_corrupt_state_error() -> None:
     assert replace(ROUND, report={}).privacy is None
     with pytest.raises(CorruptStateError, match="privacy statement of round 3"):
         _ = replace(ROUND, report={"privacy": {"epsilon": 1.0}}).privacy

@@ -27,7 +27,7 @@ def sensors(count: int) -> list[Examples]:
 
 @pytest.mark.tensorflow
 @pytest.mark.filterwarnings("ignore")
-def test_a_fleet_of_sensors_that_differ_learns_where_statistics_are_frozen(tmp_path: Path) -> None:
+def test_freezing_batch_norm_statistics_improves_non_iid_accuracy(tmp_path: Path) -> None:
     import keras
     from keras import layers
 

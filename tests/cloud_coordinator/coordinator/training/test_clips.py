@@ -43,7 +43,7 @@ def test_the_clip_is_a_multiple_of_the_geometric_mean_rms() -> None:
     assert after.bits == 4
 
 
-def test_too_much_clipping_widens_and_none_narrows_back_to_the_configured_multiple() -> None:
+def test_multiplier_grows_with_clipping_and_decays_without_it() -> None:
     now = state(6.0 * 2.0**-7)
     wider = next_clips(now, meta((0.05,), (-7.0,)), CONFIG)
     assert wider.multipliers[0] > now.multipliers[0]
@@ -53,13 +53,13 @@ def test_too_much_clipping_widens_and_none_narrows_back_to_the_configured_multip
     assert wider.multipliers[0] == CONFIG.multiplier
 
 
-def test_a_clip_that_never_fitted_does_not_blame_the_multiplier() -> None:
+def test_far_too_small_clip_grows_without_changing_the_multiplier() -> None:
     after = next_clips(state(1e-4), meta((0.9,), (-7.0,)), CONFIG)
     assert after.multipliers[0] == CONFIG.multiplier
     assert after.clips[0] == pytest.approx(8e-4)
 
 
-def test_one_round_moves_a_clip_by_at_most_eight_and_never_out_of_bounds() -> None:
+def test_clip_changes_at_most_eightfold_per_round_and_stays_valid() -> None:
     now = state(1.0)
     for lie in (-24.0, 8.0):
         after = next_clips(now, meta((0.0,), (lie,)), CONFIG)
@@ -72,7 +72,7 @@ def test_one_round_moves_a_clip_by_at_most_eight_and_never_out_of_bounds() -> No
             Grid((3,), moved.clips, moved.bits)
 
 
-def test_first_clips_come_from_the_weights_and_zeros_get_the_usual() -> None:
+def test_initial_clips_follow_weights_with_fallback_for_zero_tensors() -> None:
     weights = np.concatenate([np.full(4, 0.5), np.zeros(3), np.full(10, -0.02), np.full(2, 0.1)]).astype(np.float32)
     first = first_clips(weights, (4, 3, 10, 2), CONFIG)
     assert first.bits == 8
@@ -81,7 +81,7 @@ def test_first_clips_come_from_the_weights_and_zeros_get_the_usual() -> None:
     assert all(clip > 0 for clip in nothing.clips)
 
 
-def test_clips_settle_on_real_quantization_from_a_start_a_thousand_times_off() -> None:
+def test_clips_converge_from_a_thousandfold_initial_error() -> None:
     sizes, spread = (3000, 500), (1e-3, 0.2)
     layout = MetaLayout(sizes)
     now = ClipState(bits=8, clips=(1.0, 2e-4), multipliers=(6.0, 6.0))
@@ -120,7 +120,7 @@ def test_a_tensor_that_half_the_devices_do_not_move_keeps_a_useful_clip() -> Non
     assert float(np.mean(clipped[-10:])) < 0.025
 
 
-def test_state_survives_the_database() -> None:
+def test_clip_state_round_trips_through_the_codec() -> None:
     now = ClipState(bits=5, clips=(0.25, 3.0), multipliers=(6.0, 9.0))
     assert codec.decode(ClipState, codec.encode(now), limit=1000) == now
 
@@ -143,7 +143,7 @@ def test_a_corrupt_state_is_rejected(bad: dict) -> None:
         codec.decode(ClipState, msgpack.packb(bad), limit=1000)
 
 
-def test_wrong_arguments_are_rejected() -> None:
+def test_make_patch_rejects_invalid_step_bits_or_clip() -> None:
     with pytest.raises(ValueError, match="tensors"):
         next_clips(state(1.0), meta((0.0, 0.0), (0.0, 0.0)), CONFIG)
     with pytest.raises(ValueError, match="weights"):
@@ -153,7 +153,7 @@ def test_wrong_arguments_are_rejected() -> None:
             ClipConfig(**bad)
 
 
-def test_clips_of_moving_statistics_follow_the_data_at_once_and_stay_once_those_are_frozen() -> None:
+def test_moving_statistics_clips_adapt_quickly_until_frozen() -> None:
     first = first_clips(np.array([0.1, 0.1, 0, 0, 1, 1], dtype=np.float32), (2, 2, 2), CONFIG, (1, 2))
     assert first.clips[1] == first.clips[2] == CONFIG.first_share
     loud = meta((0.0, 0.9, 0.9), (-7.0, 2.0, 6.0))

@@ -114,7 +114,7 @@ def play(
 
 
 @pytest.mark.parametrize(("series", "devices"), [*((s, 0) for s in VALIDATION), *((s, 5) for s in HOLDOUT)])
-def test_honest_training_on_uneven_data_never_trips_it(series: str, devices: int) -> None:
+def test_normal_non_iid_training_is_not_flagged_as_divergence(series: str, devices: int) -> None:
     accuracies = [int(percent) / 100 for percent in series.split()]
     assert len(accuracies) >= 100
     assert play(accuracies, examples=130 if devices else 359, devices=devices).divergence == ""
@@ -122,37 +122,37 @@ def test_honest_training_on_uneven_data_never_trips_it(series: str, devices: int
 
 @pytest.mark.parametrize("series", VALIDATION)
 @pytest.mark.parametrize("after", [30, 60, 100])
-def test_a_sudden_ruin_trips_it_at_once(series: str, after: int) -> None:
+def test_sudden_accuracy_drop_is_flagged_immediately(series: str, after: int) -> None:
     accuracies = [int(percent) / 100 for percent in series.split()][:after]
     verdict = play([*accuracies, 0.09])
     assert "fell to 0.090" in verdict.divergence
     assert verdict.standing.recent[-1].version == after
 
 
-def test_a_model_that_was_good_from_the_start_is_missed_at_once() -> None:
+def test_divergence_of_a_pretrained_model_is_flagged_immediately() -> None:
     assert play([0.97, 0.1]).divergence
     assert not play([0.97, 0.7, 0.75]).divergence
 
 
-def test_a_slow_decay_is_divergence_too() -> None:
+def test_slow_accuracy_decay_is_flagged_as_divergence() -> None:
     decay = [0.95 - 0.02 * step for step in range(40)]
     verdict = play([0.95] * 5 + decay)
     assert "from a stable level of 0.950" in verdict.divergence
 
 
-def test_where_versions_swing_it_takes_some_low_ones_in_a_row() -> None:
+def test_noisy_accuracy_needs_consecutive_low_scores_for_divergence() -> None:
     swinging = [0.1, 0.6, 0.1, 0.7, 0.8, 0.8, 0.8, 0.8, 0.8]
     assert not play([*swinging, *[0.2] * (LOW - 1), 0.8]).divergence
     assert play([*swinging, *[0.2] * LOW]).divergence
 
 
-def test_chance_counts_where_one_class_is_most_of_the_data() -> None:
+def test_drop_to_majority_class_accuracy_is_flagged_as_divergence() -> None:
     """Always naming a class that nine of ten examples have is worth 0.9 and nothing."""
     assert play([0.99] * 6 + [0.9], examples=10_000, chance=0.9).divergence
     assert not play([0.99] * 6 + [0.9], examples=10_000, chance=0.1).divergence
 
 
-def test_few_examples_say_little() -> None:
+def test_drop_on_too_few_examples_or_devices_is_not_divergence() -> None:
     assert not play([0.9] * 6 + [0.4], examples=12).divergence
     assert play([0.9] * 6 + [0.4], examples=200).divergence
     # Two hundred examples of two devices say little more than a few of each.
@@ -160,11 +160,11 @@ def test_few_examples_say_little() -> None:
 
 
 @pytest.mark.parametrize("loss", [math.nan, math.inf, -math.inf])
-def test_a_loss_that_is_not_finite_is_divergence_from_the_first_version_on(loss: float) -> None:
+def test_non_finite_loss_is_divergence_even_in_the_first_version(loss: float) -> None:
     assert "not finite" in judge(Standing(), quality(1, 0.9, loss=loss)).divergence
 
 
-def test_with_losses_alone_an_explosion_is_seen() -> None:
+def test_exploding_loss_is_detected_without_accuracy() -> None:
     def version(number: int, loss: float) -> Quality:
         return quality(number, None, loss=loss, on=MeasuredOn.TRAINING)
 
@@ -180,14 +180,16 @@ def test_scores_on_other_data_are_not_compared() -> None:
     assert verdict.standing.on is MeasuredOn.HOLDOUT
 
 
-def test_the_latest_version_at_the_level_is_gone_back_to() -> None:
+def test_rollback_target_is_the_latest_version_at_the_stable_level() -> None:
     assert play([0.9, 0.95, 0.92, 0.93, 0.94, 0.1]).standing.sound[0] == 5
     # The fifth had suffered already.
     assert play([0.9, 0.95, 0.92, 0.93, 0.94, 0.7, 0.1]).standing.sound[0] == 5
 
 
 @given(st.lists(st.floats(0, 1), max_size=30), st.floats(0, 0.9), st.integers(1, 10_000))
-def test_an_accuracy_that_never_falls_is_no_divergence(accuracies: list[float], chance: float, examples: int) -> None:
+def test_non_decreasing_accuracy_is_never_flagged_as_divergence(
+    accuracies: list[float], chance: float, examples: int
+) -> None:
     assert not play(sorted(accuracies), chance=chance, examples=examples).divergence
 
 

@@ -25,7 +25,7 @@ def profile(devices: Any, *, version: int = 0, population: int = 0) -> DataProfi
     return DataProfile.of(summed, version=version, population=population)
 
 
-def test_drift_names_what_changed() -> None:
+def test_drift_report_names_the_changed_class_and_input() -> None:
     drift = measure_drift(profile(USUAL), profile([[0.6, 0.4, 1003.0, 2.0]] * 10), CARD, LIMITS)
     assert (drift.labels, drift.inputs) == (0.3, 1.5)
     assert drift.changes[0] in (
@@ -36,24 +36,24 @@ def test_drift_names_what_changed() -> None:
 
 
 @pytest.mark.parametrize("reading", [(3e7, 0.0), (0.0, 0.0), (1000.0, 3e7)])
-def test_one_broken_sensor_is_no_drift(reading: tuple[float, float]) -> None:
+def test_one_broken_sensor_is_not_reported_as_drift(reading: tuple[float, float]) -> None:
     assert not measure_drift(profile(USUAL), profile([*USUAL[1:], [0.9, 0.1, *reading]]), CARD, LIMITS).changes
 
 
-def test_a_difference_counts_only_if_the_choice_of_devices_does_not_explain_it() -> None:
+def test_difference_within_sampling_error_is_not_drift() -> None:
     before, after = ([[1, 0, 0, 1]] * walkers + [[0, 1, 0, 1]] * (10 - walkers) for walkers in (5, 7))
     assert measure_drift(profile(before), profile(after), CARD, LIMITS).changes
     assert not measure_drift(profile(before, population=100), profile(after, population=100), CARD, LIMITS).changes
 
 
-def test_models_without_classes_or_without_float_inputs_have_the_other_distance() -> None:
+def test_drift_is_measured_for_regression_and_integer_input_models() -> None:
     numbers = with_output(CARD, task=Task.REGRESSION, classes=0)
     assert measure_drift(profile([[0, 1]]), profile([[0, 4]]), numbers, LIMITS).inputs == 0.75
     words = replace(CARD, inputs=(Input(shape=(9,), dtype="int32"),))
     assert measure_drift(profile([[0, 1]]), profile([[1, 0]]), words, LIMITS).labels == 1
 
 
-def test_the_alarm_takes_three_rounds_in_a_row_and_follows_the_release() -> None:
+def test_drift_alarm_needs_three_rounds_in_a_row_and_resets_on_release() -> None:
     log, alarms = DriftLog(), []
     evaluations = [(data, 0, 2) for data in (FALLS, FALLS, USUAL, FALLS, FALLS, FALLS)]
     for data, version, active in [(USUAL, 2, 2), (USUAL, 3, 2), *evaluations, (FALLS, 4, 4), *evaluations[3:]]:

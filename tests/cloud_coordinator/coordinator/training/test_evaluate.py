@@ -37,7 +37,7 @@ def test_every_version_is_evaluated_with_its_own_weights(tmp_path: Path) -> None
     assert it.evaluate(MODEL.data, MODEL.card) == first != other
 
 
-def test_a_file_that_only_infers_is_as_good_as_the_one_that_it_was_made_from(tmp_path: Path) -> None:
+def test_inference_only_export_has_the_accuracy_of_its_source(tmp_path: Path) -> None:
     x = np.random.default_rng(1).random((40, *MODEL.card.input_shape), dtype=np.float32)
     it = evaluator(tmp_path, x, np.arange(40) % MODEL.card.classes)
     small = make_inference_file(MODEL.data)

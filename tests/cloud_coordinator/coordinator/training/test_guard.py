@@ -89,9 +89,7 @@ async def test_a_version_that_diverged_on_the_validation_set_is_never_published(
     assert not world.coordinator.machine.run.diverged
 
 
-async def test_divergence_on_held_out_examples_brings_the_last_good_version_back(
-    world: World, north: ScriptedGateway
-) -> None:
+async def test_holdout_divergence_restores_the_last_good_version(world: World, north: ScriptedGateway) -> None:
     north.correct = 9
     await rounds(world, north, 6)
     good = world.manifest()
@@ -116,7 +114,9 @@ async def test_divergence_on_held_out_examples_brings_the_last_good_version_back
     assert world.manifest().parent == restored.version
 
 
-async def test_a_device_whose_update_was_far_longer_is_named(world: World, north: ScriptedGateway) -> None:
+async def test_divergence_report_names_the_device_with_outsized_update_norm(
+    world: World, north: ScriptedGateway
+) -> None:
     north.correct = 9
     await rounds(world, north, 6)
     north.longest = {"b": 4.2, "c": 1.1}
@@ -128,7 +128,9 @@ async def test_a_device_whose_update_was_far_longer_is_named(world: World, north
     assert "`fleetfed fleet quarantine b`, then `fleetfed round resume`" in told
 
 
-async def test_new_dp_noise_is_the_suspect(world: World, north: ScriptedGateway) -> None:
+async def test_divergence_report_names_newly_enabled_dp_noise_as_the_cause(
+    world: World, north: ScriptedGateway
+) -> None:
     pytest.importorskip("dp_accounting")
     judged_by(world, ScriptedEvaluator(*GOOD, 0.1, 0.95, 0.1))
     await rounds(world, north, 5)
@@ -143,7 +145,7 @@ async def test_new_dp_noise_is_the_suspect(world: World, north: ScriptedGateway)
     assert "Suspected cause: training.learning_rate" in await waiting_for(world), "the last good round had noise too"
 
 
-async def test_without_the_stop_rounds_go_on(world: World, north: ScriptedGateway) -> None:
+async def test_rounds_continue_if_stop_at_divergence_is_disabled(world: World, north: ScriptedGateway) -> None:
     judged_by(world, ScriptedEvaluator(*GOOD, 0.1, 0.1, 0.1))
     await rounds(world, north, 5)
     before = world.manifest().version
@@ -153,7 +155,9 @@ async def test_without_the_stop_rounds_go_on(world: World, north: ScriptedGatewa
 
 
 @pytest.mark.parametrize("loss", [math.nan, math.inf])
-async def test_a_loss_that_is_not_finite_is_never_published(world: World, north: ScriptedGateway, loss: float) -> None:
+async def test_version_with_non_finite_loss_is_never_published(
+    world: World, north: ScriptedGateway, loss: float
+) -> None:
     judged_by(world, ScriptedEvaluator(0.2)).loss = loss
     before = world.manifest()
     await rounds(world, north, 1, stop_at_divergence=False)
@@ -177,7 +181,9 @@ async def test_training_that_diverges_on_most_devices_stops_the_rounds(world: Wo
     assert world.manifest().sha256 == good.sha256
 
 
-async def test_another_model_is_judged_by_itself(world: World, north: ScriptedGateway, tmp_path: Path) -> None:
+async def test_published_model_resets_the_divergence_baseline(
+    world: World, north: ScriptedGateway, tmp_path: Path
+) -> None:
     judged_by(world, ScriptedEvaluator(*GOOD, 0.2, 0.3))
     await rounds(world, north, 5)
     answer = await world.publish(write_model(tmp_path / "other", seed=2))
@@ -185,7 +191,7 @@ async def test_another_model_is_judged_by_itself(world: World, north: ScriptedGa
     assert world.manifest().version == answer.result["version"] + 1
 
 
-async def test_a_model_that_gives_numbers_is_judged_by_its_loss(
+async def test_regression_model_divergence_is_detected_by_loss(
     world: World, north: ScriptedGateway, tmp_path: Path
 ) -> None:
     path = write_model(tmp_path / "numbers", seed=2)
@@ -203,7 +209,7 @@ async def test_a_model_that_gives_numbers_is_judged_by_its_loss(
     assert "the loss on the validation set is 5.1, but it had never exceeded 0.5" in await waiting_for(world)
 
 
-def test_the_command_takes_back_every_setting_that_was_changed() -> None:
+def test_suggested_command_reverts_every_changed_setting() -> None:
     before, now = dict.fromkeys("abcd", "1"), dict.fromkeys("abcd", "2")
     told = guard._blame_settings("abcd", before, now)
     assert told.count("(before: 1)") == 3

@@ -41,7 +41,7 @@ async def last_row(world: World) -> dict[str, Any]:
     return (await world.ask(Command.ROUND_STATUS)).result["history"][-1]
 
 
-async def test_monitor_decides_the_target_and_the_releases(tmp_path: Path) -> None:
+async def test_monitored_metric_drives_the_target_and_releases(tmp_path: Path) -> None:
     world, north = await started(tmp_path, every=1)
     await world.ask(Command.ROUND_START, monitor="recall", target=0.8)
     await play(world, north, 0.3, 0.6, 0.4)
@@ -53,7 +53,7 @@ async def test_monitor_decides_the_target_and_the_releases(tmp_path: Path) -> No
     await world.close()
 
 
-async def test_a_monitor_that_no_device_measures_is_a_warning(tmp_path: Path) -> None:
+async def test_unmeasured_monitored_metric_produces_a_warning(tmp_path: Path) -> None:
     world, north = await started(tmp_path)
     await world.ask(Command.ROUND_START, rounds=1, monitor="auc")
     await world.run_round(north)
@@ -152,7 +152,7 @@ async def test_an_evaluation_reports_each_site_of_at_least_a_cohort(
 
 
 @pytest.mark.parametrize("allowed", [False, True])
-async def test_devices_count_for_compiled_metrics_only_if_the_policy_allows_it(tmp_path: Path, allowed: bool) -> None:
+async def test_plan_requests_metric_counts_only_if_the_policy_allows_it(tmp_path: Path, allowed: bool) -> None:
     world = World(tmp_path, autostart=False, start=False)
     (card,) = (tmp_path / "model").glob("*.card")
     card.write_bytes(replace(ModelCard.decode(card.read_bytes()), metrics=(Metric.RECALL,)).encode())

@@ -103,7 +103,7 @@ def test_a_bad_mean_is_rejected_and_changes_nothing(name: OptimizerName) -> None
 
 
 @pytest.mark.parametrize("name", ALL)
-def test_the_mean_is_not_changed_and_the_step_is_the_callers(name: OptimizerName) -> None:
+def test_step_neither_mutates_its_input_nor_aliases_optimizer_state(name: OptimizerName) -> None:
     optimizer, mean = ServerOptimizer(config(name), 5), means()[0]
     copy = mean.copy()
     step = optimizer.step(mean)
@@ -114,7 +114,7 @@ def test_the_mean_is_not_changed_and_the_step_is_the_callers(name: OptimizerName
 
 
 @pytest.mark.parametrize("name", ALL)
-def test_every_optimizer_descends_a_badly_scaled_bowl(name: OptimizerName) -> None:
+def test_every_optimizer_minimizes_an_ill_conditioned_quadratic(name: OptimizerName) -> None:
     # The steps of Adagrad shrink with the root of their number.
     rate = {OptimizerName.FEDAVG: 1.0, OptimizerName.MOMENTUM: 0.1, OptimizerName.ADAGRAD: 0.5}.get(name, 0.05)
     optimizer = ServerOptimizer(config(name, learning_rate=rate), 3)

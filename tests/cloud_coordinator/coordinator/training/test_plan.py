@@ -60,19 +60,19 @@ def test_statistics_are_learned_in_a_models_first_rounds_and_then_frozen() -> No
     assert not plan_of(training=TrainingConfig(live_statistics=False)).train.training.live_statistics
 
 
-def test_a_plan_says_which_tensors_are_statistics_and_since_when_the_model_is_trained() -> None:
+def test_plan_specifies_statistics_tensors_and_starting_version() -> None:
     plan = plan_of(card=replace(CARD, kinds=(TensorKind.TRAINED, TensorKind.VARIANCE)))
     assert plan.train.quantization.statistics == (1,)
     assert plan.train.since == 5
 
 
-def test_a_plan_says_whether_the_round_detects_outliers() -> None:
+def test_plan_specifies_whether_the_round_detects_outliers() -> None:
     assert plan_of().train.quantization.compared
     assert plan_of(mode=Mode.SECURE, robust=Robust.MEDIAN).train.quantization.compared
     assert not plan_of(mode=Mode.SECURE).train.quantization.compared
 
 
-def test_clipping_is_rejected_where_the_models_file_cannot_clip() -> None:
+def test_clip_norm_is_rejected_for_a_model_built_without_clipping() -> None:
     clipping = TrainingConfig(clip_norm=1.0)
     with pytest.raises(ConfigError, match=r"without gradient clipping\. Rebuild .* with `fleetfed model build --clip`"):
         plan_of(card=replace(CARD, signatures=SIGNATURES), training=clipping)
@@ -109,24 +109,24 @@ def test_without_a_sketch_the_lanes_hold_a_full_cohort(settings: dict[str, Any])
 
 
 @pytest.mark.parametrize("statistics", [(2,), (0, 1)])
-def test_a_plan_of_other_statistics_than_a_model_can_have_is_rejected(statistics: tuple[int, ...]) -> None:
+def test_plan_with_invalid_statistics_indices_is_rejected(statistics: tuple[int, ...]) -> None:
     plan = plan_of()
     wrong = changed_plan(plan, quantization=replace(plan.train.quantization, statistics=statistics))
     with pytest.raises(RemoteProtocolError, match="are invalid for a model"):
         derive_scheme(wrong, tuple(slot.size for slot in CARD.tensors))
 
 
-def test_a_file_that_only_infers_is_not_trained() -> None:
+def test_training_plan_for_an_inference_only_model_is_rejected() -> None:
     with pytest.raises(ConfigError, match="publish the original model"):
         plan_of(card=replace(CARD, signatures=INFERENCE))
 
 
-def test_updates_are_finer_while_they_carry_statistics() -> None:
+def test_updates_use_more_bits_while_statistics_are_live() -> None:
     card = replace(CARD, kinds=(TensorKind.TRAINED, TensorKind.VARIANCE))
     assert [plan_of(rounds, card=card).train.quantization.bits for rounds in range(3)] == [12, 12, 4]
     assert plan_of(0).train.quantization.bits == 4
 
 
-def test_every_site_is_asked_for_its_share_of_the_fleets_minimum() -> None:
+def test_site_quorum_share_is_derived_from_the_fleet_minimum() -> None:
     assert plan_of(devices=20, quorum_minimum=9, fraction=0.5).quorum.share == 0.9
     assert plan_of(devices=1).quorum.share == 0, "any one update of any site is enough"

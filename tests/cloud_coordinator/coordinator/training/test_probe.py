@@ -35,7 +35,7 @@ JUNK = bytes(len(GOOD.data))
         ),
     ],
 )
-async def test_a_file_that_does_not_run_is_not_published(
+async def test_model_that_fails_the_probe_is_not_published(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model: zoo.ZooModel, seconds: float, said: str
 ) -> None:
     monkeypatch.setattr(probe, "SECONDS", seconds)

@@ -25,23 +25,23 @@ def slots_of(budget: int, *, lane_bits: int = 8, card: ModelCard = CARD, live: b
 
 @pytest.mark.parametrize("lane_bits", [8, 10, 16, 21])
 @pytest.mark.parametrize("budget", [2_000, default_budget(CARD.parameters), 300_000])
-def test_the_body_fills_the_budget(budget: int, lane_bits: int) -> None:
+def test_sketch_body_fills_the_byte_budget(budget: int, lane_bits: int) -> None:
     layout = LaneLayout(sum(slots_of(budget, lane_bits=lane_bits).values()), lane_bits, META, checksum=True)
     assert budget - 50 < body_size(layout.n_words) <= budget
 
 
-def test_small_layers_are_whole_and_large_ones_share_the_rest_equally() -> None:
+def test_small_layers_are_sent_in_full_and_large_ones_share_the_rest() -> None:
     slots = slots_of(40_000)
     assert (slots["conv1/kernel"], slots["scores/kernel"], slots["hidden/bias"]) == (800, 5120, 512)
     hidden = sum(count for name, count in slots.items() if name.startswith("hidden/kernel"))
     assert hidden == pytest.approx(slots["conv2/kernel"], abs=8)
 
 
-def test_a_model_that_fits_is_sent_whole() -> None:
+def test_model_within_the_budget_is_sent_in_full() -> None:
     assert list(slots_of(600_000).values()) == [slot.size for slot in CARD.tensors]
 
 
-def test_statistics_are_whole_while_they_move_and_take_one_slot_afterwards() -> None:
+def test_statistics_are_sent_in_full_until_frozen_then_use_one_slot() -> None:
     kinds = tuple(TensorKind.VARIANCE if slot.name == "hidden/bias" else TensorKind.TRAINED for slot in CARD.tensors)
     card = replace(CARD, kinds=kinds)
     assert slots_of(800, card=card)["hidden/bias"] == 1
@@ -50,7 +50,7 @@ def test_statistics_are_whole_while_they_move_and_take_one_slot_afterwards() -> 
     assert live["conv2/kernel"] > 10
 
 
-def test_a_budget_that_is_too_small_names_the_smallest_one() -> None:
+def test_too_small_budget_error_reports_the_minimum() -> None:
     with pytest.raises(ConfigError, match="needs at least 344 bytes"):
         slots_of(343)
     assert set(slots_of(344).values()) == {1}

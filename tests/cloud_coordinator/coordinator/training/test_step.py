@@ -90,13 +90,13 @@ def step(
     )
 
 
-def test_the_version_is_what_devices_make_of_the_patch() -> None:
+def test_applying_the_patch_reproduces_the_new_version() -> None:
     made = step(config())
     assert bytes(apply_patch(FILE, CARD.table, made.patched.patch)) == made.patched.file
     assert hashlib.sha256(made.patched.file).digest() == made.patched.target_sha256
 
 
-def test_sixteen_bits_move_the_model_by_the_weighted_mean() -> None:
+def test_step_with_16_bit_patch_equals_the_weighted_mean() -> None:
     made = step(config(bits=16, clip=64.0))
     weights = np.array([float(update.meta[1]) for update in UPDATES])
     limit = RING.limit(1)
@@ -112,7 +112,7 @@ def test_sixteen_bits_move_the_model_by_the_weighted_mean() -> None:
     assert np.allclose(moved, expected, atol=np.abs(expected).max() * 2e-3)
 
 
-def test_the_same_inputs_give_the_same_bytes() -> None:
+def test_step_is_deterministic_for_every_optimizer() -> None:
     for name in OptimizerName:
         first, second = step(config(name)), step(config(name))
         assert first.patched.file == second.patched.file
@@ -120,7 +120,7 @@ def test_the_same_inputs_give_the_same_bytes() -> None:
         assert first.state.encode() == second.state.encode()
 
 
-def test_the_servers_state_goes_on() -> None:
+def test_stored_server_state_carries_over_to_the_next_step() -> None:
     first = step(config(OptimizerName.MOMENTUM))
     stored = ServerState.decode(first.state.encode())
     assert stored.residual is not None
@@ -128,13 +128,13 @@ def test_the_servers_state_goes_on() -> None:
     assert again.patched.file != anew.patched.file
 
 
-def test_another_optimizer_begins_anew_but_keeps_what_the_patch_lost() -> None:
+def test_changing_optimizer_resets_its_state_but_keeps_the_residual() -> None:
     momentum = step(config(OptimizerName.MOMENTUM)).state
     fresh = step(config(OptimizerName.ADAM), replace(momentum, optimizer=b"", name=""))
     assert step(config(OptimizerName.ADAM), momentum).patched.file == fresh.patched.file
 
 
-def test_a_corrupt_state_is_not_used() -> None:
+def test_corrupt_server_state_raises_storage_error() -> None:
     with pytest.raises(StorageError, match="corrupt"):
         ServerState.decode(b"\x93\x01\x02")
     state = replace(step(config(OptimizerName.ADAM)).state, optimizer=b"short")
@@ -148,7 +148,7 @@ def test_a_residual_of_another_model_is_rejected() -> None:
 
 
 @pytest.mark.parametrize("name", OptimizerName)
-def test_moving_statistics_take_the_fleets_mean_whatever_the_optimizer(name: OptimizerName) -> None:
+def test_moving_statistics_are_averaged_regardless_of_optimizer(name: OptimizerName) -> None:
     card = replace(CARD, kinds=(TensorKind.TRAINED, TensorKind.MEAN))
     plain = step(replace(config(bits=8), optimizer=OptimizerConfig()))
     expected = read_weights(plain.patched.file, CARD.table) - read_weights(FILE, CARD.table)

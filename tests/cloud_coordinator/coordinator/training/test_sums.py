@@ -9,7 +9,7 @@ from fleetfed.shared.aggregate.accumulator import PartialSum, Ring, RingNoise, c
 from fleetfed.shared.aggregate.meta import private_meta
 
 
-def test_the_sums_of_many_gateways_add_up_beyond_what_the_plans_lanes_hold() -> None:
+def test_round_sum_of_many_gateways_does_not_overflow_lanes() -> None:
     ring = Ring.of((5,), bits=4, lane_bits=8, weight_cap=1, noise=RingNoise())
     values = np.array([70, -70, 0, 1, -1], dtype=np.int32)
     part = PartialSum(ring, ring.layout.pack(values, private_meta(10)), 10)

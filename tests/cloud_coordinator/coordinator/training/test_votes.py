@@ -95,7 +95,7 @@ async def make(tmp_path: Path) -> AsyncIterator[Make]:
 
 
 @SITES
-async def test_a_perfect_score_neither_freezes_releases_nor_ends_the_run(make: Make, count: int) -> None:
+async def test_one_forged_perfect_score_neither_blocks_releases_nor_ends_run(make: Make, count: int) -> None:
     fleet = make(count, target=0.99)
     await fleet.rounds(1)
     await fleet.rounds(1, holdout_examples=10**8, holdout_score=1.0)
@@ -107,9 +107,7 @@ async def test_a_perfect_score_neither_freezes_releases_nor_ends_the_run(make: M
 
 @SITES
 @pytest.mark.parametrize("liars", [1, 2])
-async def test_a_score_of_zero_pauses_the_rounds_only_if_most_of_three_sums_say_so(
-    make: Make, count: int, liars: int
-) -> None:
+async def test_zero_score_pauses_rounds_only_if_two_of_three_sums_agree(make: Make, count: int, liars: int) -> None:
     fleet = make(count, every=5)
     await fleet.rounds(3)
     await fleet.rounds(1, liars=liars, holdout_examples=10**8, holdout_score=0.0)
@@ -119,7 +117,7 @@ async def test_a_score_of_zero_pauses_the_rounds_only_if_most_of_three_sums_say_
 
 @SITES
 @pytest.mark.parametrize("liars", [1, 2])
-async def test_a_release_is_rolled_back_only_if_most_of_three_sums_say_so(make: Make, count: int, liars: int) -> None:
+async def test_release_is_rolled_back_only_if_two_of_three_sums_agree(make: Make, count: int, liars: int) -> None:
     fleet = make(count, every=2)
     await fleet.rounds(3)
     assert named(fleet.world) == [3]
@@ -130,7 +128,7 @@ async def test_a_release_is_rolled_back_only_if_most_of_three_sums_say_so(make: 
 
 @SITES
 @pytest.mark.parametrize("liars", [1, 2])
-async def test_the_drift_alarm_is_raised_only_if_most_of_three_sums_say_so(make: Make, count: int, liars: int) -> None:
+async def test_drift_alarm_is_raised_only_if_two_of_three_sums_agree(make: Make, count: int, liars: int) -> None:
     fleet = make(count, every=100, drift=DriftConfig())
     await fleet.rounds(1)
     await fleet.rounds(3, liars=liars, profile=SHIFTED)
@@ -138,7 +136,7 @@ async def test_the_drift_alarm_is_raised_only_if_most_of_three_sums_say_so(make:
     assert ("no drift alarm was raised" in await fleet.warnings()) == (count < 3)
 
 
-async def test_a_fleet_may_trust_a_single_sum(make: Make) -> None:
+async def test_single_sum_can_reach_the_target_if_minimum_sums_is_one(make: Make) -> None:
     fleet = make(1, minimum_sums=1, target=0.8)
     await fleet.rounds(1)
     assert (fleet.world.state(), await fleet.warnings()) == (State.FINISHED, "")
@@ -150,7 +148,7 @@ async def test_a_fleet_may_trust_a_single_sum(make: Make) -> None:
     [{"log2_rms": (8.0, 8.0)}, {"log2_rms": (-24.0, -24.0)}, {"clipped": (60, 5)}, {"examples": 2**45}],
     ids=["large", "small", "clipped", "work"],
 )
-async def test_one_sum_cannot_spoil_the_quantization(make: Make, count: int, claim: dict[str, Any]) -> None:
+async def test_one_forged_sum_has_bounded_effect_on_quantization(make: Make, count: int, claim: dict[str, Any]) -> None:
     fleet = make(count)
     await fleet.rounds(3)
     before = fleet.world.plan()[0].train.quantization
@@ -160,7 +158,7 @@ async def test_one_sum_cannot_spoil_the_quantization(make: Make, count: int, cla
         assert 1 / 3 < ratio < 3
 
 
-async def test_updates_keep_their_first_bits_while_two_sums_disagree(make: Make) -> None:
+async def test_initial_bit_width_is_kept_while_two_sums_disagree(make: Make) -> None:
     fleet = make(2)
     await fleet.rounds(2, log2_rms=(8.0, 8.0))
     assert fleet.world.plan()[0].train.quantization.bits == 8

@@ -40,5 +40,5 @@ def test_unbroadcast_sums_over_the_repeated_axes(shape: tuple[int, ...]) -> None
     assert np.array_equal(arithmetic.unbroadcast(tf.constant(flow), shape), flow.sum(axes).reshape(shape))
 
 
-def test_positive_is_zero_at_zero() -> None:
+def test_positive_indicator_is_one_only_for_inputs_above_zero() -> None:
     assert arithmetic.positive(tf.constant([-1.0, 0.0, 1e-20, 1e20])).numpy().tolist() == [0, 0, 1, 1]

@@ -39,7 +39,7 @@ CASES = [
 
 
 @cases(*CASES)
-def test_values_are_those_of_tensorflow(case: Case) -> None:
+def test_augmentation_rule_values_match_tensorflow(case: Case) -> None:
     check(case)
 
 

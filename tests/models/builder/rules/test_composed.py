@@ -62,7 +62,7 @@ CASES = [
 
 
 @cases(*CASES)
-def test_values_and_gradients_are_those_of_tensorflow(case: Case) -> None:
+def test_composed_rule_values_and_gradients_match_tensorflow(case: Case) -> None:
     check(case)
 
 

@@ -14,6 +14,6 @@ MODELS = {
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_loss_and_gradients_are_those_of_tensorflow(name: str) -> None:
+def test_random_layer_loss_and_gradients_match_tensorflow(name: str) -> None:
     shape, layers = MODELS[name]
     check(keras.Sequential([L.Input(shape), *layers]))

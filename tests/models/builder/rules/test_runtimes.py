@@ -59,7 +59,7 @@ def wrong(directory: Path) -> dict[str, float]:
 
 @pytest.mark.tensorflow
 @pytest.mark.filterwarnings("ignore")  # TensorFlow's own.
-def test_converted_rules_give_tensorflows_gradients(tmp_path: Path) -> None:
+def test_converted_rule_gradients_match_tensorflow(tmp_path: Path) -> None:
     from fleetfed_testing.gradient_cases import replayed, tf
 
     directory = DIRECTORY if "FLEETFED_MODEL_CASES" in os.environ else tmp_path
@@ -83,5 +83,5 @@ def test_converted_rules_give_tensorflows_gradients(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(not DIRECTORY.exists(), reason="run `make test-models`, which leaves the converted rules here")
-def test_the_runtime_installed_here_gives_tensorflows_gradients() -> None:
+def test_rule_gradients_in_the_installed_runtime_match_tensorflow() -> None:
     assert not wrong(DIRECTORY)

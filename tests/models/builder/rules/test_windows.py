@@ -44,7 +44,7 @@ def test_the_covered_part_of_an_image_needs_no_more_padding(strides: tuple[int, 
 
 
 @geometries
-def test_windows_over_the_spread_flow_give_the_image_gradient(strides: tuple[int, int], padding: str) -> None:
+def test_window_sums_of_the_dilated_gradient_match_conv2d_transpose(strides: tuple[int, int], padding: str) -> None:
     flow = sums(image(), strides, padding)
     expected = tf.nn.conv2d_transpose(flow, tf.ones((*SIZE, 1, 1)), IMAGE, strides, padding)
     assert np.array_equal(sums(unslid(flow, axes_of(strides, padding)), (1, 1), "VALID"), expected)

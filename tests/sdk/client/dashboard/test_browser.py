@@ -77,7 +77,7 @@ async def test_the_browser_is_opened_without_the_token_on_its_command_line(
     assert not directory.exists()
 
 
-async def test_the_buttons_do_what_they_say(shown: Shown) -> None:
+async def test_dashboard_buttons_execute_their_commands(shown: Shown) -> None:
     from playwright.async_api import expect
 
     page = await shown.browser.new_page(viewport=DESKTOP)
@@ -140,7 +140,7 @@ async def test_the_buttons_do_what_they_say(shown: Shown) -> None:
     assert not said
 
 
-async def test_a_copy_opens_offline_and_everything_fits_the_window(shown: Shown, tmp_path: Path) -> None:
+async def test_saved_dashboard_opens_offline_and_fits_the_viewport(shown: Shown, tmp_path: Path) -> None:
     from playwright.async_api import expect
 
     online = await shown.browser.new_context(viewport=DESKTOP)
@@ -178,7 +178,7 @@ async def test_a_copy_opens_offline_and_everything_fits_the_window(shown: Shown,
     assert not said_of_copy
 
 
-async def test_validation_and_held_out_scores_are_two_lines(shown: Shown, tmp_path: Path) -> None:
+async def test_validation_and_held_out_scores_are_plotted_separately(shown: Shown, tmp_path: Path) -> None:
     scores = [{"accuracy": 0.5, "holdout_accuracy": 0.1}, {"holdout_accuracy": 0.2}, {"accuracy": 0.7}]
     rounds = tuple(reply(RoundRow, round=number, outcome="committed", **each) for number, each in enumerate(scores, 1))
     copy = tmp_path / "copy.html"

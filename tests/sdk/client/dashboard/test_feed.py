@@ -51,7 +51,7 @@ async def following(
 
 @pytest.mark.slow
 @pytest.mark.smoke
-async def test_a_view_follows_the_fleet(fleet: LocalFleet) -> None:
+async def test_view_updates_with_rounds_versions_and_quarantines(fleet: LocalFleet) -> None:
     async with following(fleet) as until:
         view = await until(lambda view: view.status and view.versions and len(view.devices) == 2)
         assert [site.site for site in view.sites] == ["north"]
@@ -78,7 +78,7 @@ async def test_a_view_follows_the_fleet(fleet: LocalFleet) -> None:
     ("gone", "advice"),
     [(COORDINATOR, "Start it with `fleetfed coordinator run`"), (BROKER, "is the broker running there?")],
 )
-async def test_a_view_says_that_it_is_old_until_somebody_answers(tmp_path: Path, gone: str, advice: str) -> None:
+async def test_view_is_marked_stale_during_an_outage(tmp_path: Path, gone: str, advice: str) -> None:
     async with running(tmp_path, devices=1, without=("g-north", "d-01")) as fleet, following(fleet) as until:
         await until(lambda view: view.versions)
         await fleet.fleet.supervisor.stop([gone])
@@ -100,7 +100,7 @@ class OlderCoordinator(ControlClient):
 
 @pytest.mark.slow
 @pytest.mark.smoke
-async def test_an_older_coordinator_shows_what_it_has(fleet: LocalFleet) -> None:
+async def test_view_of_an_older_coordinator_omits_unsupported_data(fleet: LocalFleet) -> None:
     async with following(fleet, OlderCoordinator) as until:
         view = await until(lambda view: view.versions and view.devices_total == 2)
     assert (view.devices, view.problem) == ((), "")

@@ -21,7 +21,7 @@ def said(state: str, **parts: Any) -> Headline:
     )
 
 
-def test_an_open_round_says_whom_it_waits_for_and_for_how_long() -> None:
+def test_open_round_headline_shows_awaited_devices_and_time_left() -> None:
     missing = (MissingAnswer(member="d-07", site="north", until=NOW + 60_000),)
     found = said("collecting", accepted=7, expected=8, deadline=NOW + 200_000, made=1, rounds=8, missing=missing)
     assert (found.title, found.run) == ("Round 7", "2 of 8 in this run")
@@ -30,22 +30,22 @@ def test_an_open_round_says_whom_it_waits_for_and_for_how_long() -> None:
     assert (STAGES[found.stage], found.part) == ("Devices train", 7 / 8)
 
 
-def test_a_round_before_a_pause_says_so() -> None:
+def test_headline_announces_a_pending_pause() -> None:
     assert said("collecting", made=1, rounds=8, pausing=True).run == "2 of 8 in this run · pauses after this round"
     assert said("collecting", pausing=True).run == "pauses after this round"
 
 
-def test_between_rounds_the_run_is_measured() -> None:
+def test_headline_between_rounds_shows_run_progress() -> None:
     found = said("paused", made=2, rounds=8, waiting_for="an operator: `fleetfed round resume` goes on")
     assert (found.title, found.run, found.part, found.stage) == ("Paused", "2 of 8 in this run", 0.25, -1)
     assert found.doing == "Version 7 · last round 90 s ago"
     assert found.waits == "Waiting for an operator: `fleetfed round resume` goes on"
 
 
-def test_an_interval_is_counted_down() -> None:
+def test_headline_counts_down_to_the_next_round() -> None:
     assert said("waiting", next_round=NOW + 8_000).waits == "The next round begins in 8 s"
 
 
-def test_a_coordinator_that_never_spoke_and_a_state_of_a_newer_one() -> None:
+def test_headline_has_a_title_for_missing_status_and_unknown_state() -> None:
     assert headline(View(fleet="demo", operator="alice"), now=NOW).title == "No status yet"
     assert said("dreaming").title == "dreaming"

@@ -23,7 +23,7 @@ def data_of(copy: str) -> dict[str, object]:
     return found
 
 
-def test_a_copy_holds_what_a_device_wrote_as_data_and_never_as_markup() -> None:
+def test_saved_page_escapes_device_supplied_text() -> None:
     view = View(fleet="demo", operator="alice", quarantined=(reply(QuarantineRow, device=HOSTILE, reason=HOSTILE),))
     copy = page.saved_copy(view, now=NOW)
     assert copy.count("<script") == page.render().count("<script") == 2
@@ -31,7 +31,7 @@ def test_a_copy_holds_what_a_device_wrote_as_data_and_never_as_markup() -> None:
     assert data_of(copy)["saved"] == NOW
 
 
-def test_the_page_loads_nothing_and_runs_no_other_script() -> None:
+def test_page_loads_no_external_resources_and_has_a_strict_csp() -> None:
     text = page.render()
     assert not re.findall(r'(?:src|href)="(?!data:)', text)
     (policy,) = re.findall(r'Content-Security-Policy" content="(.*?)"', text)
@@ -39,7 +39,7 @@ def test_the_page_loads_nothing_and_runs_no_other_script() -> None:
     assert "unsafe" not in policy
 
 
-def test_a_number_that_is_none_is_still_json() -> None:
+def test_non_finite_numbers_serialize_to_valid_json() -> None:
     rounds = ({"round": 1, "loss": float("nan"), "metrics": [float("inf"), 0.5]},)
     assert json.loads(page.to_json({"rounds": rounds, "status": Status(state="idle", round=1, version=1)})) == {
         "rounds": [{"round": 1, "loss": None, "metrics": [None, 0.5]}],

@@ -56,7 +56,7 @@ class Browser:
 
 @pytest.mark.slow
 @pytest.mark.smoke
-async def test_only_who_has_the_token_sees_the_fleet_and_commands_it(tmp_path: Path) -> None:
+async def test_viewing_and_commanding_the_fleet_require_the_token(tmp_path: Path) -> None:
     # The coordinator answers all of this alone; starting devices and a gateway takes longer than the test.
     async with (
         running(tmp_path, devices=1, without=("g-north", "d-01")) as fleet,
@@ -112,7 +112,7 @@ async def test_only_who_has_the_token_sees_the_fleet_and_commands_it(tmp_path: P
         assert "nothing was sent" in json.loads(said)["error"]
 
 
-def test_a_page_gets_only_what_changed_since_it_asked() -> None:
+def test_poll_returns_only_parts_changed_since_the_last_poll() -> None:
     changes = Changes()
     first = json.loads(changes.since(0, {"a": 1, "b": [2]}))
     assert first["parts"] == {"a": 1, "b": [2]}

@@ -34,11 +34,11 @@ def trouble(*short: ShortSite, **parts: Any) -> list[Trouble]:
     return list(find_trouble(View(fleet="demo", operator="alice", status=status, **parts), now=NOW))
 
 
-def test_a_fleet_that_is_well_needs_nobody() -> None:
+def test_healthy_fleet_reports_no_problems() -> None:
     assert trouble(rounds=(ROUND,), sites=(site("north"),), devices=(device("d-01", "north"),)) == []
 
 
-def test_a_silent_coordinator_comes_first() -> None:
+def test_unreachable_coordinator_is_listed_first() -> None:
     quarantined = ({"device": "d-07", "reason": "sensor is broken"},)
     first, second = trouble(problem="the coordinator is lost; start it", quarantined=quarantined)
     assert (first.what, first.why) == ("This view is out of date.", "The coordinator is lost; start it.")
@@ -48,7 +48,7 @@ def test_a_silent_coordinator_comes_first() -> None:
     assert (second.remedy.command, second.remedy.arguments) == ("fleet.unquarantine", {"id": "d-07"})
 
 
-def test_a_site_that_is_away_is_named_and_not_each_of_its_devices() -> None:
+def test_offline_site_is_reported_once_instead_of_per_device() -> None:
     gone = site("north", state="lost", since=NOW - 5 * MINUTE)
     devices = (device("d-01", "north", state="lost", notes=["its gateway is offline"]),)
     (found,) = trouble(ShortSite(site="north", devices=0, needed=5), sites=(gone,), devices=devices)
@@ -57,7 +57,7 @@ def test_a_site_that_is_away_is_named_and_not_each_of_its_devices() -> None:
     assert found.severe
 
 
-def test_lost_devices_are_named_by_site() -> None:
+def test_lost_devices_are_grouped_by_site() -> None:
     lost = [device(f"d-0{number}", "north", state="lost") for number in range(1, 6)]
     (one,) = trouble(sites=(site("north", lost=1),), devices=(lost[0],))
     assert one.what == "d-01 in north is lost."
@@ -66,20 +66,20 @@ def test_lost_devices_are_named_by_site() -> None:
     assert five.what == "d-01, d-02, d-03 and 2 more in north are lost."
 
 
-def test_a_few_lost_devices_of_a_large_site_are_no_news() -> None:
+def test_few_lost_devices_at_a_large_site_are_not_reported() -> None:
     assert trouble(sites=(site("north", devices=500, lost=9),)) == []
     (found,) = trouble(sites=(site("north", devices=500, lost=90),))
     assert found.what == "90 devices in north are lost."
 
 
-def test_a_note_of_several_devices_is_one_sentence() -> None:
+def test_note_shared_by_several_devices_is_reported_once() -> None:
     notes = ["two processes use this identity", "quarantined"]
     devices = tuple(device(name, "north", notes=notes) for name in ("d-01", "d-02"))
     (found,) = trouble(devices=devices)
     assert found.what == "d-01, d-02: two processes use this identity."
 
 
-def test_only_the_last_round_tells_who_was_missing() -> None:
+def test_missing_devices_are_reported_only_for_the_last_round() -> None:
     missing = ROUND | {
         "committed": 5,
         "contributors": 5,
@@ -100,7 +100,7 @@ def test_two_rounds_without_a_version_are_severe() -> None:
     assert found.severe
 
 
-def test_a_quarantine_that_costs_its_site_is_severe_and_told_once() -> None:
+def test_quarantine_that_excludes_a_site_is_reported_once_as_severe() -> None:
     short = ShortSite(site="north", devices=4, needed=5, reasons={"quarantined": 1}, quarantined=("d-03",))
     left_out = ROUND | {"committed": 4, "contributors": 4, "excluded": {"below_minimum": 4}}
     asides = ({"device": "d-03", "reason": "sensor is broken"}, {"device": "d-09", "reason": "noise"})
@@ -112,6 +112,6 @@ def test_a_quarantine_that_costs_its_site_is_severe_and_told_once() -> None:
     assert second.what == "d-09 is quarantined."
 
 
-def test_a_site_that_is_small_by_itself_says_what_helps() -> None:
+def test_undersized_site_suggests_lowering_minimum_cohort() -> None:
     (found,) = trouble(ShortSite(site="north", devices=4, needed=5))
     assert "`fleetfed round start --minimum-cohort 4` lowers the minimum" in found.why

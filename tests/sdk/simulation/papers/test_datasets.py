@@ -26,7 +26,7 @@ def write_mnist(path: Path) -> dict[str, Any]:
     return arrays
 
 
-def test_mnist_is_the_same_as_an_archive_and_as_idx_files(tmp_path: Path) -> None:
+def test_mnist_loads_identically_from_npz_and_idx_files(tmp_path: Path) -> None:
     for name, array in write_mnist(tmp_path / "mnist.npz").items():
         kind = "images-idx3" if name.startswith("x") else "labels-idx1"
         head = struct.pack(f">HBB{array.ndim}I", 0, 8, array.ndim, *array.shape)
@@ -37,7 +37,7 @@ def test_mnist_is_the_same_as_an_archive_and_as_idx_files(tmp_path: Path) -> Non
     assert (one.devices["d-01"][0].shape, one.test[0].max()) == ((50, 28, 28, 1), 1)
 
 
-def test_hmp_is_the_same_as_an_archive_and_unpacked(tmp_path: Path) -> None:
+def test_hmp_loads_identically_from_archive_and_directory(tmp_path: Path) -> None:
     for directory in ("Walk", "Walk_MODEL", "Drink_glass"):
         for number in range(12):
             volunteer, code = (("f1", 63), ("m10", 0))[number % 2]
@@ -53,7 +53,7 @@ def test_hmp_is_the_same_as_an_archive_and_unpacked(tmp_path: Path) -> None:
     assert np.bincount(labels).tolist() == [12 * 4, 12 * 4]
 
 
-def test_other_files_are_rejected_with_where_to_get_the_right_ones(tmp_path: Path) -> None:
+def test_invalid_dataset_error_names_the_download_source(tmp_path: Path) -> None:
     (tmp_path / "garbage.zip").write_bytes(b"no archive")
     for path in (tmp_path, tmp_path / "garbage.zip"):
         with pytest.raises(ConfigError, match=r"archive\.ics\.uci\.edu"):

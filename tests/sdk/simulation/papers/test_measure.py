@@ -56,7 +56,7 @@ def test_later_rounds_follow_with_their_own_settings_and_leave_no_checkpoint(tmp
     assert [path.suffix for path in tmp_path.iterdir()] == [".json"]
 
 
-def test_a_row_without_any_version_is_an_error_and_is_not_kept(tmp_path: Path) -> None:
+def test_row_with_only_aborted_rounds_fails_and_is_not_cached(tmp_path: Path) -> None:
     with pytest.warns(UserWarning, match="aborted rounds"), pytest.raises(ConfigError, match="every round was aborted"):
         measure(tmp_path, labels={"ward": "3"})
     assert not list(tmp_path.glob("*.json"))

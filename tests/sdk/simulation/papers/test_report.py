@@ -7,7 +7,7 @@ from fleetfed.sdk.simulation.papers.measure import Measured
 from fleetfed.sdk.simulation.papers.tables import Table
 
 
-def test_a_mark_has_its_first_round_and_the_traffic_until_then() -> None:
+def test_accuracy_milestone_shows_first_round_and_cumulative_traffic() -> None:
     table = Table(title="Marks", model="digits", settings={}, marks=(0.95, 0.99))
     row = Measured(
         accuracy=[0.5, 0.95, 0.9899],
