@@ -8,6 +8,7 @@ from fleetfed.sdk.client.control import ControlClient
 from fleetfed.shared.control import aborts, commands
 from fleetfed.shared.control.errors import CommandFailedError
 from fleetfed.shared.control.replies import RoundRow
+from fleetfed.shared.control.states import NOT_OPENED
 from fleetfed.shared.system import console
 from fleetfed.shared.wire.messages import Outcome
 
@@ -33,7 +34,7 @@ async def run_evaluation(
                 return row
         waiting = status.waiting_for
         if not status.evaluating:
-            rejected = (each for each in status.warnings if each.startswith("no evaluation"))
+            rejected = (each for each in status.warnings if each.startswith(NOT_OPENED))
             raise CommandFailedError(next(rejected, "an operator canceled the evaluation"))
         if waiting not in ("", told):
             told = waiting

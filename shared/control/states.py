@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Final
 
 
 class State(StrEnum):
@@ -24,3 +25,7 @@ class State(StrEnum):
     """An operator paused the rounds, or the model diverged."""
     FINISHED = "finished"
     """The requested number of rounds or the target score is reached."""
+
+
+NOT_OPENED: Final = "the requested round did not open"
+"""The start of the warning from which a client learns why its evaluation or query has ended."""

@@ -6,7 +6,7 @@ import math
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import pytest
 
@@ -84,3 +84,39 @@ class Row:
 
 def test_catch_all_field_collects_undeclared_keys() -> None:
     assert build(Row, {"number": 1, "recall": 0.5, "others": 2}) == Row(1, {"recall": 0.5, "others": 2})
+
+
+@dataclass(frozen=True, kw_only=True)
+class Circle:
+    kind: Literal["circle"] = "circle"
+    radius: int = 1
+
+
+@dataclass(frozen=True, kw_only=True)
+class Square:
+    kind: Literal["square"] = "square"
+    side: int = 1
+
+
+@dataclass(frozen=True)
+class Drawing:
+    shape: Circle | Square | None
+
+
+@pytest.mark.parametrize(("table", "shape"), [({}, Circle()), ({"kind": "square"}, Square()), (None, None)])
+def test_the_tag_of_a_table_selects_its_class_and_defaults_to_the_first(table: Any, shape: Any) -> None:
+    assert build(Drawing, {"shape": table}).shape == shape
+
+
+@pytest.mark.parametrize(
+    ("table", "error"),
+    [
+        ({"kind": "oval"}, "shape.kind: 'oval' is not one of: circle, square"),
+        ({"kind": []}, "shape.kind"),
+        ({"kind": "square", "side": "wide"}, "shape.side: expected int"),
+        ("square", "shape: expected a table"),
+    ],
+)
+def test_a_bad_tagged_table_is_rejected_with_the_error_of_its_own_class(table: Any, error: str) -> None:
+    with pytest.raises(SchemaError, match=error):
+        build(Drawing, {"shape": table})

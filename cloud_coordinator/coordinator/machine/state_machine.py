@@ -58,7 +58,7 @@ from fleetfed.cloud_coordinator.coordinator.machine.gateway_messages import (
 from fleetfed.cloud_coordinator.coordinator.machine.round_state import Round
 from fleetfed.cloud_coordinator.coordinator.machine.start_threshold import DeviceRequirement
 from fleetfed.shared.clock import format_time
-from fleetfed.shared.control.states import State
+from fleetfed.shared.control.states import NOT_OPENED, State
 from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.machine import Machine, TimerFired
 from fleetfed.shared.node.attendance import Attendance
@@ -456,7 +456,7 @@ class CoordinatorMachine(Machine[State, Event, Instruction]):
         # No plan was published under this number, so the next round reuses it.
         self.last_round -= 1
         if self.run.measurement:
-            self.measurement_rejected = f"the requested round did not open: {event.reason}"
+            self.measurement_rejected = f"{NOT_OPENED}: {event.reason}"
             return self._end_measurement(now)
         self._failures += 1
         # A persistent problem makes every further attempt fail too, so an operator has to investigate.

@@ -1,4 +1,4 @@
-"""Covers attacks on the messages of masked rounds (C1 to C3 of the specification).
+"""Covers attacks on the messages of masked rounds.
 
 Each is rejected with its own reason, counted, and leaves the stored facts as they were.
 """
@@ -19,7 +19,7 @@ from fleetfed.shared.wire.envelope import Digest
 from fleetfed.shared.wire.messages import Mode, Revocations
 from fleetfed.shared.wire.topics import Verb
 
-# --- C1: a proposal for what is committed already ---------------------------------------------------------------------
+# --- A proposal for what is committed already -------------------------------------------------------------------------
 
 
 async def test_different_proposal_after_the_commit_is_rejected_as_conflict(opened: Any) -> None:
@@ -38,7 +38,7 @@ async def test_repeated_proposal_gets_an_identical_commit_after_restart(opened: 
     assert len({message for _, _, message in round_.world.commits("north")}) == 1
 
 
-# --- C2: too few, or too few who answer for them ----------------------------------------------------------------------
+# --- Too few, or too few who answer for them --------------------------------------------------------------------------
 
 
 async def test_cohort_below_the_minimum_is_not_committed(opened: Any) -> None:
@@ -117,7 +117,7 @@ async def test_forged_headers_do_not_count_toward_the_exclusion_limit(opened: An
     assert (members(commit), reasons(commit)) == (10, {"bad_signature": 4})
 
 
-# --- C3: headers of something else ------------------------------------------------------------------------------------
+# --- Headers of something else ----------------------------------------------------------------------------------------
 
 
 async def test_headers_of_another_plan_or_round_are_excluded(opened: Any) -> None:

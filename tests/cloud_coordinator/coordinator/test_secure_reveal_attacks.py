@@ -1,4 +1,4 @@
-"""Covers attacks on the sums of masked rounds (C4 and C5 of the specification).
+"""Covers attacks on the sums of masked rounds.
 
 Each is rejected with its own reason, counted, and leaves the stored facts as they were.
 """
@@ -18,7 +18,7 @@ from fleetfed.shared.wire.envelope import BODY_LIMITS, Digest, MessageKind
 from fleetfed.shared.wire.messages import Commit
 from fleetfed.shared.wire.topics import VERBS, MemberKind, Verb
 
-# --- C4: reveals ------------------------------------------------------------------------------------------------------
+# --- Reveals ----------------------------------------------------------------------------------------------------------
 
 
 async def test_reveal_without_a_commit_is_rejected(opened: Any) -> None:
@@ -56,7 +56,7 @@ async def test_commit_rejection_containing_a_sum_is_rejected(opened: Any, more: 
     await round_.rejected(round_.north, Verb.REVEAL, round_.reveal(round_.north, **changes), RejectReason.WRONG_SHAPE)
 
 
-async def test_c4_a_rejection_after_a_sum_is_a_conflict(opened: Any) -> None:
+async def test_a_rejection_after_a_sum_is_a_conflict(opened: Any) -> None:
     round_ = await opened()
     await round_.propose(round_.north)
     await round_.world.deliver("north", Verb.REVEAL, round_.reveal(round_.north))
@@ -130,7 +130,7 @@ async def test_oversized_reveal_is_rejected_by_its_header(opened: Any) -> None:
     await round_.rejected(round_.north, Verb.REVEAL, message, RejectReason.TOO_LARGE)
 
 
-# --- C5: what there is no message for ---------------------------------------------------------------------------------
+# --- What there is no message for -------------------------------------------------------------------------------------
 
 
 def test_protocol_has_no_message_for_seeds_or_single_masked_updates() -> None:

@@ -154,7 +154,7 @@ def test_worker_imports_little_runs_sandboxed_and_exits_with_its_parent(tmp_path
     program = f"""
 import asyncio, functools, os
 from {workers.__name__} import WorkerConfig, Workers
-task = "__import__('{workers.__package__}.secure.seeds') and 'sqlalchemy' in __import__('sys').modules"
+task = "__import__('{workers.__package__}.modes.seeds') and 'sqlalchemy' in __import__('sys').modules"
 large = Workers(WorkerConfig())
 print(asyncio.run(large.run(functools.partial(eval, task), seconds={LARGE})))
 print(asyncio.run(large.run(os.getppid, seconds=0)) == os.getpid(), flush=True)

@@ -1,7 +1,4 @@
-"""Covers attacks with masked updates, one for each rule of the specification (G1 to G5): none is accepted.
-
-G1 who says it, G2 for which plan, G3 how often, G4 when, G5 what is in it.
-"""
+"""Covers attacks with masked updates: none is accepted."""
 
 from __future__ import annotations
 
@@ -68,7 +65,7 @@ async def test_valid_masked_update_is_accepted(scene: Scene) -> None:
     assert scene.gateway.facts() != scene.before
 
 
-# --- G1: who ---------------------------------------------------------------------------------------------------------
+# --- Who -------------------------------------------------------------------------------------------------------------
 
 
 async def test_update_with_a_tampered_box_fails_signature_verification(scene: Scene) -> None:
@@ -99,7 +96,7 @@ async def test_masked_update_from_a_revoked_device_is_rejected(scene: Scene) -> 
     await scene.rejected(message, RejectReason.REVOKED, receipt=False)
 
 
-# --- G2: which plan --------------------------------------------------------------------------------------------------
+# --- Which plan ------------------------------------------------------------------------------------------------------
 
 
 async def test_masked_update_for_another_plan_of_the_round_is_rejected(scene: Scene) -> None:
@@ -113,7 +110,7 @@ async def test_masked_update_trained_on_another_model_is_rejected(scene: Scene) 
 
 
 @pytest.mark.parametrize("change", [{"mode": PLAIN}, {"bits": 4}, {"lane_bits": 64}])
-async def test_g2_another_mode_or_ring(scene: Scene, change: dict[str, Any]) -> None:
+async def test_update_with_another_mode_or_ring_is_rejected(scene: Scene, change: dict[str, Any]) -> None:
     await scene.rejected(scene.update(**change), RejectReason.WRONG_SHAPE)
 
 
@@ -144,7 +141,7 @@ async def test_update_with_the_wrong_number_of_boxes_is_rejected(scene: Scene, b
     await scene.rejected(scene.update(change=change, boxes=boxes), reason)
 
 
-# --- G3: how often ---------------------------------------------------------------------------------------------------
+# --- How often -------------------------------------------------------------------------------------------------------
 
 
 async def test_second_masked_update_from_a_device_is_rejected_as_duplicate(scene: Scene) -> None:
@@ -178,7 +175,7 @@ async def test_masked_update_for_an_earlier_round_is_rejected_as_late(scene: Sce
     await scene.rejected(message, RejectReason.LATE)
 
 
-# --- G4: when --------------------------------------------------------------------------------------------------------
+# --- When ------------------------------------------------------------------------------------------------------------
 
 
 async def test_masked_update_after_the_deadline_is_rejected_as_late(scene: Scene) -> None:
@@ -195,7 +192,7 @@ async def test_expired_masked_update_is_rejected(scene: Scene) -> None:
     await scene.rejected(message, RejectReason.EXPIRED)
 
 
-# --- G5: what is in it -----------------------------------------------------------------------------------------------
+# --- What is in it ---------------------------------------------------------------------------------------------------
 
 
 async def test_masked_body_modified_after_signing_is_rejected(scene: Scene) -> None:

@@ -1,7 +1,4 @@
-"""Covers attacks on the masked sum, one for each rule of the specification (G6 to G9): no sum is revealed.
-
-G6 one commit, G7 over which set, G8 once ever, G9 nothing but that sum.
-"""
+"""Covers attacks on the masked sum: no sum is revealed."""
 
 from __future__ import annotations
 
@@ -25,7 +22,7 @@ from fleetfed.shared.wire.envelope import MessageKind
 from fleetfed.shared.wire.topics import Broadcast, MemberKind, Verb
 from fleetfed.shared.wire.update import EXTENSION_SIZE
 
-# --- G6: one commit --------------------------------------------------------------------------------------------------
+# --- One commit ------------------------------------------------------------------------------------------------------
 
 
 async def _proposed(gateway: GatewayHarness, count: int, **secure: Any) -> MaskedGatewayRound:
@@ -79,7 +76,7 @@ async def test_commit_not_signed_by_the_coordinator_is_rejected(gateway: Gateway
     assert gateway.rejections.snapshot() == {"bad_signature": 1, "wrong_role": 1}
 
 
-# --- G7: over which set ----------------------------------------------------------------------------------------------
+# --- Over which set --------------------------------------------------------------------------------------------------
 
 
 async def aborted(gateway: GatewayHarness, reason: RejectReason, caplog: pytest.LogCaptureFixture) -> None:
@@ -260,7 +257,7 @@ def test_check_part_enforces_minimum_cohort_and_exclusion_limits(
     assert error.value.reason is reason
 
 
-# --- G8: once ever ---------------------------------------------------------------------------------------------------
+# --- Once ever -------------------------------------------------------------------------------------------------------
 
 
 async def test_updates_of_a_revealed_round_cannot_be_committed_again(
@@ -309,7 +306,7 @@ async def test_revealed_round_cannot_be_reopened_by_another_plan(gateway: Gatewa
     assert gateway.rejections.snapshot() == {"conflict": 1}
 
 
-# --- G9: nothing but that sum ----------------------------------------------------------------------------------------
+# --- Nothing but that sum --------------------------------------------------------------------------------------------
 
 
 async def test_no_message_before_the_commit_extracts_a_sum_or_an_update_body(gateway: GatewayHarness) -> None:

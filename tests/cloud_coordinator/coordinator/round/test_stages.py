@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
+from fleetfed.cloud_coordinator.coordinator.config import ReleaseConfig
+from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
+from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.shared.control.states import State
 from fleetfed.shared.wire.messages import Command, Outcome
 from fleetfed.shared.wire.topics import Verb
@@ -44,3 +48,55 @@ async def test_an_abort_after_a_commit_leaves_the_model_unchanged(world: World) 
     assert (world.end().outcome, world.manifest()) == (Outcome.ABORTED, before)
     record = world.coordinator.history[-1]
     assert (record.report["committed"], record.participants) == (3, 0)
+
+
+class Witness(Observer):
+    """Records each call, and whether a transaction was open."""
+
+    def __init__(self, world: World) -> None:
+        self._store = world.store
+        self.calls: list[tuple[str, str, bool]] = []
+        world.coordinator.observers.append(self)
+
+    async def prepare(self, result: ClosedRound) -> None:
+        self.calls.append(("prepare", result.record.outcome, self._store.in_transaction))
+
+    def record(self, result: ClosedRound) -> Findings:
+        self.calls.append(("record", result.record.outcome, self._store.in_transaction))
+        return Findings(report={"witnessed": result.record.participants})
+
+    def warnings(self) -> list[str]:
+        return [f"{len(self.calls)} calls"]
+
+
+async def test_an_observer_prepares_before_the_transaction_and_records_every_outcome_inside_it(world: World) -> None:
+    witness, north = Witness(world), ScriptedGateway(world.fleet, "north", ["a", "b", "c"])
+    await world.join(north)
+    await world.run_round(north)
+    await world.ask(Command.ROUND_ABORT)
+    assert witness.calls == [
+        ("prepare", "committed", False),
+        ("record", "committed", True),
+        ("record", "aborted", True),
+    ]
+    status = (await world.ask(Command.ROUND_STATUS)).result
+    assert [row["witnessed"] for row in status["history"]] == [3, 0]
+    assert "3 calls" in status["warnings"]
+
+
+async def test_a_hold_that_arrives_while_a_release_is_prepared_prevents_that_release(tmp_path: Path) -> None:
+    world = World(tmp_path, release=ReleaseConfig(every=1))
+
+    class Operator(Witness):
+        async def prepare(self, result: ClosedRound) -> None:
+            registry.change_releases(replace(registry.releases, held=True))
+
+    north, registry = ScriptedGateway(world.fleet, "north", ["a", "b", "c"]), world.coordinator.registry
+    await world.join(north)
+    await world.run_round(north)
+    await world.run_round(north)
+    assert registry.released_version == 2
+    Operator(world)
+    await world.run_round(north)
+    assert (world.manifest().version, registry.released_version) == (4, 2)
+    await world.close()
