@@ -24,7 +24,7 @@ _SOON: Final = 1_000
 """Milliseconds after a change until the list is sent, so that many changes share one."""
 _PER_LIST: Final = 400
 _PER_DEVICE: Final = 20
-"""Bytes of a list, and of each device in it, as sent; `bench/device_list.py` measures them."""
+"""Bytes of a list, and of each device in it, as sent; `bench/traffic/device_list.py` measures them."""
 Outcomes = Mapping[str, tuple[DeviceOutcome, str]]
 """Outcome of a round, and its reason, by device."""
 

@@ -2,7 +2,7 @@
 
 The result is never sent. The fleet's exact file stays the base of patches and of training. Fine-tuning the head of a
 federated model is the baseline of Wang et al. 2019, "Federated Evaluation of On-device Personalization", who also keep
-the result only where it is better. `bench/personal.py` measures what it gains.
+the result only where it is better. `bench/learning/personal.py` measures what it gains.
 """
 
 from __future__ import annotations

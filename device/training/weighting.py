@@ -2,8 +2,8 @@
 
 The mean is ``sum(weight * delta) / sum(weight)``. A larger weight gives a device more influence, and the result still
 lies between the devices' models. A scaled delta extrapolates beyond its model, and a fleet diverges if the mean
-overshoots by a factor of two or more. So partial work is compensated mostly by weight. `bench/unequal_data.py` and
-`bench/unequal_fleet.py` measure both rules.
+overshoots by a factor of two or more. So partial work is compensated mostly by weight. `bench/learning/unequal_data.py`
+and `bench/learning/unequal_fleet.py` measure both rules.
 """
 
 from __future__ import annotations

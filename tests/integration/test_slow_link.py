@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from fleetfed_testing.waiting import PATIENCE
 
+from bench import ROOT
+from bench.traffic import slow_link
 from fleetfed.shared.wire import limits
-
-BENCH = Path(__file__).parents[2] / "bench"
 
 
 @pytest.mark.slow
@@ -18,16 +18,14 @@ BENCH = Path(__file__).parents[2] / "bench"
 async def test_an_upload_resumes_where_the_link_broke(
     member: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.syspath_prepend(BENCH)
-    monkeypatch.setenv("PYTHONPATH", str(BENCH))
-    bench = pytest.importorskip("slow_link")
-    monkeypatch.setattr(bench, "PARAMETERS", 5 * bench.PARAMETERS)
-    monkeypatch.setattr(bench, "OTHER_BYTES", 4096)
-    measurement = bench.Measurement(member, "embedded", 8000, tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(ROOT))
+    monkeypatch.setattr(slow_link, "PARAMETERS", 5 * slow_link.PARAMETERS)
+    monkeypatch.setattr(slow_link, "OTHER_BYTES", 4096)
+    measurement = slow_link.Measurement(member, "embedded", 8000, tmp_path)
     link = measurement.link
     async with asyncio.timeout(2 * PATIENCE):
         running = asyncio.create_task(measurement.run())
-        await bench.until(lambda: link.carried["up"] > 3 * limits.CHUNK_DATA or running.done())
+        await slow_link.until(lambda: link.carried["up"] > 3 * limits.CHUNK_DATA or running.done())
         link.cut()
         await running
     assert link.connections == 2

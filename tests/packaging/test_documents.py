@@ -20,7 +20,12 @@ from fleetfed.cli.enroll.commands import cli as enroll
 from fleetfed.device.cli import _parser as device_parser
 from fleetfed.gateway.cli import make_parser as gateway_parser
 
-DOCUMENTS: Final = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))]
+DOCUMENTS: Final = [
+    ROOT / "README.md",
+    ROOT / "CONTRIBUTING.md",
+    ROOT / "bench" / "README.md",
+    *sorted((ROOT / "docs").rglob("*.md")),
+]
 PROGRAMS: Final[dict[str, Callable[[list[str]], object]]] = {
     "fleetfed": lambda words: cli.main(words, standalone_mode=False),
     "fleetfed-enroll": lambda words: enroll.main(words, standalone_mode=False),
@@ -125,6 +130,13 @@ def test_every_mitigated_attack_in_the_threat_model_references_a_test() -> None:
     rows = [row for row in table if len(row) == 3 and row[1] in ("stopped", "bounded", "not stopped")]
     assert len(rows) > 20
     assert not [attack for attack, verdict, why in rows if verdict != "not stopped" and ".py::" not in why]
+
+
+def test_the_benchmark_index_lists_every_script() -> None:
+    bench = ROOT / "bench"
+    modules = {path.relative_to(bench).as_posix() for path in bench.rglob("[!_]*.py")}
+    listed = re.findall(r"^\| \[\w+\]\((\S+)\)", (bench / "README.md").read_text(), re.MULTILINE)
+    assert set(listed) == {module for module in modules if not module.startswith("support/")}
 
 
 def test_generated_documentation_is_up_to_date() -> None:

@@ -9,7 +9,7 @@ over the devices arrive here. Two distances are computed:
   spread counts, so that one broken sensor among n adds about 1 / sqrt(n) at most, whatever it reads.
 
 A round that samples only some devices of a non-IID fleet has sampling noise. So each difference is first reduced by
-`_SURE` standard errors. `bench/drift.py` measures false alarms and misses.
+`_SURE` standard errors. `bench/learning/drift.py` measures false alarms and misses.
 """
 
 from __future__ import annotations

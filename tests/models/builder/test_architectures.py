@@ -1,9 +1,7 @@
-"""Covers whole models as people write them, some from `bench/architectures`: built, then trained as on a device."""
+"""Covers whole models as people write them, some from the benchmarks: built, then trained as on a device."""
 
 from __future__ import annotations
 
-import importlib
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -12,7 +10,6 @@ import pytest
 from fleetfed.shared.model.interpreter import Adam, Model
 
 pytestmark = [pytest.mark.tensorflow, pytest.mark.filterwarnings("ignore")]
-BENCH = Path(__file__).parents[3] / "bench"
 
 
 def flowers() -> Any:
@@ -65,11 +62,11 @@ def patients() -> Any:
     ],
     ids=lambda make: getattr(make, "__name__", make),
 )
-def test_a_built_model_learns(make: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_built_model_learns(make: Any) -> None:
+    from bench.support.architectures import ARCHITECTURES
     from fleetfed.models.builder import build
 
-    monkeypatch.syspath_prepend(str(BENCH))
-    made = importlib.import_module("architectures").ARCHITECTURES[make]() if isinstance(make, str) else make()
+    made = ARCHITECTURES[make]() if isinstance(make, str) else make()
     built = build(made, batch=8, name="model")
     rng = np.random.default_rng(0)
     x: Any = np.empty(8, [(each.name, each.dtype, each.shape) for each in built.card.inputs])

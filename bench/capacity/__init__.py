@@ -1,0 +1,1 @@
+"""How much load the brokers, gateways and coordinator can carry."""

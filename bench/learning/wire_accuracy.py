@@ -1,0 +1,139 @@
+"""The size of masked updates and patches, and what they cost in accuracy.
+
+Each task runs with the default compression, and with 16 bits in both directions and no sketch, which stands in for
+float32. Both arms start from the same model, select the same devices and see the same batches. Sizes are those of the
+largest round and exclude headers and signatures. The score is the mean over the last rounds.
+
+    python -m bench.learning.wire_accuracy cnn --data mnist.npz            # 15 minutes per arm and seed on one core
+    python -m bench.learning.wire_accuracy wearables --data hmp.npz
+    python -m bench.learning.wire_accuracy lstm --data hmp.npz             # lstm and regression need TensorFlow
+    python -m bench.learning.wire_accuracy shards --budgets 2000 4000      # also with these values of update_bytes
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Final
+
+import numpy as np
+
+from fleetfed import partition, simulate
+from fleetfed.sdk.data import datasets
+from fleetfed.sdk.simulation.papers.datasets import FleetExamples, hmp, mnist
+from fleetfed.sdk.simulation.papers.tables import WEARABLES
+
+EXACT: Final = {"update_bytes": 0, "clips": {"bits": 16, "first_bits": 16}, "patch": {"bits": 16}}
+ADAM: Final = {"optimizer": "adam", "learning_rate": 0.001}
+
+
+@dataclass(frozen=True)
+class Task:
+    """A model, its data, and the settings of the rounds before and during the scored ones."""
+
+    model: Any
+    data: FleetExamples
+    settings: dict[str, Any]
+    rounds: int
+    scored: int = 10
+    later: dict[str, Any] = field(default_factory=dict)
+
+
+def cnn(path: Path, seed: int) -> Task:
+    """FedKeeper's CNN on MNIST: 100 devices with two label shards each, of which a round selects about 20."""
+    return Task("fedkeeper_cnn", mnist(path, seed, devices=100, by="shards"), ADAM | {"fraction": 0.2}, 50)
+
+
+def wearables(path: Path, seed: int) -> Task:
+    """The settings of ``fleetfed bench wearables``: one volunteer on each device."""
+    table = WEARABLES.tables["baselines"]
+    settings, later = dict(table.settings), dict(table.later or {})
+    rounds, scored = settings.pop("rounds"), later.pop("rounds")
+    return Task(table.model, hmp(path, seed), settings, rounds + scored, scored, later)
+
+
+def lstm(path: Path, seed: int) -> Task:
+    """An LSTM with 69,390 parameters that recognizes activities from every eighth sample of the wearables' windows."""
+    layers = _keras(seed).layers
+    model = _keras(seed).Sequential([layers.Input((16, 3)), layers.LSTM(128), layers.Dense(14, "softmax")])
+    return Task(model, _changed(hmp(path, seed), lambda x, y: (x[:, ::8], y)), ADAM | {"learning_rate": 0.003}, 40)
+
+
+def regression(path: Path, seed: int) -> Task:
+    """A dense net with 90,627 parameters that forecasts a wrist's mean acceleration during the next second."""
+    layers = _keras(seed).layers
+    hidden = [layers.Flatten(), layers.Dense(256, "relu"), layers.Dense(64, "relu")]
+    model = _keras(seed).Sequential([layers.Input((96, 3)), *hidden, layers.Dense(3)])
+    model.compile(loss="mse")
+    return Task(model, _changed(hmp(path, seed), lambda x, _: (x[:, :96], x[:, 96:].mean(axis=1))), ADAM, 40)
+
+
+def shards(path: Path, seed: int) -> Task:
+    """The demo's model on 50 devices with two label shards each. Early non-IID training is sensitive to noise."""
+    digits = datasets.digits()
+    devices = partition(digits.x[:1400], digits.y[:1400], devices=50, by="shards")
+    settings = ADAM | {"learning_rate": 0.003, "epochs": 5}
+    return Task("digits", FleetExamples(devices, (digits.x[1400:], digits.y[1400:])), settings, 15, 5)
+
+
+TASKS: Final = {task.__name__: task for task in (cnn, wearables, lstm, regression, shards)}
+
+
+def _keras(seed: int) -> Any:
+    import keras
+
+    keras.utils.set_random_seed(seed)
+    return keras
+
+
+def _changed(data: FleetExamples, change: Callable[[Any, Any], tuple[Any, Any]]) -> FleetExamples:
+    return FleetExamples({name: change(*each) for name, each in data.devices.items()}, change(*data.test))
+
+
+def measure(task: Task, seed: int, arm: dict[str, Any]) -> tuple[float, float, float, float]:
+    """Return the update's and the patch's size in KB, the score, and its largest fall from one round to the next."""
+    settings = {"holdout": 0, "seed": seed, "workers": 1, "progress": False, **task.settings, **arm}
+    # Evaluating the CNN takes longer than a device's training, so its first rounds go without.
+    validation = None if task.model == "fedkeeper_cnn" else task.data.test
+    run = simulate(task.model, task.data.devices, task.rounds - task.scored, validation=validation, **settings)
+    run = simulate(run, task.data.devices, task.scored, validation=task.data.test, **settings | task.later)
+    made = [row for row in run.history if row["contributors"]]
+    scores = np.array([row[run.card.metric] for row in made if row[run.card.metric] is not None])
+    fall = -np.diff(scores).min() if run.card.classes else np.diff(scores).max()
+    return (
+        max(row["bytes_up"] / row["contributors"] for row in made) / 1000,
+        max(row["bytes_down"] for row in made) / len(task.data.devices) / 1000,
+        scores[-task.scored :].mean(),
+        fall,
+    )
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("task", choices=TASKS)
+    parser.add_argument("--data", type=Path, default=Path("mnist.npz"), help="mnist.npz or hmp.npz")
+    parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2, 3])
+    parser.add_argument("--budgets", type=int, nargs="+", default=[], help="further values of update_bytes")
+    options = parser.parse_args()
+    arms: dict[str, dict[str, Any]] = {"default": {}, "16 bits": EXACT}
+    arms |= {f"{budget} bytes": {"update_bytes": budget} for budget in options.budgets}
+    print(f"{'':<14}{'seed':>5}{'update KB':>11}{'patch KB':>11}{'score':>9}{'largest fall':>14}")
+    found: dict[str, list[tuple[float, ...]]] = {name: [] for name in arms}
+
+    def show(name: str, seed: object, up: float, down: float, score: float, fall: float) -> None:
+        print(f"{name:<14}{seed:>5}{up:>11.1f}{down:>11.1f}{score:>9.4f}{fall:>14.4f}", flush=True)
+
+    for seed in options.seeds:
+        task = TASKS[options.task](options.data, seed)
+        for name, arm in arms.items():
+            found[name].append(measure(task, seed, arm))
+            show(name, seed, *found[name][-1])
+    for name, rows in found.items():
+        up, down, scores, falls = zip(*rows, strict=True)
+        show(name, "all", max(up), max(down), float(np.mean(scores)), max(falls))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""What a fleet loses in crashes, restarts and long runs."""

@@ -1,0 +1,1 @@
+"""What attacks achieve, and what the defenses cost."""

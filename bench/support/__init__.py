@@ -1,0 +1,1 @@
+"""Code that the benchmarks import or start."""
