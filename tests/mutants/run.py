@@ -42,7 +42,7 @@ pytest_add_cli_args_test_selection = [
   "tests/device/modes/test_disclosure.py",
   "tests/vectors/test_secure.py",
   # These take too long to run for each mutant.
-  "-k", "not (every_bit_of or every_byte_of or published_models or loads_no_more or openssl_is_loaded)",
+  "-k", "not (re_signed_bo or published_models or is_imported_lazily or on_first_masking or card_detects_file)",
 ]
 """
 

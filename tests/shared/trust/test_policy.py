@@ -88,7 +88,7 @@ PLAN = flat_plan(
 
 
 def with_(part: str, **changes: Any) -> Plan:
-    return changed_plan(PLAN, **{part: replace(getattr(PLAN, part), **changes)})
+    return changed_plan(PLAN, **{part: replace(getattr(PLAN if hasattr(PLAN, part) else PLAN.train, part), **changes)})
 
 
 def test_plan_exactly_at_the_policy_limits_is_accepted() -> None:
