@@ -84,7 +84,10 @@ nav:
           - how-to/sites.md
           - how-to/enrollment.md
           - how-to/brokers.md
+          - how-to/rabbitmq-nats.md
           - how-to/networks.md
+          - how-to/timers.md
+          - how-to/workers.md
       - Train:
           - how-to/models.md
           - how-to/data.md
@@ -93,6 +96,7 @@ nav:
           - how-to/metrics.md
           - how-to/tracking.md
           - how-to/rounds.md
+          - how-to/participation.md
           - how-to/tasks.md
           - how-to/differential-privacy.md
           - how-to/robust-aggregation.md
@@ -106,7 +110,10 @@ nav:
       - Operate:
           - how-to/dashboard.md
           - how-to/monitoring.md
+          - how-to/drift.md
+          - how-to/costs.md
           - how-to/members.md
+          - how-to/policy.md
           - how-to/device-owner.md
           - how-to/keys.md
           - how-to/audit.md
@@ -117,9 +124,9 @@ nav:
       - Runbooks: runbooks/README.md
   - Concepts:
       - concepts/architecture.md
-      - concepts/protocol.md
+      - concepts/rounds.md
       - concepts/stragglers.md
-      - concepts/quantization.md
+      - concepts/compression.md
       - concepts/privacy.md
       - concepts/trust.md
       - concepts/threat-model.md
@@ -132,7 +139,11 @@ nav:
       - reference/settings.md
       - reference/metrics.md
       - reference/control.md
+      - reference/trust.md
+      - reference/brokers.md
+      - reference/protocol.md
       - reference/wire.md
+      - reference/quantization.md
       - reference/glossary.md
   - Project:
       - Benchmarks: benchmarks.md

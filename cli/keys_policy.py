@@ -63,7 +63,7 @@ def set_(changes: tuple[str, ...], keys: tuple[str, ...], operator: Path | None,
     """Change policy settings, or replace the policy with FILE.
 
     The change is signed with the available keys. Run `fleetfed keys policy show` to list the settings, and see
-    docs/concepts/trust.md for what each one protects.
+    docs/reference/trust.md for what each one protects.
 
     Devices reject plans that are weaker than the policy, so tighten the coordinator's configuration first.
     """

@@ -1,6 +1,6 @@
 """The gateway's state machine for one round, from the first update to the reveal. No I/O.
 
-Rules (docs/concepts/protocol.md, Gateway 2 to 7):
+Rules (docs/reference/protocol.md, Gateway 2 to 7):
 
 - ``open``: updates, declines and proposals from below are accepted. It closes when every expected gateway has proposed
   and the quorum's fraction of the expected devices has answered, when it is full, at `close_time`, or once the tier

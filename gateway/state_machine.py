@@ -1,6 +1,6 @@
 """The gateway's state machine: opens and ends rounds, routes messages to the open one, reports upstream. No I/O.
 
-Rules (docs/concepts/protocol.md, Gateway):
+Rules (docs/reference/protocol.md, Gateway):
 
 - A plan is valid if its round number exceeds all before. It is published at the site once the model that it names is
   served there; until then it waits (``waiting``).

@@ -1,7 +1,7 @@
 """Compute a round's expensive tasks outside the event loop: in a thread, in processes, or on a Dask cluster.
 
 Tasks are pure functions, so one whose worker fails is simply computed again. Workers receive the round's secret, and
-their results are not checked. They belong to the coordinator's trust (`docs/concepts/scaling.md`, "Workers").
+their results are not checked. They belong to the coordinator's trust (`docs/how-to/workers.md`).
 """
 
 from __future__ import annotations

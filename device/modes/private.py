@@ -1,7 +1,7 @@
 """Rules of rounds with differential privacy: updates have a bounded norm, noise and no exact metrics, and cost budget.
 
 Differential privacy is guaranteed for a number of participations with a number of rounds between them. Only the device
-can enforce both. Rules (docs/concepts/protocol.md, "Privacy ledger"):
+can enforce both. Rules (docs/reference/protocol.md, "Privacy ledger"):
 
 1. A participation is debited, and durable, before its update is on disk or sent. After a crash an update may be debited
    and never sent; no update is sent that was not debited.

@@ -10,7 +10,7 @@ the update is durable                 `SendAnswer`, repeated until its receipt
 receipt, end of the round, results    `SettleAnswer`: is the update accepted, and does a version count it?
 ====================================  =====================================================================
 
-Rules (`docs/concepts/protocol.md`, "Device"):
+Rules (`docs/reference/protocol.md`, "Device"):
 
 1. One answer per plan, ever: an update or a decline. It is durable before it is sent. Until its receipt or its round's
    end, the device asks for the receipt after every connect, whenever the gateway announces itself, and with back-off.

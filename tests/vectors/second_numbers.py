@@ -1,4 +1,4 @@
-"""A second reading of `docs/concepts/quantization.md`: decodes updates, sums and patches without our code.
+"""A second reading of `docs/reference/quantization.md`: decodes updates, sums and patches without our code.
 
 Plain Python integers and the standard library, and zstandard for the frames. A float32 product and a float32 sum are
 each computed in binary64 and rounded once, which is exact for these: a product of two float32 fits binary64, and a sum

@@ -1,7 +1,7 @@
 """Turn received packets into verified events, or into counted rejections with a reason.
 
 No packet makes `CoordinatorReceiver.message` raise. A message that was answered before gets the stored answer again,
-also after its round (`docs/concepts/protocol.md`, "General rules", 3).
+also after its round (`docs/reference/protocol.md`, "General rules", 3).
 
 Each complete proposal or reveal is handled in its own task, so the packets behind it do not wait. Until that task ends,
 the gateway's repetitions are ignored. The gateway repeats only the header of a long message.

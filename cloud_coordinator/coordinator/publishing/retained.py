@@ -1,6 +1,6 @@
 """Publish the retained messages of the coordinator's site: manifest, object chunks, plan and results.
 
-Rules (`docs/concepts/protocol.md`, "General rules", 4):
+Rules (`docs/reference/protocol.md`, "General rules", 4):
 
 - Chunks precede the manifest that names them, and the manifest precedes the plan that trains from it.
 - A round's results precede its end and the next plan. A device must know the result of its last update before it trains
