@@ -140,6 +140,7 @@ nav:
       - reference/metrics.md
       - reference/control.md
       - reference/trust.md
+      - reference/privacy.md
       - reference/brokers.md
       - reference/protocol.md
       - reference/wire.md

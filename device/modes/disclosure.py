@@ -1,7 +1,7 @@
 """Define which data a device may disclose outside the masks, field by field for every message.
 
 Examples reach the fleet through the body of an update, which is masked and charged to the privacy ledger. Any other
-field that depends on them bypasses both. docs/concepts/privacy.md explains the list, and a test fails for a field that
+field that depends on them bypasses both. docs/reference/privacy.md explains the list, and a test fails for a field that
 it lacks.
 """
 

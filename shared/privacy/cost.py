@@ -2,7 +2,7 @@
 
 The coordinator's accountant (dp-accounting, with SciPy) computes the epsilon that a plan promises. Devices and gateways
 have neither library, and cannot trust the coordinator that the noise protects them from. So they check the claim in
-pure Python. `docs/concepts/privacy.md` ("Accounting") has the arguments.
+pure Python. `docs/reference/privacy.md` ("Accounting") has the arguments.
 """
 
 from __future__ import annotations
