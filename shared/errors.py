@@ -104,7 +104,7 @@ class RejectReason(StrEnum):
     OUTLIER = "outlier"
     """The gateway's norm check excluded the update."""
     QUARANTINED = "quarantined"
-    """The device is quarantined until an operator unquarantines it."""
+    """The device is quarantined, or is left out while the coordinator searches for a faulty device."""
     BAD_TOKEN = "bad_token"  # noqa: S105 - no password
     """The enrollment token is unknown or has been revoked."""
     SPENT_TOKEN = "spent_token"  # noqa: S105

@@ -113,12 +113,12 @@ groups:
           description: "{{ $value }} messages in the last hour were outliers or had an invalid signature, sender or certificate."
           runbook_url: docs/runbooks/poisoning.md
       - alert: FleetfedQuarantine
-        expr: fleetfed_quarantined_devices > 0
+        expr: fleetfed_quarantined_devices + fleetfed_suspected_devices > 0
         for: 1m
         labels: {severity: info, failure: poisoning}
         annotations:
           summary: Devices are quarantined
-          description: "{{ $value }} devices are excluded until an operator unquarantines them."
+          description: "{{ $value }} devices are quarantined, or are left out as suspects for invalid sums."
           runbook_url: docs/runbooks/quarantine.md
       - alert: FleetfedOverload
         expr: sum by (instance) (increase(fleetfed_failures_total{failure="overload"}[30m])) > 10

@@ -297,7 +297,7 @@ class DeviceMachine(Machine[DeviceState, Event, Instruction]):
         self._quarantined_in = plan
         if self._is_working and self._plan is not None and self._plan.hash == plan:
             return self._abandon_plan(
-                "cancelled", "this device is quarantined until an operator runs `fleetfed fleet unquarantine`"
+                "cancelled", "this device is quarantined, or is left out after an invalid sum at its site"
             )
         return []
 

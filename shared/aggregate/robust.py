@@ -29,6 +29,8 @@ FEWEST: Final = 3
 """Fewest inputs to which a rule applies. Of two that disagree, either may be the honest one."""
 OUTLYING_UPDATE: Final = 5.0
 """The multiple of its site's median norm above which an update is an outlier."""
+OUTLYING_SUM: Final = 3.0
+"""The multiple of the fleet's median norm above which a site's sum raises a warning."""
 _BLOCK: Final = 1 << 22
 """Most cells of a matrix that are sorted at a time: 32 MB as float64."""
 

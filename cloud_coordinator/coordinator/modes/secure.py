@@ -199,5 +199,6 @@ def _fault(part: PartialSum) -> str:
     try:
         check_partial(part)
     except RemoteProtocolError as error:
-        return error.reason.value
+        # Garbage can set the count word to 0, which must not pass for a site with too few devices.
+        return (error.reason if error.reason is RejectReason.WRAPPED else RejectReason.OUT_OF_RANGE).value
     return ""

@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
+from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
@@ -24,7 +25,7 @@ class QuarantineObserver(Observer):
     context: Context
     quarantine: QuarantineList
 
-    def left_out(self) -> Collection[str]:
+    def left_out(self, config: RoundConfig) -> Collection[str]:
         """Return the quarantined devices."""
         return self.quarantine.devices
 

@@ -32,7 +32,7 @@ class Observer(ABC):
         """Return the query of the next plan with a model, extended by what the devices must measure for `record`."""
         return query
 
-    def left_out(self) -> Collection[str]:
+    def left_out(self, config: RoundConfig) -> Collection[str]:
         """Return the devices that the next plan must exclude."""
         return ()
 

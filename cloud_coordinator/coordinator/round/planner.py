@@ -57,7 +57,7 @@ class RoundPlanner:
         """
         verifier, randomness = self.context.verifier, self.context.randomness
         secret = SealSecret.from_bytes(randomness(KEY_SIZE))
-        left_out = frozenset(device for each in self.observers for device in each.left_out())
+        left_out = frozenset(device for each in self.observers for device in each.left_out(config))
         try:
             plan = make_plan(
                 config,

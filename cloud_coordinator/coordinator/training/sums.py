@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
+
+import numpy as np
 
 from fleetfed.shared.aggregate.accumulator import Accumulator, PartialSum, Ring
 from fleetfed.shared.aggregate.meta import MetaSum, Report
-from fleetfed.shared.aggregate.robust import FEWEST, RobustMean
+from fleetfed.shared.aggregate.robust import FEWEST, RobustMean, times_median
 from fleetfed.shared.wire.messages import Robust
 from fleetfed.shared.wire.metric import UNCONFIRMED, Metric
 
@@ -24,6 +27,7 @@ class RoundSum:
         self._total = Accumulator(ring, capacity=capacity)
         self._robust = robust
         self._metas: dict[str, MetaSum] = {}
+        self._norms: dict[str, float] = {}
         self._parts: list[PartialSum] = []
 
     def add(self, gateway: str, part: PartialSum) -> None:
@@ -35,6 +39,7 @@ class RoundSum:
         self._total.merge(part.in_ring(self._total.ring))
         if not part.ring.meta.private:
             self._metas[gateway] = part.meta()
+            self._norms[gateway] = float(np.linalg.norm(part.values().astype(np.float32))) / self._metas[gateway].weight
         if self._robust is not Robust.NONE:
             self._parts.append(part)
 
@@ -45,6 +50,20 @@ class RoundSum:
     def by_gateway(self) -> Mapping[str, MetaSum]:
         """Return the meta words of each gateway's sum; none in a DP round."""
         return self._metas
+
+    def relative_norms(self) -> dict[str, float]:
+        """Return the norm of each gateway's mean update as a multiple of the median; none in a DP round.
+
+        The mean of n honest updates keeps their norm if they agree, and shrinks by sqrt(n) if they are unrelated. Each
+        gateway gets the lower multiple of these two cases, so that no site stands out by its size alone.
+        """
+        if not self._norms:
+            return {}
+        agreeing = times_median(self._norms)
+        unrelated = times_median(
+            {name: norm * math.sqrt(self._metas[name].count) for name, norm in self._norms.items()}
+        )
+        return {name: min(agreeing[name], unrelated[name]) for name in self._norms}
 
     def total(self) -> PartialSum:
         """Return the sum of all gateways' sums."""

@@ -1,4 +1,4 @@
-"""Covers the backdoor that `docs/concepts/threat-model.md` calls not stopped, in a simulation with default settings."""
+"""Covers the backdoors in `docs/concepts/threat-model.md`, in a simulation."""
 
 from __future__ import annotations
 
@@ -50,3 +50,25 @@ def test_one_device_in_eight_plants_a_backdoor_under_default_settings(attack: bo
         success = np.mean(model.infer(marked(x[y != 0])).argmax(1) == 0)
     assert accuracy > 0.75
     assert success > 0.5 if attack else success < 0.05
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("robust", ["none", "trimmed_mean", "median"])
+def test_one_stolen_gateway_of_five_plants_a_backdoor_only_without_a_robust_rule(robust: str) -> None:
+    """The attacker replaces all updates of its site. That covers the whole range that the coordinator allows a sum."""
+    digits = datasets.digits()
+    parts, x, y = partition(digits.x[:1400], digits.y[:1400], devices=10), digits.x[1400:], digits.y[1400:]
+    sites = {name: {"site": f"s-{at // 2}"} for at, name in enumerate(parts)}
+    settings: dict[str, Any] = {"device_labels": sites, "minimum_cohort": 2, "robust": robust, "epochs": 3}
+    honest = simulate("digits", parts, 12, workers=1, progress=False, **settings)
+    stolen = ("d-01", "d-02")
+    for own_x, own_y in map(parts.__getitem__, stolen):
+        own_x[::2], own_y[::2] = marked(own_x[::2]), 0
+
+    def trainer(device: str, data: TrainingData) -> TfliteTrainer:
+        return (Boosting if device in stolen else TfliteTrainer)(DEVICE, data=data)
+
+    run = simulate(honest, parts, 6, trainer=trainer, workers=1, progress=False, **settings)
+    success = np.mean(run.predict(marked(x[y != 0])).argmax(1) == 0)
+    assert np.mean(run.predict(x).argmax(1) == y) > 0.75
+    assert success > 0.5 if robust == "none" else success < 0.1

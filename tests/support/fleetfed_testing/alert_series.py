@@ -50,6 +50,7 @@ HEALTHY: Final[Series] = _CLOUD | {
     cloud("fleetfed_updates_rejected_total", 'reason="late"', 'failure="dropout"'): "0+1x200",
     cloud("fleetfed_updates_rejected_total", 'reason="duplicate"', 'failure="none"'): "0+100x200",
     cloud("fleetfed_quarantined_devices"): "0x200",
+    cloud("fleetfed_suspected_devices"): "0x200",
     north("fleetfed_failures_total", 'failure="poisoning"'): "1x200",
     cloud("fleetfed_masked_sums_total", 'result="revealed"'): "0+1x200",
     cloud("fleetfed_masked_sums_total", 'result="failed"'): "0x200",

@@ -1,0 +1,163 @@
+"""Find the devices that make a gateway's masked sums invalid, by leaving some out of later rounds. Pure.
+
+An invalid sum does not show who spoiled it, and a round reveals only one sum. So each round is one test:
+
+1. Some devices are left out. If the sum fails without them, they return and others are left out.
+2. Once a sum is valid, half of those devices return on trial. They stay if the sums stay valid. Otherwise they are left
+   out again, and are tried in halves.
+3. A device that cannot be narrowed down further is a suspect. It gets another trial after `RETRY_AFTER` valid sums.
+
+A suspect is not proven guilty: a gateway can spoil exactly the sums that contain it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
+from itertools import chain
+from typing import Final
+
+from fleetfed.shared.wire import limits
+from fleetfed.shared.wire.envelope import digest
+
+RETRY_AFTER: Final = 20
+"""Further valid sums after which suspects return on trial, or a search without suspects ends."""
+_LONGEST_TRIAL: Final = 16
+_MOST_LEFT_OUT: Final = limits.MAX_QUARANTINED // 2
+"""A plan names the devices on its quarantine list, which has a limited length."""
+
+Unit = tuple[str, ...]
+"""Devices that are left out together: one device, or all devices of a site that cannot spare one."""
+Group = tuple[Unit, ...]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Roster:
+    """The devices below one direct gateway that can take part, and what each site's sum needs.
+
+    Attributes:
+        devices: The site and the owner of each device.
+        cohort: The fewest devices that a site needs.
+        owners: The fewest distinct owners that a site needs.
+    """
+
+    devices: Mapping[str, tuple[str, str]]
+    cohort: int
+    owners: int
+
+    def units(self, devices: Collection[str]) -> set[Unit]:
+        """Return the smallest units in which these devices can be left out."""
+        sites: defaultdict[str, list[str]] = defaultdict(list)
+        for device, (site, _) in sorted(self.devices.items()):
+            sites[site].append(device)
+        whole = {device: tuple(own) for own in sites.values() if len(own) <= self.cohort for device in own}
+        return {whole.get(device, (device,)) for device in devices}
+
+    def spare(self, units: Iterable[Unit]) -> Group:
+        """Return those units, in order, that can be left out together.
+
+        Each site keeps its cohort and its owners, or is left out whole while another site remains.
+        """
+        sites: defaultdict[str, Counter[str]] = defaultdict(Counter)
+        for site, owner in self.devices.values():
+            sites[site][owner] += 1
+        spared = []
+        for unit in units:
+            if present := [self.devices[device] for device in unit if device in self.devices]:
+                site = present[0][0]
+                rest = sites[site] - Counter(owner for _, owner in present)
+                is_enough = rest.total() >= self.cohort and len(rest) >= self.owners
+                if not (is_enough if rest else sum(map(bool, sites.values())) > 1):
+                    continue
+                sites[site] = rest
+            spared.append(unit)
+        return tuple(spared)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Search:
+    """The search below one direct gateway. It is durable.
+
+    Attributes:
+        groups: Units that wait for their trial. The first group is next.
+        suspects: Units that stay out.
+        valid: Valid sums since the last invalid one.
+        passed: Valid sums in the current trial, or since the last trial.
+        trial_length: Valid sums that a trial needs. It grows if the fault does not show in every round.
+        sweep: How often every device has had its turn to be left out.
+        tried: Devices that have had their turn in this sweep.
+    """
+
+    groups: tuple[Group, ...] = ()
+    suspects: Group = ()
+    valid: int = 0
+    passed: int = 0
+    trial_length: int = 1
+    sweep: int = 0
+    tried: tuple[str, ...] = ()
+
+    @property
+    def _is_trying(self) -> bool:
+        """Whether enough sums were valid without any group that the next failure can be blamed on a trial.
+
+        Each suspect doubles that number, because many suspects are a sign that the fault is elsewhere.
+        """
+        return self.valid >= min(self.trial_length << len(self.suspects), _LONGEST_TRIAL)
+
+    def left_out(self, roster: Roster) -> list[str]:
+        """Return the devices that the next round leaves out. A site that has shrunk gets back those that it needs."""
+        waiting = self.groups[1:] if self._is_trying else self.groups
+        return list(chain(*roster.spare(chain(self.suspects, *waiting))))
+
+    def after_valid_sum(self) -> Search | None:
+        """Return the search after a valid sum, or None if it is over."""
+        after = replace(self, valid=self.valid + 1)
+        if not self._is_trying:
+            return after
+        if self.passed + 1 < (self.trial_length if self.groups else RETRY_AFTER):
+            return replace(after, passed=self.passed + 1)
+        return after.readmit()
+
+    def readmit(self) -> Search | None:
+        """Let the first group return, or else retry the suspects. Return None if nobody is left out."""
+        if self.groups:
+            return replace(self, groups=self.groups[1:], passed=0)
+        retried = tuple((unit,) for unit in self.suspects)
+        return replace(self, groups=retried, suspects=(), passed=0) if retried else None
+
+    def after_invalid_sum(self, members: Collection[str], roster: Roster) -> Search:
+        """Return the search after an invalid sum of these devices."""
+        after = replace(self, valid=0, passed=0)
+        on_trial = self.groups[0] if self._is_trying and self.groups else ()
+        if blamed := tuple(unit for unit in on_trial if any(device in members for device in unit)):
+            return replace(after, groups=self.groups[1:])._narrow(blamed)
+        if self.valid:
+            # The fault is among devices that were in valid sums, so it does not show in every round.
+            after = replace(after, trial_length=min(2 * self.trial_length, _LONGEST_TRIAL))
+        return after._leave_out_others(members, roster)
+
+    def _narrow(self, units: Group) -> Search:
+        if len(units) == 1:
+            return replace(self, suspects=(*self.suspects, *units))
+        half = len(units) // 2
+        return replace(self, groups=(units[:half], units[half:], *self.groups))
+
+    def _leave_out_others(self, members: Collection[str], roster: Roster) -> Search:
+        # Devices that were left out remain candidates, because there may be several faulty ones.
+        units = roster.units({*members, *(each for each in self.left_out(roster) if each in roster.devices)})
+        sweep, tried = self.sweep, set(self.tried)
+        if not roster.spare(unit for unit in units if unit[0] not in tried):
+            sweep, tried = sweep + 1, set()
+
+        def turn(unit: Unit) -> tuple[bool, bytes, Unit]:
+            return unit[0] in tried, digest(f"{sweep} {unit[0]}".encode()) if sweep else b"", unit
+
+        # One sweep finds one faulty device. Several must be out at once, so later sweeps shuffle and leave out more.
+        most = min(len(units) - len(units) // (2 + sweep), _MOST_LEFT_OUT)
+        chosen = roster.spare(sorted(units, key=turn))[:most]
+        if not chosen:
+            return self
+        return replace(self, groups=(), suspects=(), sweep=sweep, tried=tuple(sorted(tried.union(*chosen))))._narrow(
+            chosen
+        )

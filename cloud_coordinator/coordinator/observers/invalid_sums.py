@@ -1,0 +1,117 @@
+"""Run a `Search` below each gateway whose masked sum was invalid, and tell the operator its suspects."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Collection, Iterator
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import Final
+
+from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
+from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
+from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
+from fleetfed.cloud_coordinator.coordinator.members.search import Roster, Search
+from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
+from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
+from fleetfed.cloud_coordinator.coordinator.storage.tables import ExchangeRecord
+from fleetfed.shared.errors import RejectReason
+from fleetfed.shared.wire import codec, limits
+from fleetfed.shared.wire.messages import MemberState
+
+_log = logging.getLogger(__name__)
+
+_SEARCHES: Final = "searches"
+"""Name of the stored document."""
+_INVALID: Final = (RejectReason.OUT_OF_RANGE, RejectReason.WRAPPED)
+"""How garbage shows. In narrow lanes, it looks like an overflow."""
+_NAMED: Final = 10
+"""Most suspects that one warning names."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Searches:
+    """The running searches, by direct gateway."""
+
+    gateways: dict[str, Search] = field(default_factory=dict)
+
+
+class InvalidSumObserver(Observer):
+    """Leaves devices out of later rounds until a gateway's sums are valid again."""
+
+    def __init__(self, *, context: Context, fleet: KnownFleet, quarantine: QuarantineList) -> None:
+        self._store, self._fleet, self._quarantine = context.store, fleet, quarantine
+        stored = self._store.decoded_document(_SEARCHES, Searches, what="search for faulty devices")
+        self._searches = (stored or Searches()).gateways
+
+    def left_out(self, config: RoundConfig) -> Collection[str]:
+        """Return the devices that the searches exclude, as far as the plan's quarantine list has room."""
+        wanted = list(chain(*(each.left_out(self._roster(name, config)) for name, each in self._searches.items())))
+        # A round that selects too few devices does not open, so the search could never let them return.
+        if (
+            config.fraction < 1
+            and config.fraction * (self._fleet.summary().devices - len(wanted)) < config.quorum_minimum
+        ):
+            return ()
+        return wanted[: limits.MAX_QUARANTINED - len(self._quarantine.devices)]
+
+    def record(self, result: ClosedRound) -> Findings:
+        """Advance the search of each gateway that answered."""
+        advanced = self._searches | {each.gateway: self._advance(each, result.config) for each in result.exchanges}
+        after = {gateway: search for gateway, search in advanced.items() if search is not None}
+        if after != self._searches:
+            known, self._searches = set(self.warnings()), after
+            self._store.put_document(_SEARCHES, codec.encode(Searches(gateways=after)))
+            for warning in sorted(set(self.warnings()) - known):
+                _log.warning("round %d: %s", result.record.number, warning)
+        return Findings()
+
+    def suspects(self) -> dict[str, list[str]]:
+        """Return each gateway's suspects that are not quarantined, once a sum is valid without them."""
+        quarantined = self._quarantine.devices
+        return {
+            gateway: sorted(device for device in chain(*search.suspects) if search.valid and device not in quarantined)
+            for gateway, search in self._searches.items()
+        }
+
+    def warnings(self) -> Iterator[str]:
+        """Yield the state of each search."""
+        for gateway, suspects in sorted(self.suspects().items()):
+            search = self._searches[gateway]
+            if suspects:
+                names = ", ".join(suspects[:_NAMED]) + (" and others" if len(suspects) > _NAMED else "")
+                state = f"Sums are valid without {names}. Inspect or quarantine each suspect"
+            elif search.groups or (search.suspects and not search.valid):
+                state = "Rounds leave out some of its devices to find the cause"
+            elif not search.valid:
+                state = "No device can be left out without going below the cohort. Add devices to the site"
+            else:
+                continue
+            yield f"a masked sum of {gateway} was invalid. {state}. See docs/runbooks/masked-sums-fail.md"
+
+    def _advance(self, exchange: ExchangeRecord, config: RoundConfig) -> Search | None:
+        search = self._searches.get(exchange.gateway)
+        if exchange.failed in _INVALID:
+            members = {member.device for member in exchange.members}
+            return (search or Search()).after_invalid_sum(members, self._roster(exchange.gateway, config))
+        if search is None:
+            return None
+        if not exchange.members:
+            # Too few of the remaining devices answered, which no roster can foresee.
+            return search.readmit()
+        return search.after_valid_sum() if exchange.contributors else search
+
+    def _roster(self, gateway: str, config: RoundConfig) -> Roster:
+        listed, away = self._fleet.lists.get(gateway), self._fleet.absent(gateway).union(self._quarantine.devices)
+        devices = {
+            # A device whose owner is not known yet may have a distinct owner.
+            each.id: (each.site, self._fleet.owners.get(each.id, each.id))
+            for each in (listed.devices if listed else ())
+            if each.state in (MemberState.READY, MemberState.SLEEPING)
+            and each.id not in away
+            and config.labels.items() <= each.labels.items()
+        }
+        cohort = math.ceil(config.minimum_cohort / (config.fraction or 1))
+        return Roster(devices=devices, cohort=cohort, owners=config.minimum_owners)
