@@ -20,7 +20,7 @@ from click.testing import CliRunner
 from fleetfed_testing.engines import MosquittoBroker
 from fleetfed_testing.local_fleet import LocalFleet, running
 from fleetfed_testing.small_models import write_model
-from fleetfed_testing.waiting import PATIENCE
+from fleetfed_testing.waiting import PATIENCE, eventually
 
 from fleetfed.broker.render import render_acl
 from fleetfed.cli.broker import broker as broker_commands
@@ -210,4 +210,10 @@ async def test_a_revoked_operator_loses_every_slot(fleet: LocalFleet) -> None:
     for slot in slot_names(WATCHER):
         files = TlsFiles(tls / "ca.pem", slot_certificate(tls / "cert.pem", slot), tls / "key.pem")
         config = replace(fleet.fleet.operator(WATCHER, fleet.port).connection(slot), tls=files)
-        assert "certificate revoked" in await asyncio.to_thread(diagnose, config, timeout=PATIENCE)
+        found = await asyncio.to_thread(diagnose, config, timeout=PATIENCE)
+        if fleet.engine is None:
+            # The embedded broker sends no TLS alert, and logs the reason instead.
+            assert "closed the connection" in found
+            await eventually(lambda: "certificate revoked" in (fleet.directory.logs / "broker.log").read_text())
+        else:
+            assert "certificate revoked" in found
