@@ -111,7 +111,7 @@ class Owners:
         """Generate keys and the first metadata.
 
         Args:
-            directory: directory without trust metadata.
+            directory: a directory that has no trust metadata yet.
             online: the online services to list.
             now: unix milliseconds.
             policy: the first policy.
