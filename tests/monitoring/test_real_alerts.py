@@ -34,7 +34,7 @@ from fleetfed_testing.monitored_fleet import (
 )
 from fleetfed_testing.prometheus import ALERTS
 from fleetfed_testing.proxies import Proxy
-from fleetfed_testing.trainers import DRIFTED, GARBAGE
+from fleetfed_testing.trainers import DRIFTED
 
 from fleetfed.cloud_coordinator.authority.keys.keyring import DEFAULT_DAYS, Keyring, NewMember
 from fleetfed.cloud_coordinator.authority.keys.owners import TARGETS_DAYS
@@ -222,7 +222,7 @@ async def test_data_drift_fires_the_drift_alert(tmp_path: Path) -> None:
 
 async def test_expiring_trust_and_failing_sums_raise_alerts(tmp_path: Path) -> None:
     rounds = {**_ROUNDS, "mode": "secure", "minimum_cohort": 2, "deadline": 20.0, "expires": 30.0}
-    shape: dict[str, Any] = {"devices": 2, "cohort": 2, "trainer": "misbehaving", "rounds": rounds}
+    shape: dict[str, Any] = {"devices": 2, "cohort": 2, "trainer": "repeatable", "rounds": rounds}
     async with running(tmp_path / "fleet", metrics=True, **shape) as fleet, monitored(fleet) as prometheus:
         everybody = [instance(fleet, name) for name in (COORDINATOR, "g-north")]
         keyring = Keyring.load(fleet.directory.keys)
@@ -239,7 +239,10 @@ async def test_expiring_trust_and_failing_sums_raise_alerts(tmp_path: Path) -> N
         await publish(fleet, days=TARGETS_DAYS)
         await prometheus.until(quiet=("FleetfedTrustExpires", "FleetfedCertificateExpires"))
 
-        set_behavior(fleet, GARBAGE, "d-02")
+        await fleet.kill("d-02")
+        honest = fleet.fleet.command("d-02")
+        faulty = ["fleetfed_testing.garbage_device" if word == "fleetfed.device" else word for word in honest]
+        await fleet.fleet.supervisor.start("d-02", faulty)
         await fleet.begin()
         await prometheus.until(firing={"FleetfedMaskedSumsFail": [{}]})
 

@@ -43,13 +43,13 @@ def check(world: World) -> None:
         AssertionError: what does not hold.
     """
     coordinator = world.coordinator.coordinator
-    rounds, versions = coordinator.store.rounds(limit=1000), coordinator.store.versions(limit=1000)
+    rounds, versions = coordinator.context.store.rounds(limit=1000), coordinator.store.versions(limit=1000)
     assert len({each.number for each in rounds}) == len(rounds)
     assert len({each.version for each in versions}) == len(versions)
     for record in rounds:
         assert record.outcome, f"round {record.number} is open"
         assert record.outcome == "committed" or record.reason, f"round {record.number}: no reason"
-        exchanges = coordinator.store.exchanges(record.number)
+        exchanges = coordinator.context.store.exchanges(record.number)
         for each in exchanges:
             # Nobody here lies, so no sum is garbage.
             assert not each.failed, f"round {record.number}: {each.gateway}: {each.failed}"
@@ -61,7 +61,7 @@ def check(world: World) -> None:
         if name in world.revoked and (not models or models[0].sha256 != latest.sha256):
             continue
         file = device.store.model_path(models[0]).read_bytes()
-        assert file == coordinator.blobs.get(latest.file), f"{name} holds another file"
+        assert file == coordinator.context.blobs.get(latest.file), f"{name} holds another file"
     _check_results(world, {each.number: each for each in rounds})
     _check_leftovers(world)
     _check_retained(world)
@@ -100,7 +100,7 @@ def _check_sum(world: World, number: int, exchanges: list[Any]) -> None:
 
 def _check_results(world: World, rounds: dict[int, Any]) -> None:
     """Every device with a receipt knows whether its update counts, and no device believes what is not true."""
-    store = world.coordinator.coordinator.store
+    store = world.coordinator.coordinator.context.store
     counted = {
         member.message_id: record.version
         for record in rounds.values()

@@ -14,12 +14,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import numpy as np
 
 from fleetfed.device.config import DeviceConfig
-from fleetfed.device.modes.base import NoPrivacy
 from fleetfed.device.training.tflite import TfliteTrainer
 from fleetfed.device.training.trainer import Scores, Trained, TrainingCancelledError, TrainingTask
 from fleetfed.shared.data.dataset import Dataset
@@ -27,8 +25,6 @@ from fleetfed.shared.model.card import ModelCard
 
 Delta = np.ndarray[Any, np.dtype[np.float32]]
 
-GARBAGE = "masks garbage"
-"""The behavior of a device that masks random numbers in place of its update."""
 HOLD = "hold"
 BEGUN = "begun"
 """Name of the file that a trainer creates in the device's directory when a training begins."""
@@ -123,26 +119,11 @@ class Misbehaving(_Pausable):
         return np.full(40, float(not first.exists() or model.read_bytes() != first.read_bytes()))
 
 
-def _mask_garbage(delta: Delta) -> Delta:
-    """Make this process replace the integers of its next update, which no delta can push out of range."""
-    honest = NoPrivacy.quantize
-
-    def garbage(*arguments: Any, **options: Any) -> Any:
-        patch.stop()
-        made = honest(*arguments, **options)
-        return replace(made, values=np.random.default_rng(0).integers(-(2**30), 2**30, made.values.size))
-
-    patch = mock.patch.object(NoPrivacy, "quantize", garbage)
-    patch.start()
-    return delta
-
-
 DRIFTED = "drifted"
 BEHAVIOR = "behavior"
 _BEHAVIORS: dict[str, Callable[[Delta], Delta]] = {
     "explodes": lambda delta: np.full_like(delta, np.nan),
     "runs away": lambda delta: np.float32(1e6) * np.sign(delta),
-    GARBAGE: _mask_garbage,
     "stands out": lambda delta: 100 * delta,
 }
 
