@@ -54,7 +54,7 @@ def time_samplers() -> None:
 
 def main() -> None:
     parser = mnist.parser(__doc__)
-    parser.add_argument("--epsilons", nargs="+", type=float, default=[8, 4, 2])
+    parser.add_argument("--epsilons", nargs="+", type=float, default=[8, 4])
     parser.add_argument("--seed", type=int, default=1)
     options = parser.parse_args()
     time_samplers()

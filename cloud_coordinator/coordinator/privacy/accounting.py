@@ -119,7 +119,7 @@ class Account:
     def after(self, segment: Segment, number: int) -> Account:
         """Return the account with one more round, which has this number.
 
-        Devices forget when they last took part once the coordinator's key is no longer trusted (`device.private`), so
+        Devices forget when they last took part once the coordinator's key is no longer trusted, so
         no minimum separation holds between the rounds of two keys.
         """
         if self.segments and self.segments[-1].name == segment.name:
