@@ -43,7 +43,7 @@ def check(world: World) -> None:
         AssertionError: what does not hold.
     """
     coordinator = world.coordinator.coordinator
-    rounds, versions = coordinator.context.store.rounds(limit=1000), coordinator.store.versions(limit=1000)
+    rounds, versions = coordinator.context.store.rounds(limit=1000), coordinator.context.store.versions(limit=1000)
     assert len({each.number for each in rounds}) == len(rounds)
     assert len({each.version for each in versions}) == len(versions)
     for record in rounds:
