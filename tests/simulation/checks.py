@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fleetfed.device.storage.records import AnswerKind, AnswerOutcome
-from fleetfed.shared.aggregate.accumulator import PartialSum
+from fleetfed.shared.aggregate.accumulator import PartialSum, Ring
 from fleetfed.shared.wire import codec
 from fleetfed.shared.wire.envelope import open_body, parse_header
 from fleetfed.shared.wire.messages import Commit
@@ -28,12 +28,13 @@ class Sum:
     count: int
     limit: int
     words: Any
+    ring: Ring
 
     @classmethod
     def of(cls, total: PartialSum) -> Sum:
         """A sum that may change later."""
         values = [int(value) for value in total.values()]
-        return cls(values, total.count, total.ring.limit(1), total.words.copy())
+        return cls(values, total.count, total.ring.limit(1), total.words.copy(), total.ring)
 
 
 def check(world: World) -> None:
@@ -81,6 +82,8 @@ def _check_sum(world: World, number: int, exchanges: list[Any]) -> None:
         plain = np.zeros_like(total.words)
         for member in members:
             plain += ledger.contributions[member.message_id]
+        # These devices have no held-out examples, so they blind those words.
+        total.ring.meta.clear_blinded_holdout(plain[total.ring.layout.value_words :])
         assert np.array_equal(total.words, plain), f"round {number}: not the sum of what its devices packed"
     ids = {member.message_id for member in members}
     revealed = {each.gateway: each for each in exchanges if each.reveal_header is not None}
