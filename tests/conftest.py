@@ -76,7 +76,7 @@ _DEAR = (
     "simulation/",
     "cloud_coordinator/coordinator/test_crash.py",
     "sdk/local/",
-    "device/test_crashes.py",
+    "device/agent/test_crashes.py",
 )
 """What takes most of the time."""
 

@@ -45,15 +45,13 @@ class InvalidSumObserver(Observer):
         self._store, self._fleet, self._quarantine = context.store, fleet, quarantine
         stored = self._store.decoded_document(_SEARCHES, Searches, what="search for faulty devices")
         self._searches = (stored or Searches()).gateways
+        self._wrapped: set[str] = set()
 
     def left_out(self, config: RoundConfig) -> Collection[str]:
         """Return the devices that the searches exclude, as far as the plan's quarantine list has room."""
         wanted = list(chain(*(each.left_out(self._roster(name, config)) for name, each in self._searches.items())))
-        # A round that selects too few devices does not open, so the search could never let them return.
-        if (
-            config.fraction < 1
-            and config.fraction * (self._fleet.summary().devices - len(wanted)) < config.quorum_minimum
-        ):
+        # With too few devices, rounds would not open or would abort, even if the fault is gone.
+        if config.fraction * (self._fleet.summary().devices - len(wanted)) < config.quorum_minimum:
             return ()
         return wanted[: limits.MAX_QUARANTINED - len(self._quarantine.devices)]
 
@@ -61,6 +59,7 @@ class InvalidSumObserver(Observer):
         """Advance the search of each gateway that answered."""
         advanced = self._searches | {each.gateway: self._advance(each, result.config) for each in result.exchanges}
         after = {gateway: search for gateway, search in advanced.items() if search is not None}
+        self._wrapped = {each.gateway for each in result.exchanges if each.failed == RejectReason.WRAPPED}
         if after != self._searches:
             known, self._searches = set(self.warnings()), after
             self._store.put_document(_SEARCHES, codec.encode(Searches(gateways=after)))
@@ -93,15 +92,22 @@ class InvalidSumObserver(Observer):
 
     def _advance(self, exchange: ExchangeRecord, config: RoundConfig) -> Search | None:
         search = self._searches.get(exchange.gateway)
+        members = {member.device for member in exchange.members}
+        if search is None and exchange.failed == RejectReason.WRAPPED and exchange.gateway not in self._wrapped:
+            # More honest devices may have come than the lanes hold. The next plan has room for them.
+            return None
         if exchange.failed in _INVALID:
-            members = {member.device for member in exchange.members}
             return (search or Search()).after_invalid_sum(members, self._roster(exchange.gateway, config))
         if search is None:
             return None
         if not exchange.members:
             # Too few of the remaining devices answered, which no roster can foresee.
             return search.readmit()
-        return search.after_valid_sum() if exchange.contributors else search
+        if not exchange.contributors:
+            return search
+        # A valid sum with the devices that should have been left out is no evidence against them.
+        was_applied = members.isdisjoint(search.left_out(self._roster(exchange.gateway, config)))
+        return search.after_valid_sum() if was_applied else search.readmit()
 
     def _roster(self, gateway: str, config: RoundConfig) -> Roster:
         listed, away = self._fleet.lists.get(gateway), self._fleet.absent(gateway).union(self._quarantine.devices)

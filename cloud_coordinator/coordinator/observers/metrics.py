@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final
 
 from fleetfed.cloud_coordinator.coordinator.context import Context
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
@@ -10,12 +12,16 @@ from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
 from fleetfed.cloud_coordinator.coordinator.training.metrics import METRICS, site_label, stored_report
 from fleetfed.shared.wire import codec
 
+_NAMED: Final = 10
+"""Most sites that the warning names."""
+
 
 @dataclass(kw_only=True, eq=False)
 class MetricsObserver(Observer):
     """Stores the `MetricReport` of each round that measured a model."""
 
     context: Context
+    _unscored: Sequence[str] = field(default=(), init=False)
 
     def record(self, result: ClosedRound) -> Findings:
         """Replace the stored report. A gateway's sum covers all sites below it."""
@@ -30,4 +36,18 @@ class MetricsObserver(Observer):
         names = {each.gateway: sorted({member.site for member in each.contributors}) for each in result.exchanges}
         sites = {site_label(names[gateway]): each for gateway, each in result.sum.by_gateway().items()}
         store.put_document(METRICS, codec.encode(reports.metrics.report(version, reports.pooled, sites, validation)))
+        is_validated = self.context.config.validation is not None or self.context.config.evaluator
+        self._unscored = (
+            [] if is_validated else sorted(name for name, each in sites.items() if not each.holdout_examples)
+        )
         return Findings()
+
+    def warnings(self) -> Iterator[str]:
+        """Name the sites without a held-out score, if no validation set replaces these scores."""
+        if self._unscored:
+            names = ", ".join(self._unscored[:_NAMED]) + (" and others" if len(self._unscored) > _NAMED else "")
+            yield (
+                f"no held-out score came from {names}. A masked sum has one only if all of its devices have held-out "
+                "examples. Without scores, versions are released unchecked. Set data.holdout on every device, or "
+                "configure a [validation] set"
+            )

@@ -34,7 +34,9 @@ _log = logging.getLogger(__name__)
 _COLLECT_EVERY: Final = 10
 """Versions between two collections of the blob store."""
 _LOOK_BACK: Final = 5
-"""Rounds in which to look for the time and the clips that devices need."""
+"""Rounds in which to look for the time that devices need."""
+_MOST_SHRINKS: Final = 3
+"""Aborted rounds that can shrink the clips. One false decline per round is enough, and clips grow back slowly."""
 
 
 @dataclass(kw_only=True, eq=False)
@@ -69,7 +71,9 @@ class TrainingRounds(PurposeHandler):
     def _base(self) -> VersionRecord:
         """Return the latest version. Its clips shrink with each attempt in which an update was rounded to zero."""
         base = self.latest.version
-        attempts = (each for each in list(self.history)[-_LOOK_BACK:] if each.base == base.version)
+        # A round in which some site reached its cohort was aborted for another reason.
+        recent = list(self.history)[-_MOST_SHRINKS:]
+        attempts = (each for each in recent if each.base == base.version and not each.report.get("committed"))
         if failed := sum(DeclineReason.ROUNDED_TO_ZERO in each.report.get("declined", {}) for each in attempts):
             return replace(base, clips=shrink_clips(base.clips, self.latest.card.statistics, aborts=failed))
         return base

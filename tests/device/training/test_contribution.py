@@ -154,3 +154,9 @@ def test_a_device_without_held_out_examples_declines_only_a_secure_evaluation() 
     with pytest.raises(TrainingDeclinedError, match="cannot_answer: an evaluation needs"):
         evaluation(**SECURE).make_update(WithoutHoldout(None), lambda: False)
     assert evaluation().make_update(WithoutHoldout(None), lambda: False).dimension == 0
+
+
+def test_a_device_with_few_examples_raises_its_weight_instead_of_declining() -> None:
+    asked = job(**SECURE | {"quantization": replace(with_clips(1.0)["quantization"], weight_cap=1000)})
+    assert 8 <= make_update(Fixed(trained(0.01, examples=2)), asked, lambda: False).weight <= 64
+    assert make_update(Fixed(trained(0.01, examples=100)), asked, lambda: False).weight == 100

@@ -86,6 +86,7 @@ async def test_a_sum_with_blinded_held_out_scores_counts_without_them(worlds: An
         await world.run_round(blinded, other)
     row = (await world.ask(Command.ROUND_STATUS)).result["history"][-1]
     assert (row["contributors"], row["holdout_accuracy"]) == (len(DEVICES), 0.8)
+    assert "no held-out score came from a." in str((await world.ask(Command.ROUND_STATUS)).result["warnings"])
 
 
 async def test_clips_shrink_after_each_round_whose_updates_were_rounded_to_zero(worlds: Any) -> None:

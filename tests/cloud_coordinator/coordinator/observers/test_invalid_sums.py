@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -10,6 +11,7 @@ import pytest
 from fleetfed_testing.coordinator_harness import World
 from fleetfed_testing.scripted_gateway import ScriptedGateway
 
+from fleetfed.shared.errors import RejectReason
 from fleetfed.shared.wire.messages import Command
 from fleetfed.shared.wire.topics import Verb
 from tests.cloud_coordinator.coordinator.modes.rounds import DEVICES, last_round, secure_settings
@@ -72,3 +74,24 @@ async def test_left_out_devices_return_if_too_few_of_the_others_answer(world: Wo
     await world.join(gateway)
     await play(world, gateway, garbage="d2", silent="d3")
     assert [await play(world, gateway, silent="d3") for _ in range(3)] == [0, 0, 3]
+
+
+async def test_no_device_is_left_out_or_named_if_the_quorum_needs_all_of_them(tmp_path: Path) -> None:
+    world = World(tmp_path, rounds=secure_settings(start_when=4, quorum_minimum=4, stop_at_divergence=False))
+    gateway = ScriptedGateway(world.fleet, "north", DEVICES[:4])
+    await world.join(gateway)
+    await play(world, gateway, garbage="d2")
+    assert [await play(world, gateway) for _ in range(3)] == [4, 4, 4]
+    assert "was invalid" not in await warnings(world)
+    await world.close()
+
+
+async def test_only_a_repeated_overflow_starts_a_search(world: World) -> None:
+    gateway, observer = ScriptedGateway(world.fleet, "north", DEVICES[:4]), world.coordinator.invalid_sums
+    await world.join(gateway)
+    await play(world, gateway)
+    wrapped = [replace(each, failed=RejectReason.WRAPPED) for each in world.store.exchanges(1)]
+    result = replace(world.coordinator.active.closed(), exchanges=wrapped)
+    for left_out in (0, 1):
+        observer.record(result)
+        assert len(observer.left_out(result.config)) == left_out
