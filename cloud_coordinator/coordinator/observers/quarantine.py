@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from fleetfed.cloud_coordinator.coordinator.config import RoundConfig
 from fleetfed.cloud_coordinator.coordinator.context import Context
+from fleetfed.cloud_coordinator.coordinator.members.fleet import KnownFleet
 from fleetfed.cloud_coordinator.coordinator.members.quarantine_list import QuarantineList
 from fleetfed.cloud_coordinator.coordinator.round.observer import Findings, Observer
 from fleetfed.cloud_coordinator.coordinator.round.result import ClosedRound
@@ -23,6 +24,7 @@ class QuarantineObserver(Observer):
     """Counts outliers and bad seals against their devices."""
 
     context: Context
+    fleet: KnownFleet
     quarantine: QuarantineList
 
     def left_out(self, config: RoundConfig) -> Collection[str]:
@@ -34,9 +36,17 @@ class QuarantineObserver(Observer):
         number, now, config = result.record.number, result.record.closed, result.config.quarantine
         bad = [device for each in result.exchanges for device in self._bad_seals(each)]
         after = self.quarantine.current.add_bad_seals(bad, round=number, now=now, config=config)
-        outliers = result.updates.outliers(result.exchanges)
+        outliers = self._own_devices(result.updates.outliers(result.exchanges))
         self.quarantine.change(after.add_outliers(outliers, round=number, now=now, config=config))
         return Findings()
+
+    def _own_devices(self, outliers: dict[str, tuple[float, str]]) -> dict[str, tuple[float, str]]:
+        """Drop the reports about devices that another gateway lists, so that a gateway can harm only its own sites."""
+        if not outliers:
+            return outliers
+        listed = ((gateway, device.id) for gateway, each in self.fleet.lists.items() for device in each.devices)
+        foreign = {device for gateway, device in listed if device in outliers and outliers[device][1] != gateway}
+        return {device: report for device, report in outliers.items() if device not in foreign}
 
     def _bad_seals(self, exchange: ExchangeRecord) -> Iterator[str]:
         """Yield the devices that signed an update whose sealed key does not open."""

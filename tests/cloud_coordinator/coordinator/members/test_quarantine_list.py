@@ -69,13 +69,18 @@ async def test_an_update_of_a_quarantined_device_is_not_committed(world: World, 
     assert list(commit.excluded.values()) == ["quarantined"]
 
 
-async def test_outlier_report_for_another_gateways_device_is_ignored(world: World, north: ScriptedGateway) -> None:
+@pytest.mark.parametrize("silent", ["", "x"])
+async def test_outlier_report_for_another_gateways_device_is_ignored(
+    world: World, north: ScriptedGateway, silent: str
+) -> None:
     south = ScriptedGateway(world.fleet, "south", ["x", "y"])
     await world.join(south)
     await world.ask(Command.ROUND_START, rounds=4, quarantine={"strikes": 1})
     plan, plan_hash, ring = world.plan()
     for gateway, outliers in ((north, {"x": 99.0}), (south, {})):
-        headers = [update.message.header.encode() for update in gateway.train(plan, plan_hash, ring)]
+        headers = [
+            update.message.header.encode() for update in gateway.train(plan, plan_hash, ring) if update.device != silent
+        ]
         await world.deliver(gateway.name, Verb.PROPOSE, gateway.propose(plan, plan_hash, headers, outliers=outliers))
     for gateway in (north, south):
         commit, commit_hash, _ = world.commits(gateway.name)[-1]
